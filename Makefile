@@ -149,13 +149,13 @@ check: $(VENV)/.test compiler ## format, lint, types, layers
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
-	$(BIN)/clang-format --dry-run --Werror $(C_SOURCES) $(C_HEADERS)
+	@$(BIN)/clang-format --dry-run --Werror $(C_SOURCES) $(C_HEADERS)
 	@$(MAKE) --no-print-directory --output-sync -j$$(nproc) tidy
 
 format: $(VENV)/.test ## put the code into its format
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
-	$(BIN)/clang-format -i $(C_SOURCES) $(C_HEADERS)
+	@$(BIN)/clang-format -i $(C_SOURCES) $(C_HEADERS)
 
 bench: $(VENV)/.test core ## print the performance table
 	$(BIN)/tallymark bench

@@ -14,7 +14,12 @@
 #endif
 
 #define TM_GOLDEN 0x9E3779B97F4A7C15u
-#define TM_PREFETCH(address) __builtin_prefetch((address), 1, 3)
+/* GCC takes a function that only prefetches for one without effect, and drops its calls. The empty assembly is an effect. */
+#define TM_PREFETCH(address)                 \
+    do {                                     \
+        __builtin_prefetch((address), 1, 3); \
+        __asm__ volatile("");                \
+    } while (0)
 
 static inline uint16_t get_u16(const uint8_t *at) {
     uint16_t value;
@@ -118,5 +123,19 @@ typedef struct {
  * text). Keys are part of the replicated state, so they depend on nothing but their input.
  */
 tm_key blake2b_128(uint64_t first, uint64_t second, const uint8_t *text, int64_t length);
+
+/* The arguments of `blake2b_128`, and the place of the key among others. */
+typedef struct {
+    uint64_t first;
+    uint64_t second;
+    const uint8_t *text;
+    int64_t length;
+    int64_t place;
+} hashed_message;
+
+enum { HASH_LANES = 4 };
+
+/* Hash up to HASH_LANES messages. So many short ones take half the time where the processor has AVX2. */
+void blake2b_128_of_several(const hashed_message *messages, int count, uint64_t *keys_lo, uint64_t *keys_hi);
 
 #endif

@@ -9,7 +9,11 @@
  */
 #include "tallymark_core.h"
 
-enum { MARK_EMPTY = 0, MARK_TRUNCATED = 1, MARK_BIAS = 2, AHEAD = 16 /* events between a prefetch and its use */ };
+enum { MARK_EMPTY = 0, MARK_TRUNCATED = 1, MARK_BIAS = 2 };
+enum {
+    AHEAD = 16,      /* events between a prefetch and its use */
+    CHAIN_LINES = 4, /* cache lines, of two slots each, that the search for a new id reads on average */
+};
 
 typedef struct {
     tm_id *slots;
@@ -46,8 +50,7 @@ static inline void prefetch_id(const tm_shards *table, uint64_t lo) {
     uint64_t hashed = mix64(lo ^ table->salt);
     id_shard shard = shard_at(table, shard_of(hashed));
     tm_id *slot = home_of(&shard, hashed);
-    TM_PREFETCH(slot);
-    TM_PREFETCH(slot + 2); /* the next cache line */
+    for (int64_t line = 0; line < CHAIN_LINES; line++) TM_PREFETCH(slot + 2 * line);
 }
 
 /* Find the key's entry with `lowest <= mark < lowest + marks`. Entries below `kept_mark` may be overwritten. */

@@ -46,13 +46,15 @@ int64_t tm_judge_events(const uint8_t *data, const tm_columns *columns, const in
 int64_t tm_event_keys(const uint8_t *data, const tm_columns *columns, const int64_t *slots, const tm_schemas *schemas,
     const uint8_t *verdicts, uint8_t *wants, uint64_t *keys_lo, uint64_t *keys_hi, uint64_t *fingerprints) {
     int64_t count = 0;
+    hashed_message waiting[HASH_LANES];
     for (int64_t i = 0; i < columns->events; i++) {
         wants[i] = 0;
         span id = id_of(data, columns, i);
         int64_t metric = slots[metric_of(data, columns, i)];
         if (verdicts[i] != ACCEPTED || id.end == id.start || metric < 0) continue;
-        uint64_t uid = schemas->uids[metric];
-        tm_key key = blake2b_128(account_of(data, columns, i), uid, data + id.start, id.end - id.start);
+        waiting[count % HASH_LANES] = (hashed_message){
+            account_of(data, columns, i), schemas->uids[metric], data + id.start, id.end - id.start, i};
+        if (++count % HASH_LANES == 0) blake2b_128_of_several(waiting, HASH_LANES, keys_lo, keys_hi);
         uint64_t state = mix64((uint64_t)value_of(data, columns, i));
         state = mix64(state ^ (uint64_t)sent_time_of(data, columns, i));
         state = mix64(state + (uint64_t)operation_of(data, columns, i));
@@ -64,12 +66,10 @@ int64_t tm_event_keys(const uint8_t *data, const tm_columns *columns, const int6
         span text = text_of(data, columns, i);
         if (text.end > text.start) /* an event without a text has the same fingerprint beside events with one */
             state = mix64(hash_bytes(data + text.start, text.end - text.start, state));
-        keys_lo[i] = key.lo;
-        keys_hi[i] = key.hi;
         fingerprints[i] = state;
         wants[i] = 1;
-        count++;
     }
+    blake2b_128_of_several(waiting, (int)(count % HASH_LANES), keys_lo, keys_hi);
     return count;
 }
 

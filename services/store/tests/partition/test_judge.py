@@ -136,6 +136,23 @@ def test_the_key_is_a_hash_of_account_metric_and_typed_id(schemas: SchemaTable) 
     )
 
 
+@pytest.mark.parametrize("count", [3, 4, 9])
+def test_ids_that_are_hashed_side_by_side_have_their_own_keys(schemas: SchemaTable, count: int) -> None:
+    """Ids of every length, one block of the hash or two, between events without an id."""
+    for longest in range(1, limits.EVENT_ID_BYTES_MAX):
+        typed = [encode_event_id(bytes([number + 1]) * max(longest - number, 1)) for number in range(count)]
+        events = [
+            one
+            for number in range(count)
+            for one in (event(number, "sum", id=typed[number]), event(1, "sum"))
+        ]
+        _, lo, hi, _ = keys(schemas, events)
+        for number in range(count):
+            message = number.to_bytes(8, "little") + (2).to_bytes(8, "little") + typed[number]
+            key = lo[2 * number].to_bytes(8, "little") + hi[2 * number].to_bytes(8, "little")
+            assert key == hashlib.blake2b(message, digest_size=16).digest()
+
+
 def test_only_accepted_events_with_an_id_are_looked_up(schemas: SchemaTable) -> None:
     """Rejected events, events of repeated chunks, and events of a payload without the id column are not."""
     typed = encode_event_id(1)
