@@ -35,10 +35,11 @@ from tallymark_protocol.chunk_sections import (
     account_column,
     assemble,
     check_code,
-    equal_identifiers,
+    id_column,
+    id_column_of_rows,
     identifier,
-    little_endian,
     operation_column,
+    packed,
     property_column,
     property_set,
     seal,
@@ -266,7 +267,7 @@ def _event_body(
         if len(distinct) > limits.CHUNK_METRICS_MAX:
             raise TooLarge
         code_table = [check_code(code) for code in distinct]
-        metric_encoding, metrics = lay.PLAIN, little_endian(array("H", [distinct[code] for code in codes]))
+        metric_encoding, metrics = lay.PLAIN, packed("H", [distinct[code] for code in codes])
     value_encoding, values, texts = value_columns([event.value for event in events])
     time_encoding, times = time_column([event.timestamp for event in events])
     operation_encoding, operations = operation_column([event.operation_type for event in events])
@@ -277,8 +278,7 @@ def _event_body(
     if rows.count({}) != len(rows):
         items: list[Any] = [tuple(dict.items(row)) for row in rows]
         property_encoding, properties, property_table = property_column(items)
-    ids = [event.id for event in events]
-    identifiers = None if ids.count(None) == len(ids) else [identifier(event_id) for event_id in ids]
+    ids = id_column([event.id for event in events])
     return assemble(
         indices,
         code_table,
@@ -291,7 +291,7 @@ def _event_body(
             (operation_encoding, operations),
             (property_encoding, properties),
         ),
-        identifiers,
+        ids,
         texts,
     )
 
@@ -507,11 +507,8 @@ def _column_body(columns: _Columns, indices: Sequence[int], numbers: Mapping[str
         operation_encoding, operations = operation_column(_listed(columns.operations, count))
     property_encoding, properties, property_table = _properties_of(columns)
     ids = columns.ids
-    identifiers: list[bytes] | tuple[bytes, bytes] | None = None
-    if _has_equal_ids(ids):
-        identifiers = equal_identifiers(ids)
-    elif ids is not None and ids.count(None) != len(ids):
-        identifiers = [identifier(event_id) for event_id in ids]
+    if ids is not None:
+        ids = id_column_of_rows(ids) if _has_equal_ids(ids) else id_column(ids)
     return assemble(
         indices,
         [columns.code.encode()],
@@ -524,7 +521,7 @@ def _column_body(columns: _Columns, indices: Sequence[int], numbers: Mapping[str
             (operation_encoding, operations),
             (property_encoding, properties),
         ),
-        identifiers,
+        ids,
         texts,
     )
 

@@ -13,6 +13,7 @@ import sys
 from array import array
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import accumulate
+from operator import add
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -22,13 +23,24 @@ import msgspec
 from tallymark_protocol import layout as lay
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.identifiers import TAG_BYTES, check_account_id, encode_event_id, encode_text
+from tallymark_protocol.identifiers import (
+    TAG_BYTES,
+    TAG_INT,
+    TAG_STR,
+    check_account_id,
+    encode_event_id,
+    encode_text,
+    int_length,
+)
 from tallymark_protocol.instants import COARSE_TIMES_END, coarse_unit
 from tallymark_protocol.model import OperationType
 from tallymark_protocol.periods import to_ns
 
 _CODE = re.compile(limits.METRIC_CODE_PATTERN)
 _INTS: Final = {int}
+_TEXTS: Final = {str}
+_NONES: Final = {type(None)}
+_TEXT_TAG: Final = chr(TAG_STR)
 # A chunk's header in two parts: magic and checksum, and what the checksum covers.
 _SEAL: Final = struct.Struct("<II")
 _COVERED: Final = struct.Struct("<" + lay.CHUNK_HEADER.format.removeprefix(_SEAL.format))
@@ -40,6 +52,9 @@ _UNSIGNED_MAX = 2**64 - 1
 _BIG_ENDIAN = sys.byteorder == "big"
 # The exceptions that a bad event causes in the quick path. `chunk` then looks for the event and its fault.
 GIVE_UP = (InvalidRequestError, TypeError, ValueError, OverflowError, AttributeError)
+
+Ids = tuple[bytes, bytes]
+"""The column of event ids: the end of each id, and the ids."""
 
 
 class Body(msgspec.Struct, frozen=True, gc=False):
@@ -113,11 +128,17 @@ def seal(body: Body, *, producer_id: int, sequence: int, first_sent_ns: int, fla
 # --- single columns, of lists --------------------------------------------------------------------------------
 
 
-def little_endian(column: array[int]) -> bytes:
-    """Return an array's bytes in the byte order of the wire. The array may be changed."""
-    if _BIG_ENDIAN:
-        column.byteswap()
-    return column.tobytes()
+def packed(kind: str, numbers: Sequence[int]) -> bytes:
+    """Return numbers of a kind of `struct` as the wire has them. OverflowError: a number is out of range."""
+    try:
+        return struct.pack(f"<{len(numbers)}{kind}", *numbers)
+    except struct.error:
+        raise OverflowError from None
+
+
+def _is_constant(column: list[Any]) -> bool:
+    """Return whether all entries are equal; the last entry mostly shows that they aren't."""
+    return column[0] == column[-1] and column.count(column[0]) == len(column)
 
 
 def whole(value: Any) -> int:
@@ -139,19 +160,18 @@ def account_column(accounts: list[Any], numbers: Mapping[str, int] = _NO_NUMBERS
             accounts = [
                 numbers[account] if account in numbers else check_account_id(account) for account in accounts
             ]
-    constant = accounts.count(accounts[0]) == len(accounts)
-    column = array("Q", accounts[:1] if constant else accounts)  # OverflowError: out of range
-    return lay.CONSTANT if constant else lay.PLAIN, little_endian(column)
+    constant = _is_constant(accounts)
+    return (lay.CONSTANT, packed("Q", accounts[:1])) if constant else (lay.PLAIN, packed("Q", accounts))
 
 
 def number_column(numbers: list[int], default: int) -> tuple[int, bytes]:
     """Encode i64 numbers; a column that has only `default` is absent. OverflowError: a number is out of range."""
     first = numbers[0]
-    if numbers.count(first) != len(numbers):
-        return lay.PLAIN, little_endian(array("q", numbers))
+    if not _is_constant(numbers):
+        return lay.PLAIN, packed("q", numbers)
     if first == default:
         return lay.ABSENT, b""
-    return lay.CONSTANT, little_endian(array("q", (first,)))
+    return lay.CONSTANT, packed("q", (first,))
 
 
 def value_columns(values: list[Any]) -> tuple[int, bytes, list[bytes] | None]:
@@ -218,19 +238,44 @@ def identifier(event_id: Any) -> bytes:
     return b"" if event_id is None else encode_event_id(event_id)
 
 
-def equal_identifiers(rows: Any) -> tuple[bytes, bytes]:
-    """Encode event ids that are rows of bytes, all of one length. Return their ends, and the ids."""
-    count, length = rows.shape
-    encoded = bytearray((length + 1) * count)
-    encoded[:: length + 1] = bytes((TAG_BYTES,)) * count
+def id_column(ids: list[Any]) -> Ids | None:
+    """Encode event ids, of which any may be None; return None if all are.
+
+    Texts in ASCII, and numbers of one length, are encoded without a step of Python for each.
+    """
+    kinds = set(map(type, ids))
+    if kinds == _NONES:
+        return None
+    if kinds == _TEXTS:
+        text, lengths = _TEXT_TAG.join(["", *ids]), [*map(len, ids)]
+        if text.isascii() and min(lengths) > 0 and max(lengths) < limits.EVENT_ID_BYTES_MAX:
+            return packed("I", [*map(add, accumulate(lengths), range(1, len(ids) + 1))]), text.encode()
+    elif kinds == _INTS and 0 <= (least := min(ids)) <= (greatest := max(ids)) <= limits.VALUE_MAX:
+        length = int_length(least)
+        if length == int_length(greatest):
+            return _equal_ids(TAG_INT, packed("q", ids), length, stride=8)
+    encoded = [*map(identifier, ids)]
+    return ends(encoded), b"".join(encoded)
+
+
+def id_column_of_rows(rows: Any) -> Ids:
+    """Encode event ids that are the rows of a numpy array of bytes."""
+    length = rows.shape[1]
+    return _equal_ids(TAG_BYTES, rows.tobytes(), length, stride=length)
+
+
+def _equal_ids(tag: int, contents: bytes, length: int, *, stride: int) -> Ids:
+    """Encode ids of one kind and length, whose contents begin `stride` bytes apart."""
+    width = length + 1
+    encoded = bytearray((tag,)) * (len(contents) // stride * width)
     for place in range(length):
-        encoded[place + 1 :: length + 1] = rows[:, place].tobytes()
-    return little_endian(array("I", range(length + 1, len(encoded) + 1, length + 1))), bytes(encoded)
+        encoded[place + 1 :: width] = contents[place::stride]
+    return packed("I", range(width, len(encoded) + 1, width)), bytes(encoded)
 
 
 def ends(entries: Iterable[bytes]) -> bytes:
     """Encode the ends of a table's entries."""
-    return little_endian(array("I", accumulate(map(len, entries))))
+    return packed("I", [*accumulate(map(len, entries))])
 
 
 def property_set(items: Iterable[tuple[Any, Any]]) -> bytes:
@@ -262,8 +307,8 @@ def property_column(
         numbers[row] = table.setdefault(property_set(items_of(row)), len(table))
     entries = list(table)[1:]
     if len(numbers) == 1:
-        return (lay.CONSTANT, little_endian(array("I", (1,))), entries) if entries else (lay.ABSENT, b"", [])
-    return lay.PLAIN, little_endian(array("I", map(numbers.__getitem__, rows))), entries
+        return (lay.CONSTANT, packed("I", (1,)), entries) if entries else (lay.ABSENT, b"", [])
+    return lay.PLAIN, packed("I", [*map(numbers.__getitem__, rows)]), entries
 
 
 def check_code(code: Any) -> bytes:
@@ -278,12 +323,10 @@ def assemble(
     codes: list[bytes],
     property_table: list[bytes],
     columns: tuple[tuple[int, bytes], ...],
-    identifiers: list[bytes] | tuple[bytes, bytes] | None,
+    ids: Ids | None,
     texts: list[bytes] | None,
 ) -> Body:
     """Join the sections of a chunk: tables, the six columns up to properties, ids and texts (None: absent).
-
-    Ids are a list, or what `equal_identifiers` returns.
 
     Raises:
         TooLarge: the sections don't fit into one chunk.
@@ -298,14 +341,10 @@ def assemble(
         encodings |= encoding << 4 * number
         parts.append(section)
     id_length = text_length = 0
-    if identifiers is not None:
+    if ids is not None:
         encodings |= lay.PLAIN << 4 * lay.COLUMN_ID
-        if isinstance(identifiers, list):
-            parts += (ends(identifiers), *identifiers)
-            id_length = sum(map(len, identifiers))
-        else:
-            parts += identifiers
-            id_length = len(identifiers[1])
+        parts += ids
+        id_length = len(ids[1])
     if texts is not None:
         encodings |= lay.PLAIN << 4 * lay.COLUMN_TEXT
         parts += (ends(texts), *texts)

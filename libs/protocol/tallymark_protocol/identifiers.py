@@ -74,7 +74,7 @@ def decode_event_id(data: bytes) -> str | bytes | uuid.UUID | int:
         return uuid.UUID(bytes=content)
     if tag == TAG_INT:
         number = int.from_bytes(content, "little", signed=True)
-        if len(content) != _int_length(number):
+        if len(content) != int_length(number):
             raise RemoteProtocolError("an event id's number isn't in its shortest form")
         return number
     raise RemoteProtocolError(f"event id tag {tag} isn't known")
@@ -138,7 +138,7 @@ def _utf8(text: str, what: str) -> bytes:
         ) from None
 
 
-def _int_length(number: int) -> int:
+def int_length(number: int) -> int:
     """Return the least number of bytes that hold a number and its sign."""
     return (number if number >= 0 else ~number).bit_length() // 8 + 1
 
@@ -152,7 +152,7 @@ def _int_bytes(value: object) -> bytes:
         raise InvalidRequestError(
             f"an event id must be a str, bytes, UUID or int, not {type(value).__name__}"
         ) from None
-    length = _int_length(number)
+    length = int_length(number)
     if length * 8 > _CONTENT_BITS_MAX:
         raise InvalidRequestError(
             f"an event id of {length} bytes is too long: at most {_CONTENT_BITS_MAX // 8}"

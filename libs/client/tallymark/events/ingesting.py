@@ -225,7 +225,11 @@ class AsyncIngestCalls(AsyncCalls):
 
     async def _meet(self, accounts: Any, deadline: float) -> None:
         """Learn the numbers of a long column's new names: else all its events would be encoded one by one."""
-        if not isinstance(accounts, list) or len(accounts) < _COLUMN_LONG:
+        if (
+            not isinstance(accounts, list)
+            or len(accounts) < _COLUMN_LONG
+            or str not in set(map(type, accounts))
+        ):
             return
         names = [
             name for name in dict.fromkeys(filter(_is_text, accounts)) if name not in self._names.numbers
