@@ -95,7 +95,7 @@ class StoreService(HandlerBase):
             recovery_threads=min(os.cpu_count() or 1, RECOVERY_THREADS_MAX),
             hosts_coordinator=hosted is not None,
             # No other store waits for this one's heartbeats, so its loop may wait for the disk.
-            threads=functools.partial(WalThreads, syncs_lone=hosted is not None),
+            threads=functools.partial(WalThreads, syncs_small=hosted is not None),
             offload=self._threads,
         )
         self.node = StoreNode(config, ports)

@@ -8,8 +8,8 @@ callbacks would usually go through `loop.call_soon_threadsafe`.
 The preparing thread looks after the next segment whenever a group begins one, and every `ROOM_RETRY_S`: so a full log finds
 new room by itself.
 
-With `syncs_lone` a record that is alone in the log's buffer is written and synced by `wake` itself, in the caller's thread: two
-handovers between threads take as long as the sync.
+With `syncs_small` a small group is written and synced by `wake` itself, in the caller's thread, while the disk is quick: two
+handovers between threads take as long as such a sync.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ from tallymark_store.wal.log import Wal
 from tallymark_store.wal.writer import Group
 
 ROOM_RETRY_S = 1.0  # between two attempts to find room for a group or a segment
-LONE_BYTES_MAX = 4096  # of a record that `wake` syncs itself: a call with a single event has fewer
+SMALL_BYTES_MAX = (
+    16 * 1024
+)  # of a group that `wake` syncs itself: a hundred calls with one event each have fewer
+QUICK_SYNC_NS = 1_000_000  # after a slower sync the next group is the thread's
 JOIN_SECONDS_MAX = 30.0  # for a last sync on a slow disk
 
 
@@ -38,13 +41,14 @@ class WalThreads:
         on_synced: Callable[[Group], None],
         on_failed: Callable[[BaseException], None],
         clock: Clock | None = None,  # times the syncs
-        syncs_lone: bool = False,
+        syncs_small: bool = False,
     ) -> None:
         self._wal = wal
         self._clock: Clock = RealClock() if clock is None else clock
         wal.failure.add_done_callback(lambda failure: on_failed(failure.result()))
         self._on_synced = on_synced
-        self._syncs_lone = syncs_lone
+        self._syncs_small = syncs_small
+        self._is_quick = True  # whether the last sync was
         # True: there may be work. False: end. At most one True waits, so the queue is bounded.
         self._sync_calls: queue.SimpleQueue[bool] = queue.SimpleQueue()
         self._closing = threading.Event()
@@ -66,9 +70,9 @@ class WalThreads:
 
     def wake(self) -> None:
         """Sync new records, or a marker. Call it once after a row of appends."""
-        if self._syncs_lone and self._syncing.acquire(blocking=False):
+        if self._syncs_small and self._is_quick and self._syncing.acquire(blocking=False):
             try:
-                group = self._wal.take_lone_group(LONE_BYTES_MAX)
+                group = self._wal.take_small_group(SMALL_BYTES_MAX)
                 if group is not None:
                     self._sync_group(group)
                     return
@@ -124,7 +128,9 @@ class WalThreads:
             self._segment_begun.set()
         began_ns = self._clock.monotonic_ns()
         self._wal.write_group(group)
-        self._wal.sync_ns.observe(self._clock.monotonic_ns() - began_ns)
+        took_ns = self._clock.monotonic_ns() - began_ns
+        self._is_quick = took_ns <= QUICK_SYNC_NS
+        self._wal.sync_ns.observe(took_ns)
         self._wal.synced_bytes += group.end - group.start
         self._wal.synced(group)
         self._on_synced(group)

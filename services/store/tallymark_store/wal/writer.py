@@ -367,13 +367,13 @@ class WalWriter:
 
     # ------------------------------------------------------------ groups: one thread at a time syncs them
 
-    def take_lone_group(self, bytes_max: int) -> Group | None:
-        """Take the open group if it has one small record, and no other group is on its way; else return None.
+    def take_small_group(self, bytes_max: int) -> Group | None:
+        """Take the open group if it is small, and no other group is on its way; else return None.
 
         So no other thread writes a group meanwhile, as long as the caller's thread alone appends.
         """
         group = self._open
-        if group is None or group.count != 1 or group.end - group.start > bytes_max:
+        if group is None or group.end - group.start > bytes_max:
             return None
         return None if self._pending or self._in_flight else self.take_group()
 

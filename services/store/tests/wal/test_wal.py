@@ -6,6 +6,7 @@ import threading
 import numpy as np
 import pytest
 
+from tallymark_runtime.clock import ManualClock
 from tallymark_runtime.disk import DiskError, MemoryDisk, RealDisk
 from tallymark_store.wal import (
     DamagedError,
@@ -22,6 +23,7 @@ from tallymark_store.wal import (
     threads,
 )
 from tallymark_store.wal.format import segment_name
+from tallymark_store.wal.threads import QUICK_SYNC_NS, SMALL_BYTES_MAX
 
 LOG_ID = bytes(range(16))
 SMALL = WalConfig(segment_bytes=8192)
@@ -656,8 +658,8 @@ def test_threads_report_a_failure_once():
         put(wal, 1, b"b")
 
 
-def test_a_lone_record_is_synced_where_it_was_appended():
-    """`wake` syncs a small record itself, if it is alone. The thread syncs all others, and what found no room."""
+def test_a_small_group_is_synced_where_it_was_appended():
+    """`wake` syncs a small group itself. The thread syncs larger groups."""
     disk = MemoryDisk()
     wal, _ = reopen(disk)
     synced, failures = [], []
@@ -665,7 +667,8 @@ def test_a_lone_record_is_synced_where_it_was_appended():
         wal,
         on_synced=lambda group: synced.append((threading.get_ident(), group.log_ends)),
         on_failed=failures.append,
-        syncs_lone=True,
+        clock=ManualClock(),
+        syncs_small=True,
     )
     here = threading.get_ident()
     put(wal, 1, b"alone")
@@ -674,12 +677,39 @@ def test_a_lone_record_is_synced_where_it_was_appended():
     put(wal, 1, b"two")
     put(wal, 2, b"together")
     threads.wake()
-    assert len(synced) == 1
+    assert synced[1:] == [(here, {1: 2, 2: 1})]
+    put(wal, 1, bytes(SMALL_BYTES_MAX))
+    threads.wake()
+    assert len(synced) == 2
     threads.start()
     threads.close()
-    assert synced[1][0] != here
-    assert synced[1][1] == {1: 2, 2: 1}
+    assert synced[2][0] != here
+    assert synced[2][1] == {1: 3}
     assert failures == []
+    assert wal.idle
+
+
+def test_a_slow_disk_is_left_to_the_thread(monkeypatch):
+    """After a slow sync `wake` syncs nothing itself: the loop would stand still for as long again."""
+    wal, _ = reopen(MemoryDisk())
+    clock, syncing, write = ManualClock(), [], wal.write_group
+
+    def write_slowly(group):
+        clock.advance(QUICK_SYNC_NS + 1)
+        syncing.append(threading.get_ident())
+        write(group)
+
+    monkeypatch.setattr(wal, "write_group", write_slowly)
+    threads = WalThreads(
+        wal, on_synced=lambda _: None, on_failed=syncing.append, clock=clock, syncs_small=True
+    )
+    for payload in (b"first", b"second"):
+        put(wal, 1, payload)
+        threads.wake()
+    assert syncing == [threading.get_ident()]
+    threads.start()
+    threads.close()
+    assert syncing[1] != syncing[0]
     assert wal.idle
 
 
@@ -689,21 +719,22 @@ def test_groups_are_reported_in_order_whichever_thread_syncs_them():
     reported, is_reporting, may_go_on = [], threading.Event(), threading.Event()
 
     def report(group):
-        if group.log_ends == {1: 2}:
+        if group.log_ends == {1: 1}:
             is_reporting.set()
             assert may_go_on.wait(30)
         reported.append(group.log_ends)
 
-    threads = WalThreads(wal, on_synced=report, on_failed=reported.append, syncs_lone=True)
-    put(wal, 1, b"two")
-    put(wal, 1, b"together")
+    threads = WalThreads(
+        wal, on_synced=report, on_failed=reported.append, clock=ManualClock(), syncs_small=True
+    )
+    put(wal, 1, bytes(SMALL_BYTES_MAX))
     threads.start()
     assert is_reporting.wait(30)
     put(wal, 1, b"alone")
     threads.wake()
     may_go_on.set()
     threads.close()
-    assert reported == [{1: 2}, {1: 3}, {}], "the last group is the marker"
+    assert reported == [{1: 1}, {1: 2}, {}], "the last group is the marker"
 
 
 def test_a_lone_record_that_cannot_be_synced_ends_the_log():
@@ -711,7 +742,7 @@ def test_a_lone_record_that_cannot_be_synced_ends_the_log():
     disk = MemoryDisk()
     wal, _ = reopen(disk)
     synced, failures = [], []
-    threads = WalThreads(wal, on_synced=synced.append, on_failed=failures.append, syncs_lone=True)
+    threads = WalThreads(wal, on_synced=synced.append, on_failed=failures.append, syncs_small=True)
     disk.fail_next("sync", name=segment_name(0))
     put(wal, 1, b"a")
     threads.wake()
