@@ -77,6 +77,9 @@ class CountingServer:
         command = [sys.executable, str(Path(__file__).with_name("counting_server.py")), self._profile]
         command += ["dev", "--port", "0", "--api-port", "0", "--data-dir", str(folder / "data")]
         environment = {name: text for name, text in os.environ.items() if not name.startswith("TALLYMARK_")}
+        environment["TALLYMARK_POLL_US"] = (
+            "0"  # how often a waiting server looks for a call depends on the caller
+        )
         with (folder / "server.log").open("w") as log:
             self._process = ReadyMade(command, env=environment, stdout=None, stderr=log.fileno())
         self.address = dict(word.split("=", 1) for word in self._wait_line("ready").split()[1:])["gateway"]

@@ -182,6 +182,8 @@ class FramedProtocol(Endpoint):
         self.last_received = self._loop.time()
         connection = self.connection
         turn = self._turn
+        if turn.polling is not None:
+            turn.polling.read_begins()
         turn.depth += 1
         try:
             try:

@@ -13,6 +13,8 @@ from collections.abc import Callable
 from typing import Protocol
 from weakref import WeakKeyDictionary
 
+from tallymark_framing.polling import Polling
+
 
 class Flushed(Protocol):
     """A connection that gathers its writes."""
@@ -28,13 +30,15 @@ class Turn:
     Attributes:
         depth: the number of reads that are being handled; 0 outside of a turn.
         dirty: the connections with frames to flush at the turn's end.
+        polling: keeps a server's loop awake between turns; None: the loop sleeps.
     """
 
-    __slots__ = ("_late", "_loop", "depth", "dirty")
+    __slots__ = ("_late", "_loop", "depth", "dirty", "polling")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.depth = 0
         self.dirty: list[Flushed] = []
+        self.polling: Polling | None = None
         self._loop = weakref.ref(loop)  # the turn lives as long as its loop, and must not keep it
         self._late: list[Callable[[], None]] = []
 
@@ -70,6 +74,8 @@ class Turn:
             self.depth = 0
         if self.dirty:
             self.flush()
+        if self.polling is not None:
+            self.polling.turn_ended()
 
     def flush(self) -> None:
         """Hand over now what was written in this turn: whoever waits for it need not wait for the rest of the turn."""

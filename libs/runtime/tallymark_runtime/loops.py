@@ -1,11 +1,17 @@
-"""Event loops: uvloop where it is installed, stopping on SIGTERM and SIGINT, and work that several callers share."""
+"""Event loops: uvloop where it is installed, stopping on SIGTERM and SIGINT, polling, and work that several callers share."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import os
 import signal
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, TypeVar
+
+from tallymark_framing.polling import Polling
+from tallymark_framing.write_turns import turn_of
+from tallymark_runtime.clock import Clock
 
 T = TypeVar("T")
 
@@ -29,6 +35,19 @@ def run(main: Callable[[asyncio.Event], Coroutine[Any, Any, T]]) -> T:
     """
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(_with_signals(main))
+
+
+@contextlib.contextmanager
+def polling(window_us: int, clock: Clock) -> Iterator[None]:
+    """Have the running loop poll for so long between requests that follow each other closely; 0: never."""
+    loop = asyncio.get_running_loop()
+    turn = turn_of(loop)
+    if window_us:
+        turn.polling = Polling(loop, window_us * 1_000, clock.monotonic_ns, os.sched_yield)
+    try:
+        yield
+    finally:
+        turn.polling = None
 
 
 def share(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:

@@ -59,6 +59,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     lease_ttl_seconds: float = 2.0  # how long a silent leader keeps its partitions; etcd takes whole seconds
     telemetry: str = ""  # "host:port" where Prometheus finds this node's telemetry; empty: there is none
     grpc: str = ""  # "host:port" of gRPC health and administration; empty: there are none
+    poll_us: int = 300  # how long a server stays awake between requests that follow each other; 0: never
 
     # Who may make calls, and encryption. Files are named by their paths.
     admin_key: str = ""  # may do everything: for the first key, and for emergencies
@@ -137,6 +138,7 @@ _YEARS_S = 10 * 366 * 86_400
 _BOUNDS: dict[str, tuple[float, float]] = {
     "port": (0, 65_535),
     "api_port": (0, 65_535),
+    "poll_us": (0, 10_000),
     "partition_count": (1, limits.PARTITIONS_MAX),
     "replication_factor": (1, limits.REPLICAS_MAX),
     "lease_ttl_seconds": (0.1, 3_600.0),

@@ -36,6 +36,7 @@ from tallymark_query import service as query
 from tallymark_runtime.clock import RealClock, SteadyClock
 from tallymark_runtime.coordinator import CoordinatorService
 from tallymark_runtime.disk import RealDisk
+from tallymark_runtime.loops import polling
 from tallymark_runtime.randomness import new_random
 from tallymark_store import service as store
 
@@ -103,6 +104,7 @@ async def running(settings: Settings, report: Callable[[str], None] = lambda _: 
     alone = msgspec.structs.replace(settings, advertise="", advertise_inside="")
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(reachable_locally(asyncio.get_running_loop()))
+        stack.enter_context(polling(settings.poll_us, clock))
         stack.push_async_callback(coordinator.close)
         protection = await stack.enter_async_context(protected(settings, is_alone=True))
         monitor = await stack.enter_async_context(monitored(settings, clock, protection.context))

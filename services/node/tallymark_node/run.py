@@ -30,6 +30,7 @@ from tallymark_runtime.coordinator import Coordinator, CoordinatorService
 from tallymark_runtime.coordinator.etcd_versions import warning_of
 from tallymark_runtime.coordinator.opening import is_etcd
 from tallymark_runtime.disk import RealDisk
+from tallymark_runtime.loops import polling
 from tallymark_runtime.randomness import new_random
 from tallymark_store import service as store
 
@@ -85,6 +86,7 @@ async def running(
     clock = SteadyClock(RealClock(), report)
     listen = join_address(settings.host, settings.port)
     async with contextlib.AsyncExitStack() as stack:
+        stack.enter_context(polling(settings.poll_us, clock))
         protection = await stack.enter_async_context(protected(settings))
         monitor = await stack.enter_async_context(monitored(settings, clock, protection.context))
         monitor.readiness.starting(role)
