@@ -7,6 +7,7 @@ from typing import Any
 from unittest import mock
 
 import msgspec
+from msgspec.structs import replace
 
 from tallymark.events import ingesting
 from tallymark.events.unresolved import UnresolvedEvents
@@ -85,7 +86,7 @@ def _mix_receipts_up() -> list[Patch]:
         for number in range(0, len(answers) - 1, 2):
             one, other = answers[number : number + 2]
             if one.kind == other.kind:
-                answers[number : number + 2] = one._replace(body=other.body), other._replace(body=one.body)
+                answers[number : number + 2] = replace(one, body=other.body), replace(other, body=one.body)
         return answers
 
     return [(gateway.Gateway, "take_answers", take_answers)]

@@ -241,7 +241,7 @@ def answer_before_commit() -> list[Patch]:
     def hasty(original: Any) -> Any:
         def prepare(*args: Any, **options: Any) -> Any:
             prepared = original(*args, **options)
-            return None if prepared is None else prepared._replace(commit_offset=0)
+            return None if prepared is None else msgspec.structs.replace(prepared, commit_offset=0)
 
         return prepare
 
@@ -254,7 +254,7 @@ def answer_repeats_before_commit() -> list[Patch]:
 
     def prepare(*args: Any, **options: Any) -> Any:
         prepared = original(*args, **options)
-        return prepared._replace(commit_offset=0) if prepared.item is None else prepared
+        return msgspec.structs.replace(prepared, commit_offset=0) if prepared.item is None else prepared
 
     return [(judge, "prepare", prepare)]
 

@@ -71,6 +71,7 @@ class State(enum.Enum):
 
 
 _CLIENT, _SERVER = Role.CLIENT, Role.SERVER
+_CLOSED: Final = State.CLOSED
 _HTTP_LENGTH: Final = HEADER.unpack(b"HTTP/1.1".ljust(HEADER_BYTES))[
     0
 ]  # where an HTTP answer is read as a header
@@ -295,13 +296,13 @@ class Connection:
                         raise self._poison(f"{type_name(kind)} without a request id")
                     self._refused(data[body_start:stop])
                 append(new(Frame, (kind, flags, request_id, timeout_ms, data[body_start:stop])))
-                if self.state is State.CLOSED:
+                if self.state is _CLOSED:
                     return frames
             else:
                 frame = Frame(kind, flags, request_id, timeout_ms, data[body_start:stop])
                 if self._take(action, frame):
                     append(frame)
-                if self.state is State.CLOSED:
+                if self.state is _CLOSED:
                     return frames
                 actions = self._actions
                 sizes = self._limits

@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
+_OPEN: Final = State.OPEN
+_HELLO: Final = int(FrameType.HELLO)
 _CALL: Final = int(FrameType.CALL)
 _RESULT: Final = int(FrameType.RESULT)
 _ERROR: Final = int(FrameType.ERROR)
@@ -193,10 +195,10 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         """Dispatch frames to the handler."""
         connection = self.connection
         first = frames[0]
-        if first.type == FrameType.HELLO:
+        if first.type == _HELLO:
             self._greet()
             return  # the protocol allows nothing behind HELLO before its answer
-        if connection.state is not State.OPEN:
+        if connection.state is not _OPEN:
             self._refuse_crossed(frames)
             return
         data_plane: list[Frame] = []
@@ -312,7 +314,7 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
             TallymarkError: what would be answered.
         """
         server = self._server
-        if self._held or self.connection.state is not State.OPEN:
+        if self._held or self.connection.state is not _OPEN:
             return None
         if server.access is not None:
             server.access.check(self.caller, call)
@@ -321,7 +323,7 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
     def take_now(self, request: AppendRequest) -> bool:
         """Have the handler take an append of another role of this process; return False where it has to be sent."""
         take, access = self.take_append, self._server.access
-        if take is None or self._held or self.connection.state is not State.OPEN:
+        if take is None or self._held or self.connection.state is not _OPEN:
             return False
         if access is not None and not access.is_open_to(self.caller):
             return False

@@ -67,6 +67,10 @@ class AppendState(enum.Enum):
     DONE = "done"
 
 
+# An enum takes five times as long to find a member by name as a module does.
+QUEUED, SENT, WAITING, DONE = AppendState
+
+
 class Round(msgspec.Struct, eq=False):
     """The appends of one split."""
 
@@ -88,7 +92,7 @@ class Append(msgspec.Struct, eq=False):
     requests: list[Request]  # the requests of these chunks, in the same order
     kind: int  # as of all requests
     round: Round
-    state: AppendState = AppendState.QUEUED
+    state: AppendState = QUEUED
     attempts: int = 0
     failures: int = 0  # of attempts since its partition's leader changed
     has_failed: bool = False  # while a partition has such an append, it counts as failing
@@ -174,7 +178,7 @@ class AppendSender:
             sent: whether the leader may have received the append.
             attempt: the value of `append.attempts` at that attempt; None for the present one.
         """
-        if append.state is not AppendState.SENT or attempt not in {None, append.attempts}:
+        if append.state is not SENT or attempt not in {None, append.attempts}:
             return  # a later attempt is under way, or the append is done: this attempt makes no difference
         self._now_ns = now_ns
         count_in(self.counters.append_failures, error.code)
@@ -195,7 +199,7 @@ class AppendSender:
         config = self.config
         backoff = min(config.retry_ns_min << min(append.failures, 16), config.retry_ns_max)
         append.failures += 1
-        append.state = AppendState.WAITING
+        append.state = WAITING
         self._schedule(append, now_ns + backoff // 2 + int(self._rng.random() * (backoff // 2)))
 
     def leader_changed(self, partition: int, now_ns: int, target: str = "") -> None:
@@ -209,11 +213,11 @@ class AppendSender:
         if not 0 <= partition < self.partition_count:
             return
         for append in self._live[partition]:
-            if append.state is AppendState.WAITING:
+            if append.state is WAITING:
                 append.failures = 0
                 if append.due_ns > now_ns:
                     self._schedule(append, now_ns)
-            elif append.state is AppendState.SENT and append.target != target:
+            elif append.state is SENT and append.target != target:
                 self._schedule(append, max(now_ns, append.sent_ns + self.config.recall_ns))
 
     def _fail_all(self, append: Append, error: WireError, *, not_stored: bool) -> None:
@@ -272,7 +276,7 @@ class AppendSender:
             if not append.has_failed or append.is_given_up:
                 continue
             self._give_up(append)
-            if append.state is AppendState.WAITING:
+            if append.state is WAITING:
                 self._done(append, self._now_ns)
             else:
                 # The append may still be on its way, and keeps its place until that attempt ends.
@@ -296,8 +300,8 @@ class AppendSender:
 
     def _drop(self, append: Append) -> None:
         """Forget a QUEUED append that was taken out of its queue."""
-        assert append.state is AppendState.QUEUED
-        append.state = AppendState.DONE
+        assert append.state is QUEUED
+        append.state = DONE
         self.pending_bytes -= append.size
         self._uncount(append)
 
@@ -306,7 +310,7 @@ class AppendSender:
     def _send(self, append: Append, now_ns: int) -> None:
         append.attempts += 1
         append.sent_ns = now_ns
-        append.state = AppendState.SENT
+        append.state = SENT
         append.due_ns = -1
         requests = append.requests
         last = requests[0].deadline_ns if len(requests) == 1 else max([r.deadline_ns for r in requests])
@@ -319,9 +323,9 @@ class AppendSender:
             due, _, append = heapq.heappop(self._retries)
             if append.due_ns != due:
                 continue
-            if append.state is AppendState.WAITING:
+            if append.state is WAITING:
                 self._send_again(append, now_ns)
-            elif append.state is AppendState.SENT:
+            elif append.state is SENT:
                 self._recall(append, now_ns)
         if now_ns >= self._look_ns:
             self._look(now_ns)
@@ -363,7 +367,7 @@ class AppendSender:
         self._look_ns = now_ns + config.patience_ns // 4
         for partition, live in enumerate(self._live):
             for append in [*live]:  # marking an append as failing may end others
-                if append.state is not AppendState.SENT or now_ns - append.sent_ns < config.patience_ns:
+                if append.state is not SENT or now_ns - append.sent_ns < config.patience_ns:
                     continue
                 if not self._is_slow[partition]:
                     self._make_slow(partition)
@@ -382,7 +386,7 @@ class AppendSender:
 
     def _done(self, append: Append, now_ns: int) -> None:
         """Forget an append that was SENT or WAITING, and send the next of its partition."""
-        assert append.state is AppendState.SENT or append.state is AppendState.WAITING
+        assert append.state is SENT or append.state is WAITING
         partition = append.partition
         self._uncount(append)
         if append.is_given_up:
@@ -391,7 +395,7 @@ class AppendSender:
             self._failing_bytes -= _weight(append)
         if append.has_failed:
             self._failing[partition] -= 1
-        append.state = AppendState.DONE
+        append.state = DONE
         self.pending_bytes -= append.size
         self._is_slow[partition] = self._failing[partition] > 0
         live = self._live[partition]

@@ -20,18 +20,19 @@ from __future__ import annotations
 import heapq
 import random
 from collections import deque
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import google_crc32c
 import msgspec
 
 from tallymark_ingest.append_sender import (
+    DONE,
     HEADER_BYTES,
     NEVER,
+    QUEUED,
     REQUEST_OVERHEAD_BYTES,
     Append,
     AppendSender,
-    AppendState,
     Round,
 )
 from tallymark_ingest.split import (
@@ -99,7 +100,7 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True):
     retry_after_ms: int = 50  # advice to callers that are refused for load
 
 
-class Answer(NamedTuple):
+class Answer(msgspec.Struct, frozen=True):
     """A frame to send to a caller."""
 
     connection: Any
@@ -261,9 +262,9 @@ class Gateway(AppendSender):
 
     def answered(self, append: Append, appended: Appended, now_ns: int) -> None:
         """Take a leader's answer to an append that was sent, at whichever attempt."""
-        if append.state is AppendState.DONE:
+        if append.state is DONE:
             return  # another attempt was answered before
-        assert append.state is not AppendState.QUEUED
+        assert append.state is not QUEUED
         self._now_ns = now_ns
         self.counters.append_ns.observe(now_ns - append.sent_ns)
         partition = append.partition
@@ -353,7 +354,8 @@ class Gateway(AppendSender):
                 self.pending_bytes -= len(body) + 8 * request.events
         round_ = Round(result.part, result.firsts)
         appends = []
-        for partition, data, _, chunks, counts in result.payloads:
+        for payload in result.payloads:
+            partition, data, chunks, counts = payload.partition, payload.data, payload.chunks, payload.counts
             members = [requests[chunk] for chunk in chunks]
             for request, count in zip(members, counts, strict=True):
                 request.left[partition] = count
@@ -447,7 +449,10 @@ class Gateway(AppendSender):
         """Forget a request that is being answered."""
         del self._open[request]
         self.pending_bytes -= REQUEST_OVERHEAD_BYTES
-        if len(self._deadlines) > 2 * len(self._open) + _DEADLINES_MIN:
+        deadlines = self._deadlines
+        while deadlines and deadlines[0][2] not in self._open:  # requests are mostly answered in order
+            heapq.heappop(deadlines)
+        if len(deadlines) > 2 * len(self._open) + _DEADLINES_MIN:
             # Most entries are of answered requests. Dropping these costs a constant for each request.
             self._deadlines = [(r.deadline_ns, tie, r) for tie, r in enumerate(self._open)]
             heapq.heapify(self._deadlines)

@@ -232,12 +232,14 @@ class GatewayServer(HandlerBase):
     def _answer(self) -> None:
         answers = self.core.take_answers()
         if len(answers) == 1:
-            ((connection, *answer),) = answers
-            connection.respond(*answer)
+            (answer,) = answers
+            answer.connection.respond(answer.request_id, answer.kind, answer.body)
             return
         by_connection: dict[ServerConnection, list[tuple[int, int, bytes]]] = {}
-        for connection, request_id, kind, body in answers:
-            by_connection.setdefault(connection, []).append((request_id, kind, body))
+        for answer in answers:
+            by_connection.setdefault(answer.connection, []).append(
+                (answer.request_id, answer.kind, answer.body)
+            )
         for connection, found in by_connection.items():
             connection.respond_all(found)
 

@@ -14,15 +14,17 @@ from __future__ import annotations
 import itertools
 import struct
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import google_crc32c
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.library import NO_MEMORY, core
 from tallymark_protocol import layout as lay
 from tallymark_protocol import limits
+from tallymark_protocol.chunk_sections import packed
 from tallymark_protocol.errors import ErrorCode, RemoteProtocolError
 
 PARTITIONS_MAX: Final = limits.PARTITIONS_MAX
@@ -53,7 +55,7 @@ Parts = npt.NDArray[np.uint16] | bytes
 """The partition of each event of a split."""
 
 
-class Payload(NamedTuple):
+class Payload(msgspec.Struct, frozen=True):
     """One partition's events of a call, and the chunks that they come from."""
 
     partition: int
@@ -64,7 +66,7 @@ class Payload(NamedTuple):
     counts: list[int]  # how many events of each
 
 
-class Split(NamedTuple):
+class Split(msgspec.Struct, frozen=True):
     """The result of a call."""
 
     status: list[int]  # per chunk `payload.OK` or a BAD_ code; those that aren't OK are in no payload
@@ -161,7 +163,7 @@ class Splitter:
         for body in bodies:
             events += min(int.from_bytes(body[12:16], "little"), limits.REQUEST_EVENTS_MAX)
         if size <= _FEW_BYTES_MAX and events <= _FEW_EVENTS_MAX and count <= _FEW_EVENTS_MAX:
-            bounds = None if count == 1 else _bounds_of(bodies).tobytes()
+            bounds = None if count == 1 else _bounds_of(bodies)
             used = core.split_few(self._native.address, data, size, bounds, count)
             if used > 0:  # else the payloads repeat long tables
                 facts = self._facts[:used].tolist()
@@ -196,10 +198,9 @@ def split(bodies: list[bytes], partition_count: int, seed: int = 0) -> Split:
     return Splitter(partition_count, seed).split(bodies)
 
 
-def _bounds_of(bodies: list[bytes]) -> npt.NDArray[np.int64]:
-    bounds = np.zeros(len(bodies) + 1, dtype=np.int64)
-    np.cumsum([len(body) for body in bodies], out=bounds[1:])
-    return bounds
+def _bounds_of(bodies: list[bytes]) -> bytes:
+    """Return where each chunk begins, and where the last one ends, as words of the core."""
+    return packed("q", [0, *itertools.accumulate(map(len, bodies))])
 
 
 class _Room:
@@ -215,11 +216,11 @@ class _Room:
             dtype=np.uint8,
         )
 
-    def split(self, data: bytes, bounds: npt.NDArray[np.int64], partition_count: int, seed: int) -> int:
+    def split(self, data: bytes, bounds: bytes, partition_count: int, seed: int) -> int:
         """Split chunks, with as much room as that needs; return the number of facts, or NO_MEMORY."""
         while True:
             used = core.split_chunks(
-                data, len(data), bounds, len(bounds) - 1, partition_count, seed, self.facts, self.part, self.out,
+                data, len(data), bounds, len(bounds) // 8 - 1, partition_count, seed, self.facts, self.part, self.out,
                 len(self.out),
             )  # fmt: skip
             if used > 0 or used == NO_MEMORY:

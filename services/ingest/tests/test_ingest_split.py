@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from tallymark_ingest import split as split_module
 from tallymark_ingest.split import ROUND_BYTES_MAX, ROUND_EVENTS_MAX, Splitter, sizes_of, split
@@ -238,8 +239,8 @@ def test_few_chunks_are_split_like_many(seed, monkeypatch):
             np.frombuffer(few.part, np.uint16)[: few.firsts[-1]].tolist()
             == many.part[: many.firsts[-1]].tolist()
         )
-        assert [p._replace(data=bytes(p.data)) for p in few.payloads] == [
-            p._replace(data=bytes(p.data)) for p in many.payloads
+        assert [replace(p, data=bytes(p.data)) for p in few.payloads] == [
+            replace(p, data=bytes(p.data)) for p in many.payloads
         ]
         refused += few.status[-1] != payload.OK
     assert refused > 30

@@ -24,6 +24,7 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import google_crc32c
+import msgspec
 import numpy as np
 
 from tallymark_core.library import core
@@ -106,7 +107,7 @@ class ThreadsFactory(Protocol):
         ...
 
 
-class _Waiting(NamedTuple):
+class _Waiting(msgspec.Struct, frozen=True):
     """An answer that waits for a commit."""
 
     offset: int  # everything below has to be committed
@@ -486,8 +487,8 @@ class Appends:
         partition.high_watermark = max(partition.high_watermark, high_watermark)
         waiting = self._waiting[number]
         while waiting and waiting[0].offset <= partition.high_watermark:
-            _, request, answer = waiting.popleft()
-            request.appended(answer)
+            first = waiting.popleft()
+            first.request.appended(first.answer)
         self._store.folding.committed(partition, events)
         if self._store.waiters:
             self._store.notify()

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 import google_crc32c
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
@@ -84,7 +85,8 @@ def count_again(
         verdicts = np.concatenate((verdicts, np.zeros(added, dtype=np.uint8)))
     words = np.frombuffer(entry, dtype=np.uint64).reshape(1, -1)
     chunk = chunk_entries(words, np.array([base + n], dtype=np.int64), base, append_ns)
-    return prepared._replace(
+    return msgspec.structs.replace(
+        prepared,
         commit_offset=base + n + added,
         item=FoldItem(base + n + added, base, append_ns, data, placed, verdicts, None),
         record=[pack_batch_prefix(google_crc32c.value(data), n + added, verdicts, prepared.originals), data],

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
@@ -30,7 +31,7 @@ _HAS_ORIGINAL = (int(Reason.DUPLICATE), int(Reason.CONFLICT))
 Control = MetricRecord | Change | NamesChange | FeatureRecord
 
 
-class FoldItem(NamedTuple):
+class FoldItem(msgspec.Struct, frozen=True):
     """A record on its way from the log's end to the cells."""
 
     end_offset: int
@@ -42,7 +43,7 @@ class FoldItem(NamedTuple):
     control: Control | None  # what the record changes, where it is no event batch
 
 
-class Prepared(NamedTuple):
+class Prepared(msgspec.Struct, frozen=True):
     """What the judge made of a payload. Where `item` is None, nothing is to be appended, and the fields behind it say nothing."""
 
     answer: Appended

@@ -27,6 +27,7 @@ from tallymark_store.fold.rules import VERSION as RULES_VERSION
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replication import wire
 from tallymark_store.replication.effects import (
+    LEADING,
     AppendMembership,
     BeginEpoch,
     Committed,
@@ -57,7 +58,6 @@ _log = logging.getLogger(__name__)
 
 RETRY_NS = 1_000_000_000  # between two attempts to empty a log that has no room for the record
 _TIMER_MIN_S = 0.001
-_LEADING = (Role.STARTING, Role.LEADER)
 _OUTBOX_MAX = 100_000  # messages to one peer in one turn; far more than any turn makes
 
 
@@ -455,7 +455,7 @@ class Replicating:
         grown, self.grown = self.grown, {}
         for number in grown:
             replica = self.replicas.get(number)
-            if replica is not None and replica.role in _LEADING and replica.has_to_tell:
+            if replica is not None and replica.role in LEADING and replica.has_to_tell:
                 self.call(number, replica.appended)
         if self._outbox:
             self.flush_outbox()

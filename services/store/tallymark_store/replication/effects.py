@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from tallymark_store.replication.messages import AnyMessage, Offer, Record
 from tallymark_store.replication.ports import DurableState, Membership
@@ -126,3 +126,7 @@ class Role(enum.Enum):
     STARTING = "starting"  # has a majority; its epoch start is not committed yet
     LEADER = "leader"
     DAMAGED = "damaged"  # counts for nothing until a leader has it begin anew
+
+
+LEADING: Final = (Role.STARTING, Role.LEADER)
+"""The roles in which a replica appends to its log by itself."""

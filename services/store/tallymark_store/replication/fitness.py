@@ -12,7 +12,7 @@ from typing import Any
 
 from tallymark_runtime.clock import Clock
 from tallymark_store.fold.rules import VERSION as RULES_VERSION
-from tallymark_store.replication.effects import Role
+from tallymark_store.replication.effects import LEADING, Role
 from tallymark_store.replication.peer_states import PeerStates, differs, outvoted_by_ns, unfit_to_begin_by_ns
 from tallymark_store.replication.replica import Replica
 from tallymark_store.replication.wire import Standing
@@ -152,7 +152,7 @@ class Fitness:
             return
         self._some_differ = some_differ
         for number, replica in sorted(self._replicas.items()):
-            if replica.role not in (Role.STARTING, Role.LEADER):
+            if replica.role not in LEADING:
                 continue
             fault = self.clock_fault(number)
             if fault:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from tallymark_store.replication import follower, membership_changes, waiting_times
-from tallymark_store.replication.effects import Committed, OfferSnapshot, Role, Serve
+from tallymark_store.replication.effects import LEADING, Committed, OfferSnapshot, Role, Serve
 from tallymark_store.replication.messages import Append, Appended, Mismatch, Promised, Record
 from tallymark_store.replication.progress import Progress
 from tallymark_store.replication.replica_state import ReplicaState, parting_point
 
 _BURST_NS = 250_000_000  # no longer than this a learner's unused rate is saved up
+_PASSIVE = (Role.FOLLOWER, Role.DAMAGED)
 
 _Read = dict[
     int, tuple[list[Record], int]
@@ -20,7 +21,7 @@ _Read = dict[
 
 def appended(replica: ReplicaState, now_ns: int) -> None:
     """Replicate what the driver has appended: events, schemas, an epoch start, a membership."""
-    assert replica.role in (Role.STARTING, Role.LEADER), "only a leader's log grows by itself"
+    assert replica.role in LEADING, "only a leader's log grows by itself"
     if replica.membership_due is not None:
         membership_changes.note_own_membership(replica, now_ns)
     replicate_all(replica, now_ns)
@@ -29,7 +30,7 @@ def appended(replica: ReplicaState, now_ns: int) -> None:
 def synced(replica: ReplicaState, durable_end: int, now_ns: int) -> None:
     """Commit, or acknowledge: everything of this log below `durable_end` is on disk, earlier truncations included."""
     replica.durable_end = durable_end
-    if replica.role in (Role.STARTING, Role.LEADER):
+    if replica.role in LEADING:
         _advance_commit(replica, now_ns)
     elif replica.role is Role.FOLLOWER and min(durable_end, replica.verified_end) > replica.acknowledged_end:
         follower.acknowledge(replica)
@@ -167,7 +168,7 @@ def on_appended(replica: ReplicaState, sender: str, message: Appended, now_ns: i
         _advance_commit(replica, now_ns)
     elif progress.next_offset < replica.log.log_start <= progress.match_end:
         progress.rewind(progress.match_end)  # by a late message it seemed further behind than it is
-    if replica.role in (Role.STARTING, Role.LEADER):
+    if replica.role in LEADING:
         _replicate(replica, progress, now_ns)
         if replica.target == sender:
             membership_changes.consider_hand_over(replica, now_ns)
@@ -269,7 +270,7 @@ def _advance_commit(replica: ReplicaState, now_ns: int) -> None:
 def next_deadline(replica: ReplicaState) -> int:
     """Return when `tick` is due."""
     pace_ns = replica.config.heartbeat_ns // 2
-    if replica.role in (Role.FOLLOWER, Role.DAMAGED):
+    if replica.role in _PASSIVE:
         return min(replica.candidacy_ns, replica.ticked_ns + 4 * pace_ns)
     return min(replica.ticked_ns + pace_ns, replica.announce_due_ns, replica.fetch_due_ns)
 
@@ -288,7 +289,7 @@ def tick_leader(replica: ReplicaState, now_ns: int) -> None:
     membership_changes.note_own_membership(replica, now_ns)
     for progress in list(replica.followers.values()):
         _tick_follower(replica, progress, now_ns)
-        if replica.role not in (Role.STARTING, Role.LEADER):
+        if replica.role not in LEADING:
             return  # a read found damage
     if replica.target:
         membership_changes.consider_hand_over(replica, now_ns)

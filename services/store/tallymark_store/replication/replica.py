@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_store.replication import election, follower, leader, membership_changes, waiting_times
-from tallymark_store.replication.effects import Role
+from tallymark_store.replication.effects import LEADING, Role
 from tallymark_store.replication.messages import (
     Announce,
     AnyMessage,
@@ -101,7 +101,7 @@ class Replica(ReplicaState):
     def tick(self, now_ns: int) -> None:
         """Do what time asks for. Due at `next_deadline()`; earlier and later calls do no harm."""
         self.ticked_ns = now_ns
-        if self.role in (Role.STARTING, Role.LEADER):
+        if self.role in LEADING:
             leader.tick_leader(self, now_ns)
         else:
             election.tick_candidacy(self, now_ns)
@@ -138,7 +138,7 @@ class Replica(ReplicaState):
     def set_wish(self, nodes: tuple[str, ...], now_ns: int) -> None:
         """Note which nodes shall hold the partition, the preferred leader first."""
         self.wish = nodes
-        if self.role in (Role.STARTING, Role.LEADER):
+        if self.role in LEADING:
             membership_changes.update_followers(self, now_ns)
             leader.replicate_all(self, now_ns)
 

@@ -13,6 +13,7 @@ import msgspec
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_store.replication import waiting_times
 from tallymark_store.replication.effects import (
+    LEADING,
     Committed,
     DeleteKey,
     Effect,
@@ -223,7 +224,7 @@ class ReplicaState:
         self.not_before_ns = now_ns + backoff_ns
         self.candidacy_ns = NEVER
         self.forget_leadership()
-        if was in (Role.STARTING, Role.LEADER):
+        if was in LEADING:
             self.effects.append(StepDown(epoch, reason))
         if epoch:
             self.effects.append(DeleteKey(epoch))
