@@ -20,11 +20,11 @@ from tallymark_runtime.disk import BytesLike, DiskError, MemoryDisk
 from tallymark_runtime.objects import MemoryTarget
 from tallymark_store.config import StoreConfig
 from tallymark_store.engine.histories import Histories
+from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import BeginHistory
 from tallymark_store.node import StoreNode
 from tallymark_store.partition.partition import Partition
-from tallymark_store.ports import Ports
 from tallymark_store.wal import Position
 
 from .clients import Connection

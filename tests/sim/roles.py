@@ -22,8 +22,8 @@ from tallymark_protocol.errors import TallymarkError
 from tallymark_query import service as query
 from tallymark_runtime.access import OPEN
 from tallymark_store import service as store
+from tallymark_store.engine.ports import Ports
 from tallymark_store.node import StoreNode
-from tallymark_store.ports import Ports
 
 from .clock import SimClock
 from .coordination import Etcd, SimCoordinator

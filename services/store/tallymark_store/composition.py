@@ -7,7 +7,6 @@ from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tallymark_runtime import reserved_disk
-from tallymark_runtime.catalog import FeatureCatalog, MetricCatalog, SourceCatalog
 from tallymark_runtime.cluster_records import Node
 from tallymark_runtime.lease import LeaseKeeper, LeaseThread
 from tallymark_runtime.zone_data import ZoneKeeper
@@ -30,13 +29,12 @@ from tallymark_store.copies.hosting import Copies
 from tallymark_store.copies.loans import Loans
 from tallymark_store.copies.placement import Placement
 from tallymark_store.copies.snapshots import Snapshots
-from tallymark_store.engine.second_metrics import SecondMetrics
-from tallymark_store.engine.store import Store
+from tallymark_store.engine.ports import Ports
+from tallymark_store.engine.store import Definitions, Store, StoreData
 from tallymark_store.fold.rules import NEVER
 from tallymark_store.opening import Opened
 from tallymark_store.partition.freezing import OwnThreads
 from tallymark_store.partition_news import PartitionNews
-from tallymark_store.ports import Ports
 from tallymark_store.replication.coordination import Coordination
 from tallymark_store.replication.key_requests import KeyRequests
 from tallymark_store.replication.leased_keys import LeasedKeys
@@ -75,11 +73,8 @@ def compose(
     config: StoreConfig,
     ports: Ports,
     opened: Opened,
+    definitions: Definitions,
     *,
-    catalog: MetricCatalog,
-    sources: SourceCatalog,
-    features: FeatureCatalog,
-    second_metrics: SecondMetrics,
     address: str,
     failed: asyncio.Event,
 ) -> StoreParts:
@@ -89,10 +84,7 @@ def compose(
         config: settings.
         ports: the surroundings.
         opened: the data directory.
-        catalog: the metrics.
-        sources: their sources.
-        features: what customers may use.
-        second_metrics: follows from the sources.
+        definitions: the metrics and features.
         address: "host:port" by which others reach this store.
         failed: set when the log has failed.
     """
@@ -101,35 +93,19 @@ def compose(
     checkpoints = opened.disk.at("checkpoints")
     id_bytes = memory_budget.ids_of(config.memory_bytes)
 
-    def new_id() -> str:
-        return f"{ports.rng.getrandbits(128):032x}"
-
     pins = Pins()
     manifests = Manifests(checkpoints, recovered.partitions, recovered.manifests, pins, offload)
     requests = KeyRequests()
     snapshots: Snapshots  # made below: the store and `snapshots` need each other
     store = Store(
-        wal=recovered.wal,
-        partitions=recovered.partitions,
-        catalog=catalog,
-        features=features,
-        second_metrics=second_metrics,
-        clock=clock,
-        identity=identity,
-        config=replica_config(config),
-        file=opened.file,
-        transport=ports.transport,
+        StoreData(identity, recovered.wal, recovered.partitions, opened.file, opened.histories),
+        definitions,
+        ports,
+        replica_config(config),
         keys=requests,
-        histories=opened.histories,
-        new_copy_id=new_id,
-        pause_reading=ports.pause_reading,
         checkpoints=manifests,
         snapshots=lambda: snapshots,
-        report=ports.report,
         stopped=failed,
-        threads=ports.threads,
-        offload=offload,
-        aside=ports.aside,
     )
     news = PartitionNews(store, requests, node_id=config.node_id)
     coordination = Coordination(
@@ -151,7 +127,7 @@ def compose(
             knows_features=True,
             knows_sources_first=True,
         ),
-        sources=sources,
+        sources=definitions.sources,
         lease=lease,
         requests=requests,
         news=news,
@@ -179,10 +155,10 @@ def compose(
         manifests,
         snapshots,
         node_id=config.node_id,
-        new_copy_id=new_id,
+        new_copy_id=ports.new_id,
         report=ports.report,
     )
-    backups = Backups(store, opened.disk, loans, archiver=archiver, new_token=new_id, offload=offload)
+    backups = Backups(store, opened.disk, loans, archiver=archiver, new_token=ports.new_id, offload=offload)
     spilling = Spilling(
         store.partitions,
         checkpoints,
@@ -213,7 +189,7 @@ def compose(
     read_threads = None if ports.aside is not None else OwnThreads(_READ_THREADS, "reads")
     reads = PartitionReads(
         store,
-        catalog,
+        definitions.metrics,
         clock,
         archiver=archiver,
         offload=offload,
@@ -243,7 +219,7 @@ def compose(
         checkpointer=checkpointer,
         calls=Calls(
             store,
-            ReadCalls(store, reads, catalog, clock, lease),
+            ReadCalls(store, reads, definitions.metrics, clock, lease),
             NameCalls(
                 store,
                 lease,
@@ -253,7 +229,7 @@ def compose(
             ),
             StatusCalls(store, checkpointer, pins, node_id=config.node_id, offload=offload),
             backups,
-            sources,
+            definitions.sources,
             EntitlementCalls(store, lease),
             WithdrawalCalls(store, ports.rng),
         ),

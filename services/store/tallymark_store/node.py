@@ -17,11 +17,11 @@ from tallymark_runtime.catalog import FeatureCatalog, MetricCatalog, SourceCatal
 from tallymark_store import memory_budget
 from tallymark_store.composition import StoreParts, compose, running_work
 from tallymark_store.config import StoreConfig
+from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.second_metrics import SecondMetrics
-from tallymark_store.engine.store import Store
+from tallymark_store.engine.store import Definitions, Store
 from tallymark_store.hand_over import hand_over
 from tallymark_store.opening import Opened, check_revision, open_data
-from tallymark_store.ports import Ports
 from tallymark_store.replication.background import Background
 
 _START_S: Final = 30.0  # a store that has the only copies leads them by then, or does not start
@@ -82,17 +82,8 @@ class StoreNode:
             )
         opened = self._opened = await open_data(config, ports)
         await asyncio.gather(self.catalog.start(), self.sources.start(), self.features.start())
-        parts = self.parts = compose(
-            config,
-            ports,
-            opened,
-            catalog=self.catalog,
-            sources=self.sources,
-            features=self.features,
-            second_metrics=self._second_metrics,
-            address=address,
-            failed=self.failed,
-        )
+        definitions = Definitions(self.catalog, self.sources, self.features, self._second_metrics)
+        parts = self.parts = compose(config, ports, opened, definitions, address=address, failed=self.failed)
         parts.copies.adopt(opened.foundings, opened.outdated)
         await check_revision(ports.coordinator, parts.store.partitions.values())
         if parts.archiver is not None:

@@ -24,10 +24,10 @@ from tallymark_store.cluster_id_file import check_cluster
 from tallymark_store.config import StoreConfig
 from tallymark_store.copies.hosting import checkpointed_memberships
 from tallymark_store.engine.histories import Histories
+from tallymark_store.engine.ports import Ports
 from tallymark_store.lives import begin_life
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition_news import seen_revision
-from tallymark_store.ports import Ports
 from tallymark_store.replication.coordination import founding_of
 from tallymark_store.replication.driver import Identity
 from tallymark_store.replication.ports import Member, Membership
@@ -67,7 +67,7 @@ async def open_data(config: StoreConfig, ports: Ports) -> Opened:
     """
     wanted = Cluster(
         config.partition_count,
-        cluster_id=f"{ports.rng.getrandbits(128):032x}",
+        cluster_id=ports.new_id(),
         dedup_window_ns=config.dedup_window_ns,
     )
     cluster = await establish_cluster(ports.coordinator, wanted)

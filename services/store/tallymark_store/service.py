@@ -34,9 +34,9 @@ from tallymark_runtime.coordinator import Coordinator, CoordinatorService
 from tallymark_runtime.disk import Disk
 from tallymark_runtime.transport import FrameServer, HandlerBase, ServerConnection
 from tallymark_store.config import StoreConfig
+from tallymark_store.engine.ports import Ports
 from tallymark_store.node import StoreNode
 from tallymark_store.partition.freezing import OwnThreads
-from tallymark_store.ports import Ports
 from tallymark_store.replication.links import Peers
 from tallymark_store.wal import WalThreads
 

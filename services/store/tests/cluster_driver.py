@@ -32,8 +32,8 @@ from tallymark_runtime.cluster_records import metric_key
 from tallymark_runtime.coordinator import MemoryCoordinator
 from tallymark_runtime.disk import BytesLike, Disk, MemoryDisk
 from tallymark_store.config import StoreConfig
+from tallymark_store.engine.ports import Ports
 from tallymark_store.node import StoreNode
-from tallymark_store.ports import Ports
 from tallymark_store.replication.effects import Role
 from tallymark_store.wal import WalConfig
 

@@ -31,7 +31,8 @@ from tallymark_store.archive.reading import ReaderMemory
 from tallymark_store.archive.snapshot_archives import SnapshotArchives
 from tallymark_store.archive.threads import StoreClosingError, Threads
 from tallymark_store.engine.disk_room import Room
-from tallymark_store.engine.store import Offload, Store
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
 
 _log = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tallymark_protocol.errors import ErrorCode, UnavailableError
-from tallymark_store.engine.store import Offload
+from tallymark_store.engine.ports import Offload
 from tallymark_store.partition.freezing import to_the_end
 
 

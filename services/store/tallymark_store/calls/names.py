@@ -21,7 +21,8 @@ from tallymark_protocol.messages import (
     StoreNames,
 )
 from tallymark_runtime.lease import LeaseKeeper
-from tallymark_store.engine.store import Offload, Store
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import NAMES
 from tallymark_store.partition.account_names import NamesChange, listed
 from tallymark_store.partition.partition import Partition

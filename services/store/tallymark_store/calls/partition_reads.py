@@ -30,7 +30,8 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.periods import period_of
 from tallymark_runtime.catalog import MetricCatalog
 from tallymark_runtime.clock import Clock
-from tallymark_store.engine.store import Offload, Store
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold
 from tallymark_store.fold.parts import counting
 from tallymark_store.partition.named_records import with_names

@@ -14,7 +14,8 @@ from tallymark_store.calls.reads import refuse_damaged
 from tallymark_store.checkpoints.checkpointer import Checkpointer
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.engine.folding import replay
-from tallymark_store.engine.store import Offload, Store
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.fold.rules import EndRestore
 from tallymark_store.partition.partition import Partition, joined_digest

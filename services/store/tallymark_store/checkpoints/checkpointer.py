@@ -22,7 +22,8 @@ from tallymark_store.checkpoints.partition_checkpoint import PartitionCheckpoint
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.recycling import Recycler
 from tallymark_store.checkpoints.turns import Standing, due
-from tallymark_store.engine.store import Offload, Store
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
 
 if TYPE_CHECKING:

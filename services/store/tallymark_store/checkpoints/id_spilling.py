@@ -14,7 +14,8 @@ from tallymark_store.checkpoints.id_budget import IdBudget
 from tallymark_store.checkpoints.id_damage import IdDamage
 from tallymark_store.checkpoints.id_files import id_counts, open_ids
 from tallymark_store.checkpoints.manifests import Manifests
-from tallymark_store.engine.store import Offload, Store
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
 from tallymark_store.partition.dedup.id_index import SHARD_COUNT
 from tallymark_store.partition.partition import Partition
 

@@ -15,7 +15,7 @@ from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.checkpoints import checkpoint, incoming_checkpoint
 from tallymark_store.checkpoints.pins import Pins
-from tallymark_store.engine.store import Offload
+from tallymark_store.engine.ports import Offload
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.freezing import to_the_end
 from tallymark_store.partition.partition import Partition

@@ -26,7 +26,8 @@ from tallymark_store.checkpoints.checkpoint_contents import judge_parts, totals_
 from tallymark_store.checkpoints.id_spilling import IdSpilling
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.snapshot_publishing import publish_late
-from tallymark_store.engine.store import Offload, Store
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold
 from tallymark_store.fold.snapshots import snapshot_of
 from tallymark_store.partition.dedup.id_file import ENTRY_DTYPE

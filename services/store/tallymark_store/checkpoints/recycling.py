@@ -16,7 +16,8 @@ from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints import wal_start
 from tallymark_store.checkpoints.checkpoint import Manifest
 from tallymark_store.checkpoints.pins import Pins
-from tallymark_store.engine.store import Offload, Store
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
 from tallymark_store.wal import PartitionIndex
 
 if TYPE_CHECKING:

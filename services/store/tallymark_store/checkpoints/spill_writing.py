@@ -15,7 +15,7 @@ from tallymark_store.checkpoints.checkpoint import alerts_name, cells_name
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.spilled_files import write_alerts, write_cells
 from tallymark_store.engine.disk_room import Room
-from tallymark_store.engine.store import Offload
+from tallymark_store.engine.ports import Offload
 from tallymark_store.fold.alert_files import AlertFile
 from tallymark_store.fold.unit_files import SpilledFile
 from tallymark_store.partition.folder import folder

@@ -27,7 +27,7 @@ from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.spill_merging import SpillMerger
 from tallymark_store.checkpoints.spill_writing import SpillWriter
-from tallymark_store.engine.store import Offload
+from tallymark_store.engine.ports import Offload
 from tallymark_store.fold import cold_units
 from tallymark_store.fold.alert_files import in_pieces
 from tallymark_store.fold.thresholds import ALERT_BYTES

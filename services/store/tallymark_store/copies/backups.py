@@ -35,7 +35,8 @@ from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_store.archive import manifest as archives
 from tallymark_store.copies.loans import LentFile, Loan, Loans, Terms, archived
 from tallymark_store.copies.packed_records import pack_record
-from tallymark_store.engine.store import Offload, Store
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
 from tallymark_store.partition.folder import folder
 from tallymark_store.wal import DamagedError
 

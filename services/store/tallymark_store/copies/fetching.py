@@ -22,7 +22,8 @@ from tallymark_store.checkpoints.incoming_checkpoint import incoming_name
 from tallymark_store.copies.sending import PIECE_BYTES, TERMS
 from tallymark_store.copies.transfers import GivenUpError, Transfer, piece_count
 from tallymark_store.engine.disk_room import Room
-from tallymark_store.engine.store import Offload, Store
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
 from tallymark_store.replication.messages import Ask
 from tallymark_store.replication.ports import ReplicaConfig
 

@@ -28,7 +28,8 @@ from tallymark_store.checkpoints.restoring import restore
 from tallymark_store.checkpoints.snapshot_publishing import publish_late, publish_snapshot
 from tallymark_store.checkpoints.soundness import check_files
 from tallymark_store.copies.transfers import GivenUpError, Transfer
-from tallymark_store.engine.store import Offload, Store
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replication.ports import Member, Membership
 

@@ -23,7 +23,8 @@ from tallymark_store.checkpoints.incoming_checkpoint import measure
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.soundness import check_files, damage_in_use
-from tallymark_store.engine.store import Offload, Store
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.wal import DamagedError

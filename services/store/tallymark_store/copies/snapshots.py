@@ -25,7 +25,8 @@ from tallymark_store.copies.installing import Installer
 from tallymark_store.copies.loans import Loans
 from tallymark_store.copies.sending import Sending
 from tallymark_store.copies.transfers import GivenUpError, Transfer
-from tallymark_store.engine.store import Offload, Store
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
 from tallymark_store.replication.background import Background
 from tallymark_store.replication.messages import Ask, Offer, Piece
 from tallymark_store.replication.ports import ReplicaConfig

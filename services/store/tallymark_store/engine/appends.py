@@ -20,8 +20,8 @@ import asyncio
 import functools
 import logging
 from collections import defaultdict, deque
-from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import google_crc32c
 import msgspec
@@ -57,12 +57,13 @@ from tallymark_store.partition.dedup import IdFileError
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints, LoggedVerdicts, Prepared, as_array
 from tallymark_store.partition.reused_ids import NewUsage, merged, new_usage
-from tallymark_store.wal import DamagedError, Group, PartitionIndex, RecordKind, RecordMeta, Wal
+from tallymark_store.wal import DamagedError, Group, PartitionIndex, RecordKind, RecordMeta
 from tallymark_store.wal.format import batch_bytes_max, parse_batch
 
 if TYPE_CHECKING:
     from tallymark_protocol.frames import Frame
-    from tallymark_store.engine.store import Offload, Store
+    from tallymark_store.engine.ports import Offload, ThreadsFactory
+    from tallymark_store.engine.store import Store
 
 _log = logging.getLogger(__name__)
 
@@ -79,32 +80,6 @@ _DEPOSED = WireError(
     True,
     "this store stopped leading the partition before the events were committed: send the same bytes to the leader",
 )
-
-
-class Threads(Protocol):
-    """What writes and syncs the log: `WalThreads`, or a simulation of it."""
-
-    def start(self) -> None:
-        """Begin."""
-        ...
-
-    def wake(self) -> None:
-        """Sync what was appended."""
-        ...
-
-    def close(self) -> None:
-        """Sync what was accepted, mark the log, end."""
-        ...
-
-
-class ThreadsFactory(Protocol):
-    """Makes them."""
-
-    def __call__(
-        self, wal: Wal, *, on_synced: Callable[[Group], None], on_failed: Callable[[BaseException], None]
-    ) -> Threads:
-        """Both callbacks may be called in any thread."""
-        ...
 
 
 class _Waiting(msgspec.Struct, frozen=True):

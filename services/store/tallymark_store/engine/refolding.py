@@ -24,7 +24,8 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
 
 if TYPE_CHECKING:
-    from tallymark_store.engine.store import Offload, Store
+    from tallymark_store.engine.ports import Offload
+    from tallymark_store.engine.store import Store
 
 _log = logging.getLogger(__name__)
 

@@ -12,18 +12,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
-from typing import Any, Protocol
+from collections.abc import Callable
+from typing import NamedTuple, Protocol
 
 from tallymark_protocol.errors import BackpressureError, ErrorCode, UnavailableError, WireError, to_wire
 from tallymark_protocol.schema import MetricRecord
-from tallymark_runtime.catalog import FeatureCatalog, MetricCatalog
-from tallymark_runtime.clock import Clock
+from tallymark_runtime.catalog import FeatureCatalog, MetricCatalog, SourceCatalog
 from tallymark_store.engine.alert_tail import Tail
-from tallymark_store.engine.appends import Appends, ThreadsFactory
+from tallymark_store.engine.appends import Appends
 from tallymark_store.engine.control_records import ControlRecords
 from tallymark_store.engine.folding import Folding
 from tallymark_store.engine.histories import Histories
+from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.refolding import Refolding
 from tallymark_store.engine.second_metrics import SecondMetrics
 from tallymark_store.engine.store_counters import StoreCounters
@@ -36,8 +36,7 @@ from tallymark_store.replication.key_requests import KeyRequests
 from tallymark_store.replication.ports import Membership, ReplicaConfig
 from tallymark_store.replication.promises import ReplicasFile
 from tallymark_store.replication.replica import Replica
-from tallymark_store.replication.wire import Transport
-from tallymark_store.wal import DamagedError, Position, Wal, WalThreads
+from tallymark_store.wal import DamagedError, Position, Wal
 
 _log = logging.getLogger(__name__)
 
@@ -46,7 +45,6 @@ WAY_OUT = (
     "what is on the disk was left as it is. A partition with copies on other stores is brought back by them, by itself; where this is "
     "the only copy, restore the data directory as a whole from a backup. Until then the partition is refused"
 )
-Offload = Callable[..., Awaitable[Any]]  # runs a function that waits for the disk; `asyncio.to_thread`
 
 
 class Checkpoints(Protocol):
@@ -61,93 +59,86 @@ class Checkpoints(Protocol):
         ...
 
 
+class StoreData(NamedTuple):
+    """A store's data directory, as a start has recovered it (see `checkpoints.recovery`)."""
+
+    identity: Identity
+    wal: Wal
+    partitions: dict[int, Partition]  # by number
+    file: ReplicasFile  # the promises that the replicas must not forget
+    histories: Histories  # says with which record a leadership has to begin
+
+
+class Definitions(NamedTuple):
+    """The metrics and features, which a store follows from the coordinator."""
+
+    metrics: MetricCatalog
+    sources: SourceCatalog
+    features: FeatureCatalog
+    second_metrics: SecondMetrics  # follows from the sources
+
+
 class Store:
     """The partitions of one process and their log.
 
     Args:
-        wal: the recovered log.
-        partitions: the partitions by number, recovered (see `checkpoints.recovery`).
-        catalog: the metrics as the coordinator has them.
-        features: the features as the coordinator has them.
-        clock: stamps appends, and is what replicas' time runs on.
-        identity: who this store is.
+        data: the log and the partitions.
+        definitions: the metrics and features.
+        ports: the surroundings.
         config: of the replicas.
-        file: what the replicas must not forget.
-        transport: to the other stores.
         keys: takes requests for leader keys.
-        histories: says with which record a leadership has to begin.
-        new_copy_id: gives random ids.
-        pause_reading: called with True when the backlog is too large, with False when it has shrunk.
         checkpoints: discards the checkpoints of copies that begin anew.
-        snapshots: returns what sends and installs snapshots; called once the store runs, as that needs the store.
-        report: takes sentences for the operator.
+        snapshots: returns the sender and installer of snapshots; called once the store runs, as that object needs the store.
         stopped: set when the log has failed: the process must end.
-        threads: makes what syncs the log (see `appends`).
-        offload: runs functions that wait for the disk.
-        aside: runs functions that read held totals (`partition.freezing`); None: in threads of the store's own.
     """
 
     def __init__(
         self,
-        *,
-        wal: Wal,
-        partitions: dict[int, Partition],
-        catalog: MetricCatalog,
-        features: FeatureCatalog,
-        second_metrics: SecondMetrics,
-        clock: Clock,
-        identity: Identity,
+        data: StoreData,
+        definitions: Definitions,
+        ports: Ports,
         config: ReplicaConfig,
-        file: ReplicasFile,
-        transport: Transport,
+        *,
         keys: KeyRequests,
-        histories: Histories,
-        new_copy_id: Callable[[], str],
-        pause_reading: Callable[[bool], None],
         checkpoints: Checkpoints,
         snapshots: Callable[[], SnapshotPort],
-        report: Callable[[str], None],
         stopped: asyncio.Event,
-        threads: ThreadsFactory = WalThreads,
-        offload: Offload = asyncio.to_thread,
-        aside: Offload | None = None,
     ) -> None:
-        self.wal = wal
-        self.partitions = partitions
-        self.catalog = catalog
-        self.features = features
-        self.second_metrics = second_metrics
-        self.clock = clock
+        self.wal = wal = data.wal
+        self.partitions = partitions = data.partitions
+        self.catalog = definitions.metrics
+        self.features = definitions.features
+        self.second_metrics = definitions.second_metrics
+        self.clock = clock = ports.clock
         self.stopped = stopped
-        self.generations: dict[
-            int, int
-        ] = {}  # by partition: how often a leadership, or a copy, has ended here
+        # By partition: how often a leadership, or a copy, has ended here.
+        self.generations: dict[int, int] = {}
         self.crowded = ""  # why no events are taken, as there is no memory for them; "" while they are
         self.counters = StoreCounters()
-        self._histories = histories
-        self._offload = offload
+        self._histories = data.histories
+        self._offload = ports.offload
         self._config = config
         self._loop = asyncio.get_running_loop()
         self._checkpoints = checkpoints
         self._snapshots = snapshots
-        self._report = report
+        self._report = ports.report
         self._halted = False
         self.waiters: list[asyncio.Future[None]] = []  # for the next sync or commit
-        self.appends = Appends(self, threads)
+        self.appends = Appends(self, ports.threads)
         self.control_records = ControlRecords(self)
         self.replicating = Replicating(
             wal,
             partitions,
             clock,
-            identity=identity,
+            identity=data.identity,
             config=config,
-            file=file,
-            transport=transport,
+            file=data.file,
+            transport=ports.transport,
             keys=keys,
             leadership=self,
             commits=self.appends,
             snapshots=snapshots,
-            new_copy_id=new_copy_id,
+            new_copy_id=ports.new_id,
         )
         self.replicas = self.replicating.replicas  # by partition; those with a copy here
         self._hold_threads = OwnThreads(HOLDS_MAX, "totals")
@@ -156,14 +147,14 @@ class Store:
             wal,
             partitions,
             clock,
-            pause_reading=pause_reading,
+            pause_reading=ports.pause_reading,
             on_damage=self.refuse,
             on_failed=self.log_failed,
             on_folded=self.tail.folded,
             watched=self.tail.watching,
-            aside=self._hold_threads if aside is None else aside,
+            aside=self._hold_threads if ports.aside is None else ports.aside,
         )
-        self.refolding = Refolding(self, checkpoints.withdraw, offload)
+        self.refolding = Refolding(self, checkpoints.withdraw, ports.offload)
 
     # ------------------------------------------------------------ requests
 

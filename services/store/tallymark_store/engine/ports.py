@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from typing import Any, Protocol
 
 import msgspec
 
@@ -12,11 +13,37 @@ from tallymark_runtime.clock import Clock
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.disk import Disk
 from tallymark_runtime.objects import Target, open_target
-from tallymark_store.engine.appends import ThreadsFactory
 from tallymark_store.engine.histories import Histories
-from tallymark_store.engine.store import Offload
 from tallymark_store.replication.wire import Transport
-from tallymark_store.wal import WalThreads
+from tallymark_store.wal import Group, Wal, WalThreads
+
+Offload = Callable[..., Awaitable[Any]]  # runs a function that waits for the disk; `asyncio.to_thread`
+
+
+class Threads(Protocol):
+    """The threads that write and sync the log: `WalThreads`, or a simulation of it."""
+
+    def start(self) -> None:
+        """Begin."""
+        ...
+
+    def wake(self) -> None:
+        """Sync what was appended."""
+        ...
+
+    def close(self) -> None:
+        """Sync what was accepted, mark the log, end."""
+        ...
+
+
+class ThreadsFactory(Protocol):
+    """Makes a log's threads."""
+
+    def __call__(
+        self, wal: Wal, *, on_synced: Callable[[Group], None], on_failed: Callable[[BaseException], None]
+    ) -> Threads:
+        """Both callbacks may be called in any thread."""
+        ...
 
 
 class Ports(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,3 +68,7 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     histories: Callable[..., Histories] = Histories  # makes the object that tells where a history begins
     recovery_threads: int = 1  # load partitions side by side
     hosts_coordinator: bool = False  # whether the coordinator's state lies in the same data directory
+
+    def new_id(self) -> str:
+        """Return a random id of 128 bits."""
+        return f"{self.rng.getrandbits(128):032x}"
