@@ -7,10 +7,10 @@ to every caller with a key, so a new message can't be forgotten.
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from tallymark_protocol.errors import NotAllowedError
+from tallymark_protocol.errors import NotAllowedError, TallymarkError
 from tallymark_protocol.features import GRANTS_PREFIX, grants_metric
 from tallymark_protocol.loads import is_part, part_prefix
 from tallymark_protocol.messages import (
@@ -315,7 +315,39 @@ def check_metrics(grants: Grants, codes: Iterable[str]) -> None:
                 if not any(code.startswith(part_prefix(metric)) for metric in grants.metrics):
                     raise NotAllowedError("the key is bound to other metrics than that of the load")
             elif code not in grants.metrics:
-                raise NotAllowedError(f"the key is bound to other metrics than {code!r:.80}")
+                raise NotAllowedError(
+                    f"the key is bound to other metrics than {code!r:.80}", details={"metrics": [code]}
+                )
+
+
+def near_hint(near: Sequence[str]) -> str:
+    """Return the end of an error's message that suggests codes. The error has them in its detail `near`."""
+    return f"; did you mean {' or '.join(map(repr, near))}?" if near else ""
+
+
+def hide_others(error: TallymarkError, covered: frozenset[str] | None, said: bytes = b"") -> None:
+    """Take the metrics and features out of an error that the caller's key doesn't cover.
+
+    An error whose message quotes codes that its request may not have named lists them in its details: `metrics`, `features`, or
+    `near` for those of `near_hint`.
+
+    Args:
+        error: on its way to the caller.
+        covered: the only metrics that the key covers; None: all.
+        said: the request, where the error may quote it: the caller's own words stay.
+    """
+    if covered is None:
+        return
+    details = error.details
+    if near := details.get("near"):
+        details["near"] = [code for code in near if code in covered]
+        error.message = error.message.replace(near_hint(near), near_hint(details["near"]))
+    for code in details.pop("metrics", ()):
+        if code not in covered and code.encode() not in said:
+            error.message = error.message.replace(repr(code), "another metric")
+    for code in details.pop("features", ()):
+        if grants_metric(code) not in covered:
+            error.message = error.message.replace(f"the feature {code!r}", "another feature")
 
 
 def _check_accounts(grants: Grants, call: Call) -> None:

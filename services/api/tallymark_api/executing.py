@@ -132,9 +132,8 @@ class Executor:
             covered = call.grants.metrics
             if covered is None:
                 raise
-            found = problem_of(error)
             said = unquote(request.rel_url.raw_path_qs).encode() + call.body
-            raise ProblemError(without_others(found, covered, said, self._metrics.has)) from error
+            raise ProblemError(without_others(error, covered, said, self._metrics.has)) from error
 
     @contextlib.contextmanager
     def _counted(self) -> Iterator[Callable[[int], None]]:

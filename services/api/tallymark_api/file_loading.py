@@ -147,7 +147,9 @@ def _found(read: _Read | CloudFile, wanted: FileToRead) -> FileRead:
         raise InvalidRequestError("the file has too many accounts for a key that is bound to some")
     if isinstance(read, CloudFile):
         if wanted.params.load is not None:
-            check_loads(read.schemas[code] for code in read.look.metrics)
+            # A key that doesn't cover one of the metrics is refused for that, and learns nothing of the metric.
+            covered = [code for code in read.look.metrics if wanted.covered is None or code in wanted.covered]
+            check_loads(read.schemas[code] for code in covered)
         look = FileLook(None, "subject", "time", "id", {}, **_looked(read.look, read.schemas))
         return FileRead(look, accounts, [], [*read.look.metrics])
     metrics = [measure.metric for measure in read.plan.mapping.measures if measure.metric]

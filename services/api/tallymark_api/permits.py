@@ -6,13 +6,11 @@ The service asks `check_rights` before it reads a body, and `check` before a rou
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Sequence
-from typing import Final
 
 import msgspec
 
-from tallymark_api.problems import Problem
+from tallymark_api.problems import Problem, ProblemError, problem_of
 from tallymark_api.routes import Call, Need, Permit, Surroundings
 from tallymark_protocol.access import (
     EVERYTHING,
@@ -22,10 +20,9 @@ from tallymark_protocol.access import (
     check_metrics,
     check_right,
     check_shown,
+    hide_others,
 )
-from tallymark_protocol.errors import NotAllowedError
-
-_QUOTED_CODE: Final = re.compile(r"'([a-zA-Z0-9_.:-]{1,64})'")
+from tallymark_protocol.errors import NotAllowedError, TallymarkError
 
 
 def check_rights(grants: Grants, permit: Permit) -> None:
@@ -83,26 +80,27 @@ async def _check_accounts(around: Surroundings, grants: Grants, need: Need, code
 
 
 def without_others(
-    found: Problem, covered: frozenset[str], said: bytes, is_metric: Callable[[str], bool]
+    error: TallymarkError | ProblemError,
+    covered: frozenset[str],
+    said: bytes,
+    is_metric: Callable[[str], bool],
 ) -> Problem:
-    """Return a problem that names no metric but the covered ones, and those that the caller has `said` itself.
+    """Return the problem of an error, with no metric but the covered ones, and those that the caller has `said` itself.
 
     The role makes its calls as a node, and nodes are told everything.
     """
-
-    def is_shown(code: str) -> bool:
-        return code in covered or code.encode() in said or not is_metric(code)
-
-    def shown(text: str) -> str:
-        return _QUOTED_CODE.sub(lambda code: code[0] if is_shown(code[1]) else "another metric", text)
-
-    found = msgspec.structs.replace(found, detail=shown(found.detail))
+    if isinstance(error, TallymarkError):
+        hide_others(error, covered, said)
+    found = problem_of(error)
     if isinstance(found.events, msgspec.UnsetType):
         return found
     # An event that is missing from another metric is missing from the covered metric whose events that one counts.
     events = [
-        msgspec.structs.replace(event, detail=shown(event.detail))
+        event
         for event in found.events
-        if event.metric is None or is_shown(event.metric)
+        if event.metric is None
+        or event.metric in covered
+        or event.metric.encode() in said
+        or not is_metric(event.metric)
     ]
     return msgspec.structs.replace(found, events=events)

@@ -18,7 +18,7 @@ from tallymark_ingest.key_admin import KEY_CALLS, KeyAdmin
 from tallymark_ingest.load_admin import LOAD_CALLS, LoadAdmin
 from tallymark_ingest.metrics_admin import MetricsAdmin
 from tallymark_ingest.withdrawing import withdraw
-from tallymark_protocol.access import EVERYTHING, Grants
+from tallymark_protocol.access import EVERYTHING, Grants, hide_others
 from tallymark_protocol.errors import (
     InvalidRequestError,
     TallymarkError,
@@ -116,6 +116,14 @@ class GatewayCalls:
 
     async def answer(self, connection: ServerConnection, call: Call) -> Message | None:
         """Answer a call; return None if a gateway has no answer to it."""
+        covered = self._grants(connection).metrics
+        try:
+            return await self._answer(connection, call)
+        except TallymarkError as error:
+            hide_others(error, covered)
+            raise
+
+    async def _answer(self, connection: ServerConnection, call: Call) -> Message | None:
         if isinstance(call, ACCOUNT_CALLS):
             return await self._accounts.answer(call)
         if isinstance(call, MetricCreate | MetricUpdate | MetricDelete | MetricList):

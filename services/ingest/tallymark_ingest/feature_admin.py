@@ -226,6 +226,7 @@ class FeatureAdmin:
                     raise InvalidRequestError(
                         f"the metric {draw.metric!r} draws on the feature {other.code!r} already",
                         code=ErrorCode.INVALID_SCHEMA,
+                        details={"features": [other.code]},
                     )
             read = await self._coordinator.txn(
                 [],
@@ -259,6 +260,7 @@ async def check_not_drawn(coordinator: Coordinator, code: str) -> None:
             raise InvalidRequestError(
                 f"the feature {feature.code!r} needs the metric {code!r}: change or delete the feature first",
                 code=ErrorCode.INVALID_SCHEMA,
+                details={"features": [feature.code]},
             )
 
 

@@ -24,7 +24,10 @@ def check_counting(schema: MetricSchema, counted: MetricSchema) -> None:
     """
     pair = f"{schema.code!r} can't count the events of {counted.code!r}"
     if counted.source is not None and counted.source.metric:
-        raise _invalid(f"{pair}, which counts those of {counted.source.metric!r}: name that metric")
+        raise _invalid(
+            f"{pair}, which counts those of {counted.source.metric!r}: name that metric",
+            [counted.source.metric],
+        )
     if not _takes_values_of(schema, counted):
         raise _invalid(
             f"{pair}: a {schema.agg_type.name} metric takes other values than {counted.agg_type.name}"
@@ -41,31 +44,23 @@ def check_counting(schema: MetricSchema, counted: MetricSchema) -> None:
             raise _invalid(f"{pair}: where periods are sealed, {field} must be the same")
 
 
-def check_counted(
-    old: MetricSchema,
-    new: MetricSchema | None,
-    counting: Sequence[MetricSchema],
-    shown: frozenset[str] | None = None,
-) -> None:
+def check_counted(old: MetricSchema, new: MetricSchema | None, counting: Sequence[MetricSchema]) -> None:
     """Check a change of a metric whose events other metrics count, `counting`. `new` is None where it is to be deleted.
-
-    The error names no metric but those in `shown`, if it isn't None.
 
     Raises:
         InvalidRequestError: their totals would come apart.
     """
     if not counting:
         return
-    names = (
-        ", ".join(repr(one.code) for one in counting if shown is None or one.code in shown)
-        or "another metric"
-    )
+    codes = [one.code for one in counting]
+    names = ", ".join(map(repr, codes))
     if new is None:
         those = "that metric" if len(counting) == 1 else "those metrics"
-        raise _invalid(f"the events of {old.code!r} count for {names} as well: delete {those} first")
+        raise _invalid(f"the events of {old.code!r} count for {names} as well: delete {those} first", codes)
     if new.source is not None and new.source.metric:
         raise _invalid(
-            f"the events of {old.code!r} count for {names}: it can't count those of a third metric itself"
+            f"the events of {old.code!r} count for {names}: it can't count those of a third metric itself",
+            codes,
         )
 
 
@@ -94,5 +89,8 @@ def _decimals(schema: MetricSchema) -> str:
     return "no decimals" if schema.decimals is None else f"{schema.decimals} decimals"
 
 
-def _invalid(message: str) -> InvalidRequestError:
-    return InvalidRequestError(message, code=ErrorCode.INVALID_SCHEMA)
+def _invalid(message: str, others: Sequence[str] = ()) -> InvalidRequestError:
+    """Return the error for a broken rule; `others` are the metrics that the message names, and the request doesn't."""
+    return InvalidRequestError(
+        message, code=ErrorCode.INVALID_SCHEMA, details={"metrics": [*others]} if others else None
+    )

@@ -23,7 +23,7 @@ from tallymark_ingest import metric_sources
 from tallymark_ingest.feature_admin import check_not_drawn
 from tallymark_ingest.node_releases import ALL_ROLES, check_nodes
 from tallymark_protocol import schema as rules
-from tallymark_protocol.access import check_source, check_types
+from tallymark_protocol.access import check_source, check_types, near_hint
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     ErrorCode,
@@ -78,7 +78,7 @@ _ATTEMPTS_MAX: Final = 8  # attempts at a change with which other changes interf
 _SEALED_MAX: Final = 100  # loads whose records one transaction changes
 _NEAR_MAX: Final = 3  # similar codes that an error suggests
 
-Shown = frozenset[str] | None
+Covered = frozenset[str] | None
 MetricCall = MetricCreate | MetricUpdate | MetricDelete | MetricList
 
 
@@ -143,22 +143,22 @@ class MetricsAdmin:
         self.revision = 0  # of the last change made or read here
         self.sources_revision = 0  # of the last change of a metric's source made here
 
-    async def answer(self, call: MetricCall, shown: Shown = None) -> MetricsResult:
-        """Carry out one call. Errors name no metric but those in `shown`, if it isn't None.
+    async def answer(self, call: MetricCall, covered: Covered = None) -> MetricsResult:
+        """Carry out one call. `covered` are the only metrics that the caller's key covers; None: all.
 
         Raises as `create`, `update`, `delete` and `list` do.
         """
         zones_of: set[str] = set()
         match call:
             case MetricCreate():
-                records = [await self.create(call.schema, shown)]
+                records = [await self.create(call.schema, covered)]
             case MetricUpdate():
-                records = [await self.update(call.schema, shown, call.found)]
+                records = [await self.update(call.schema, covered, call.found)]
             case MetricDelete():
-                records = [await self.delete(call.code, shown, call.found)]
+                records = [await self.delete(call.code, call.found)]
             case MetricList():
                 records = [record for record in await self.list() if not is_part(record.schema.code)]
-                check_types(shown, call.types, [record.schema for record in records])
+                check_types(covered, call.types, [record.schema for record in records])
                 zones_of.update(call.zones_of)
         return MetricsResult(
             [
@@ -167,7 +167,7 @@ class MetricsAdmin:
             ]
         )
 
-    async def create(self, schema: MetricSchema, shown: Shown = None) -> rules.MetricRecord:
+    async def create(self, schema: MetricSchema, covered: Covered = None) -> rules.MetricRecord:
         """Create a metric.
 
         Raises:
@@ -178,8 +178,8 @@ class MetricsAdmin:
         """
         schema = _without_empty_source(schema)
         record = rules.make_record(0, schema)
-        if shown is not None and await self._coordinator.get(metric_key(schema.code)) is None:
-            check_source(shown, schema.source, None)
+        if covered is not None and await self._coordinator.get(metric_key(schema.code)) is None:
+            check_source(covered, schema.source, None)
         version = data_version()
         if version:
             # Otherwise stores with older time zone data would undo the zone's new clock changes.
@@ -188,7 +188,7 @@ class MetricsAdmin:
         read_all = [Get(key), Get(units_key(schema.code)), Get(sources_key(schema.code))]
         for _ in range(_ATTEMPTS_MAX):
             read = await read_base(self._coordinator)
-            counted = await self._counted(schema, shown)
+            counted = await self._counted(schema)
             change = [Put(key, _stored(record, read.base)), *_extras(schema), *_touch(counted)]
             conditions = [absent(key), read.condition, *map(unchanged, counted)]
             result = await self._coordinator.txn(conditions, change, read_all)
@@ -213,7 +213,7 @@ class MetricsAdmin:
         )
 
     async def update(
-        self, schema: MetricSchema, shown: Shown = None, found: Found | None = None
+        self, schema: MetricSchema, covered: Covered = None, found: Found | None = None
     ) -> rules.MetricRecord:
         """Change a metric's schema; with `found`, only that of this version. An unchanged schema is no error.
 
@@ -227,7 +227,7 @@ class MetricsAdmin:
         schema = _without_empty_source(schema)
         key = metric_key(schema.code)
         for _ in range(_ATTEMPTS_MAX):
-            item = await self._find(schema.code, shown)
+            item = await self._find(schema.code)
             beside = await self._coordinator.txn(
                 [], [Get(units_key(schema.code)), Get(sources_key(schema.code))]
             )
@@ -243,9 +243,9 @@ class MetricsAdmin:
                 self.revision = max(self.revision, item.mod_revision)
                 return old
             check_found(found, old.uid, old.version, f"the metric {schema.code!r}")
-            check_source(shown, schema.source, old.schema.source)
+            check_source(covered, schema.source, old.schema.source)
             record = rules.update_record(old, schema)
-            counted = await self._counted(schema, shown)
+            counted = await self._counted(schema)
             stored = _stored(record, old.uid - item.create_revision)
             change = [Put(key, stored), *_extras(schema), *_touch(counted)]
             if old.schema.grace_seconds != schema.grace_seconds:
@@ -262,7 +262,7 @@ class MetricsAdmin:
                     # Amounts were granted in the units, and for the events, that the metric has.
                     await check_not_drawn(self._coordinator, schema.code)
                 counting = await self._counting(schema.code)
-                metric_sources.check_counted(old.schema, schema, counting, shown)
+                metric_sources.check_counted(old.schema, schema, counting)
                 if schema.decimals is not None:
                     units = msgspec.msgpack.encode(Units(schema.decimals))
                     change += [
@@ -304,7 +304,7 @@ class MetricsAdmin:
                 changes.append(Put(item.key, _stored(changed, part.uid - item.create_revision)))
         return changes
 
-    async def delete(self, code: str, shown: Shown = None, found: Found | None = None) -> rules.MetricRecord:
+    async def delete(self, code: str, found: Found | None = None) -> rules.MetricRecord:
         """Delete a metric, and return it as it was; with `found`, only the one with this uid. Its events stay.
 
         Raises:
@@ -314,11 +314,11 @@ class MetricsAdmin:
         """
         rules.check_metric_code(code)
         for _ in range(_ATTEMPTS_MAX):
-            item = await self._find(code, shown)
+            item = await self._find(code)
             if found is not None and found.uid != metric_of(item).uid:
                 raise created_anew(f"the metric {code!r}", ErrorCode.UNKNOWN_METRIC)
             has_source = await self._coordinator.get(sources_key(code)) is not None
-            metric_sources.check_counted(metric_of(item).schema, None, await self._counting(code), shown)
+            metric_sources.check_counted(metric_of(item).schema, None, await self._counting(code))
             await check_not_drawn(self._coordinator, code)
             result = await self._coordinator.txn(
                 [unchanged(item)], [Delete(item.key), Delete(units_key(code)), Delete(sources_key(code))]
@@ -364,7 +364,7 @@ class MetricsAdmin:
         if is_source:
             self.sources_revision = max(self.sources_revision, revision)
 
-    async def _counted(self, schema: MetricSchema, shown: Shown) -> Sequence[KeyValue]:
+    async def _counted(self, schema: MetricSchema) -> Sequence[KeyValue]:
         """Return the metric whose events a schema counts as well, if there is one, after checking that it can.
 
         Raises:
@@ -375,7 +375,7 @@ class MetricsAdmin:
         if schema.source is None or not schema.source.metric:
             return ()
         code = schema.source.metric
-        item = await self._find(code, shown)
+        item = await self._find(code)
         beside = await self._coordinator.txn([], [Get(units_key(code)), Get(sources_key(code))])
         counted = _whole(item, _by_key(*beside.results)).schema
         metric_sources.check_counting(schema, counted)
@@ -394,17 +394,17 @@ class MetricsAdmin:
         listed = [record.schema for record in await self.list()]
         return [one for one in listed if one.source is not None and one.source.metric == code]
 
-    async def _find(self, code: str, shown: Shown) -> KeyValue:
+    async def _find(self, code: str) -> KeyValue:
         item = await self._coordinator.get(metric_key(code))
         if item is not None:
             return item
         listed = await self._coordinator.range(METRICS)
         codes = [other.key[len(METRICS) :].decode("ascii", "replace") for other in listed.items]
-        codes = [other for other in codes if shown is None or other in shown]
         near = difflib.get_close_matches(code, codes, n=_NEAR_MAX)
-        hint = f"; did you mean {' or '.join(repr(name) for name in near)}?" if near else ""
         raise NotFoundError(
-            f"there is no metric {code!r}{hint}", code=ErrorCode.UNKNOWN_METRIC, details={"near": near}
+            f"there is no metric {code!r}{near_hint(near)}",
+            code=ErrorCode.UNKNOWN_METRIC,
+            details={"near": near},
         )
 
 

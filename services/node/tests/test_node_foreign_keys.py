@@ -6,9 +6,11 @@ import json
 
 import pytest
 
-from tallymark import AsyncClient, EventSource, MetricSchema, current_month
+from tallymark import AsyncClient, Draw, EventSource, Feature, MetricSchema, TallymarkError, current_month
 from tallymark_node import dev
 from tallymark_node.config import Settings
+
+from .conftest import Http
 
 ADMIN = "an administrator's key for tests"
 CHAT = {
@@ -84,3 +86,38 @@ async def test_a_key_for_some_metrics_counts_no_events_of_others(node, path, doc
     assert (status, "a key for all metrics can set this source" in text) == (403, True), text
     assert (await ask(node, ADMIN, path, document))[0] in {200, 201}
     assert (await ask(node, key, path, document))[0] in {200, 201}
+
+
+async def test_errors_name_no_other_metric_by_any_way(node):
+    """Through the SDK and over HTTP alike: not in a suggestion, nor as the reason why a metric can't be deleted."""
+    key = await key_for(node, "manage")
+    async with AsyncClient(node.address, key=ADMIN) as admin, AsyncClient(node.address, key=key) as client:
+        await admin.metrics.create(MetricSchema(code="newer", source=EventSource(metric="mine")))
+        for code, told, to_admin in (
+            (
+                "mine",
+                "the events of 'mine' count for another metric as well: delete that metric first",
+                "'newer'",
+            ),
+            ("new", "there is no metric 'new'", "did you mean 'newer'"),
+        ):
+            with pytest.raises(TallymarkError, match=to_admin):
+                await admin.metrics.delete(code)
+            with pytest.raises(TallymarkError) as raised:
+                await client.metrics.delete(code)
+            assert raised.value.message == told
+            assert "newer" not in str(raised.value.details)
+            headers = {"Authorization": f"Bearer {key}"}
+            _, found, _ = await asyncio.to_thread(
+                Http(node.api_address), "DELETE", f"/v1/metrics/{code}", headers=headers
+            )
+            assert found["detail"] == told
+
+
+async def test_errors_name_no_other_feature(node):
+    """A key for a metric doesn't cover the feature that the metric draws on."""
+    key = await key_for(node, "manage")
+    async with AsyncClient(node.address, key=ADMIN) as admin, AsyncClient(node.address, key=key) as client:
+        await admin.features.create(Feature(code="gold", draws=[Draw("mine")]))
+        with pytest.raises(TallymarkError, match=r"^another feature needs the metric 'mine'"):
+            await client.metrics.delete("mine")
