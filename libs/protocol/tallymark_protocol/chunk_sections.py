@@ -44,7 +44,7 @@ _TEXT_TAG: Final = chr(TAG_STR)
 # A chunk's header in two parts: magic and checksum, and what the checksum covers.
 _SEAL: Final = struct.Struct("<II")
 _COVERED: Final = struct.Struct("<" + lay.CHUNK_HEADER.format.removeprefix(_SEAL.format))
-_NO_NUMBERS: Final[Mapping[str, int]] = MappingProxyType({})
+NO_NUMBERS: Final[Mapping[str, int]] = MappingProxyType({})
 _OPERATION_TYPES: Final = {int, OperationType}
 _OPERATION_MAX = max(OperationType)
 _UNSIGNED_MIN = 2**63
@@ -148,7 +148,7 @@ def whole(value: Any) -> int:
     return int(value.__index__())
 
 
-def account_column(accounts: list[Any], numbers: Mapping[str, int] = _NO_NUMBERS) -> tuple[int, bytes]:
+def account_column(accounts: list[Any], numbers: Mapping[str, int] = NO_NUMBERS) -> tuple[int, bytes]:
     """Encode accounts: numbers, or names whose numbers are in `numbers`.
 
     Like every function for a column it returns the encoding and the section.

@@ -22,9 +22,9 @@ from tallymark_protocol.errors import InvalidRequestError, TallymarkError, Unava
 from tallymark_protocol.periods import period_of
 from tallymark_protocol.schema import MetricRecord, encode_record, update_zone
 from tallymark_protocol.zones import ZoneTable, data_version, transitions, with_past
-from tallymark_runtime.catalog import MetricCatalog
 from tallymark_runtime.cluster_records import decode_value, metric_key, metric_of
 from tallymark_runtime.coordinator import Compare, Coordinator, KeyValue, Put, as_read, unchanged
+from tallymark_runtime.metric_catalogs import MetricCatalog
 
 _log = logging.getLogger(__name__)
 

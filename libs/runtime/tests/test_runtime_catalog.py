@@ -15,7 +15,7 @@ from tallymark_protocol.model import MetricSchema
 from tallymark_protocol.schema import MetricRecord, encode_record, make_record
 from tallymark_runtime import catalog
 from tallymark_runtime.assignments import Assignment, assignment_key
-from tallymark_runtime.catalog import LeaderCatalog, MetricCatalog, NodeCatalog, UnitsCatalog, register
+from tallymark_runtime.catalog import LeaderCatalog, NodeCatalog, register
 from tallymark_runtime.clock import ManualClock
 from tallymark_runtime.cluster_records import (
     Cluster,
@@ -29,6 +29,7 @@ from tallymark_runtime.cluster_records import (
     units_key,
 )
 from tallymark_runtime.coordinator import MemoryCoordinator
+from tallymark_runtime.metric_catalogs import MetricCatalog, UnitsCatalog
 
 Change = tuple[str, int, bool]  # code, uid, deleted
 

@@ -15,7 +15,6 @@ import pytest
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError, UnavailableError
 from tallymark_protocol.model import MetricSchema
 from tallymark_protocol.schema import encode_record, make_record
-from tallymark_runtime.catalog import MetricCatalog
 from tallymark_runtime.clock import ManualClock
 from tallymark_runtime.cluster_records import Leader, leader_key, metric_key, metric_of
 from tallymark_runtime.coordinator import KeyValue, MemoryCoordinator
@@ -28,6 +27,7 @@ from tallymark_runtime.epochs import (
     raise_base,
     read_base,
 )
+from tallymark_runtime.metric_catalogs import MetricCatalog
 
 ME = Leader("n", "n:1", "life")
 NOW_NS = 1_800_000_000 * 10**9  # in January 2027

@@ -13,10 +13,10 @@ from tallymark_protocol.model import MetricSchema, PeriodType
 from tallymark_protocol.periods import period_of, period_starts, to_ns
 from tallymark_protocol.schema import MetricRecord, encode_record
 from tallymark_protocol.zones import ZoneTable
-from tallymark_runtime.catalog import MetricCatalog
 from tallymark_runtime.clock import ManualClock
 from tallymark_runtime.cluster_records import metric_key
 from tallymark_runtime.coordinator import MemoryCoordinator, TxnResult
+from tallymark_runtime.metric_catalogs import MetricCatalog
 from tallymark_runtime.zone_data import ZoneKeeper, keep_sealed, raise_version
 
 NOW = to_ns("2026-12-20T12:00:00Z")

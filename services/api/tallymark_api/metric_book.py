@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 
 from tallymark import MetricSchema
-from tallymark_runtime.catalog import MetricCatalog, SourceCatalog, UnitsCatalog
 from tallymark_runtime.coordinator import Coordinator
+from tallymark_runtime.metric_catalogs import MetricCatalog, SourceCatalog, UnitsCatalog
 
 
 class MetricBook:

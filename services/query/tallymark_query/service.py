@@ -51,9 +51,9 @@ from tallymark_query import plan
 from tallymark_query.counters import QueryCounters
 from tallymark_runtime.access import OPEN, Guard
 from tallymark_runtime.asking import Asking
-from tallymark_runtime.catalog import MetricCatalog, UnitsCatalog
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.coordinator import Coordinator
+from tallymark_runtime.metric_catalogs import MetricCatalog, UnitsCatalog
 from tallymark_runtime.transport import FrameServer, HandlerBase, ServerConnection, call_deadline
 
 PASSED_ON_MAX = 4_096  # questions under way without a task

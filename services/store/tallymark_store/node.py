@@ -13,7 +13,7 @@ from typing import Final
 from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import Call, Message
 from tallymark_protocol.schema import MetricRecord
-from tallymark_runtime.catalog import FeatureCatalog, MetricCatalog, SourceCatalog
+from tallymark_runtime.metric_catalogs import FeatureCatalog, MetricCatalog, SourceCatalog
 from tallymark_store import memory_budget
 from tallymark_store.composition import StoreParts, compose, running_work
 from tallymark_store.config import StoreConfig

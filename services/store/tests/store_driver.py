@@ -25,7 +25,8 @@ from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.recovery import Recovered, recover
 from tallymark_store.checkpoints.wal_start import write_wal_start
-from tallymark_store.engine.folding import Backlog, replay
+from tallymark_store.engine.backlog import Backlog
+from tallymark_store.engine.logged_runs import replay
 from tallymark_store.fold.rules import VERSION, Change, RaiseVersion, encode_change
 from tallymark_store.fold.snapshots import snapshot_of
 from tallymark_store.partition import judge

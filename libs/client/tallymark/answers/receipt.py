@@ -15,7 +15,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from tallymark_protocol import messages
-from tallymark_protocol.chunk import BadEvent, Body
+from tallymark_protocol.bad_events import BadEvent
+from tallymark_protocol.chunk import Body
 from tallymark_protocol.errors import ErrorCode, Reason, RemoteProtocolError, sentence
 from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import EventOutcome, PartitionRun, Room

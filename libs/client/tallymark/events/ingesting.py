@@ -22,14 +22,8 @@ from tallymark.connections.gateways import backoff_seconds
 from tallymark.events.sender import DONE, FAILED, Flight, Landing, Sender, timeout_error
 from tallymark.events.unresolved import UnresolvedEvents
 from tallymark_protocol.account_names import NAMED_MIN
-from tallymark_protocol.chunk import (
-    BadEvent,
-    Body,
-    Prepared,
-    prepare_columns,
-    prepare_events,
-    with_others_refused,
-)
+from tallymark_protocol.bad_events import BadEvent, with_others_refused
+from tallymark_protocol.chunk import Body, Prepared, prepare_columns, prepare_events
 from tallymark_protocol.errors import (
     InvalidRequestError,
     TallymarkError,

@@ -13,17 +13,25 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from tallymark_node.cli.cluster_status import (
+    Progress,
+    blockers,
+    change_json,
+    info_json,
+    is_settled,
+    named_partitions,
+    plan_text,
+    remaining,
+    show_status,
+)
 from tallymark_node.cli.common import STATUS_REFUSED, Options, ask, client_command, failure, probe, tell
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from tallymark_protocol.messages import Call, ClusterChange, ClusterInfo, PartitionInfo, StoreInfo
+    from tallymark_protocol.messages import Call, ClusterInfo
 
 POLL_SECONDS = 0.5
 SAY_SECONDS = 1.0  # after so long a wait, the command says what it waits for
 STUCK_POLLS = 4  # the command gives up if so many polls in a row show only waits for stores that are down
-PARTITIONS_NAMED = 5  # how many partitions a message lists
 
 
 @click.group(short_help="Look at the cluster's stores, and move copies between them.")
@@ -60,8 +68,8 @@ async def status(options: Options, check: bool) -> int | None:
     if options.as_json:
         output.document(info_json(info))
     else:
-        _show(info)
-    return STATUS_REFUSED if check and not _is_settled(info) else None
+        show_status(info)
+    return STATUS_REFUSED if check and not is_settled(info) else None
 
 
 @cluster.command()
@@ -255,7 +263,7 @@ async def _change(options: Options, call: Call, *, wait: bool, within: float | N
     async with _gateway(options) as gateway:
         change = await gateway.call(call, ClusterChange)
         if not options.as_json:
-            output.line(_plan_text(change))
+            output.line(plan_text(change))
         unfinished = await _watch(gateway, within) if wait else ""
         info = await gateway.status() if options.as_json else None
     if info is not None:
@@ -276,232 +284,17 @@ async def _watch(gateway: _Gateway, within: float | None) -> str:
     loop = asyncio.get_running_loop()
     until = None if within is None else loop.time() + within
     stuck = 0
-    with _Progress() as progress:
+    with Progress() as progress:
         while True:
             info = await gateway.status()
             progress.update(remaining(info))
-            if _is_settled(info):
+            if is_settled(info):
                 return ""
             waits = [item for item in info.partitions if not item.is_settled]
             away = blockers(info)
             stuck = stuck + 1 if away else 0
             if stuck >= STUCK_POLLS:
-                return f"{_partitions(waits)}: {', '.join(away)} must be up first"
+                return f"{named_partitions(waits)}: {', '.join(away)} must be up first"
             if until is not None and loop.time() + POLL_SECONDS > until:
-                return _partitions(waits)
+                return named_partitions(waits)
             await asyncio.sleep(POLL_SECONDS)
-
-
-def remaining(info: ClusterInfo) -> tuple[int, int]:
-    """Return how many copies and how many leaderships are not in their places."""
-    copies = leaders = 0
-    for item in info.partitions:
-        missing = set(item.wished) - set(item.members)
-        extra = set(item.members) - set(item.wished)
-        copies += max(len(missing), len(extra))
-        leaders += not item.leader or item.leader != item.wished[0]
-    return copies, leaders
-
-
-def blockers(info: ClusterInfo) -> list[str]:
-    """Return the stores that are down and block every remaining move; none if some move is possible."""
-    down = {store.node_id for store in info.stores if not store.is_up}
-    found: set[str] = set()
-    for item in info.partitions:
-        if item.is_settled:
-            continue
-        wished, members = set(item.wished), set(item.members)
-        if not item.leader:
-            needed = members or wished
-        elif item.is_placed:
-            needed = {item.wished[0]}
-        elif wished <= members:  # copies are only removed, which needs a majority of the others
-            needed = wished if 2 * len(wished & down) >= len(wished) else set()
-        else:
-            needed = wished - members
-        if not needed & down:
-            return []
-        found |= needed & down
-    return sorted(found)
-
-
-class _Progress:
-    """The remaining moves, on standard error: a bar in a terminal, else a line at each change."""
-
-    def __init__(self) -> None:
-        self._total = 0
-        self._told: tuple[int, int] | None = None
-        self._bar: Any = None
-        self._task: Any = None
-
-    def __enter__(self) -> _Progress:
-        if sys.stderr.isatty():
-            from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
-
-            from tallymark_node.output import console
-
-            self._bar = Progress(
-                SpinnerColumn(),
-                BarColumn(),
-                TextColumn("{task.description}"),
-                TimeElapsedColumn(),
-                console=console(stderr=True),
-                transient=True,
-            )
-            self._task = self._bar.add_task("", total=None)
-            self._bar.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        if self._bar is not None:
-            self._bar.stop()
-
-    def update(self, left: tuple[int, int]) -> None:
-        """Show the remaining moves."""
-        self._total = max(self._total, sum(left))
-        text = f"{left[0]:,} copies and {left[1]:,} leaderships to move"
-        if self._bar is not None:
-            moved = self._total - sum(left)
-            self._bar.update(self._task, total=self._total or 1, completed=moved, description=text)
-        elif left != self._told:
-            tell(text)
-        self._told = left
-
-
-# --- output --------------------------------------------------------------------------------------------------
-
-
-def _is_settled(info: ClusterInfo) -> bool:
-    return all(item.is_settled for item in info.partitions)
-
-
-def _partitions(items: list[PartitionInfo]) -> str:
-    numbers = ", ".join(str(item.partition) for item in items[:PARTITIONS_NAMED])
-    more = f" and {len(items) - PARTITIONS_NAMED} more" if len(items) > PARTITIONS_NAMED else ""
-    return f"partition{'s' if len(items) > 1 else ''} {numbers}{more}"
-
-
-def _plan_text(change: ClusterChange) -> str:
-    if not change.moves and not change.leaders:
-        return "nothing needs to move"
-    sources = {source for _, source, _ in change.moves if source}
-    targets = {target for _, _, target in change.moves if target}
-    text = f"{len(change.moves):,} copies move"
-    if sources:
-        text += f" from {', '.join(sorted(sources))}"
-    if targets:
-        text += f" to {', '.join(sorted(targets))}"
-    return f"{text}; {len(change.leaders):,} partitions get another preferred leader"
-
-
-def store_state(store: StoreInfo) -> str:
-    """Return a store's state in a word or two."""
-    if not store.is_up:
-        state = "down"
-    elif store.error:
-        state = "silent"
-    else:
-        state = "full" if store.is_full else "up"
-    if store.is_draining:
-        state += ", draining" if store.wished or store.held else ", drained"
-    return state
-
-
-def _away(info: ClusterInfo) -> set[str]:
-    """Return the stores whose copies don't count now."""
-    return {store.node_id for store in info.stores if not store.is_up or store.error}
-
-
-def partition_state(item: PartitionInfo, away: Collection[str] = ()) -> str:
-    """Return a partition's state in a few words, while the stores `away` are down or silent."""
-    words = []
-    copies = item.members or item.wished
-    down = sorted(name for name in copies if name in away)
-    up = len(copies) - len(down)
-    if not item.leader:
-        words.append("no leader")
-    # Without a majority there is no leader, and the gateway's error says why.
-    if down and up > len(copies) // 2:
-        words.append(f"{up} of {len(copies)} copies; down: {', '.join(down)}")
-    if item.members:
-        words += [f"+{name}" for name in item.wished if name not in item.members]
-        words += [f"-{name}" for name in item.members if name not in item.wished]
-    if item.leader and item.is_placed and not item.is_settled and item.wished[0] not in away:
-        words.append(f"leader moves to {item.wished[0]}")
-    if item.restored_ns >= 0:
-        words.append("restore not ended")
-    if item.error:
-        words.append(item.error)
-    return ", ".join(words) or "ok"
-
-
-def _show(info: ClusterInfo) -> None:
-    from tallymark_node import output
-
-    output.table(
-        ("store", "zone", "state", "address", "copies", "wished", "leads", "log MB", "error"),
-        [
-            (
-                store.node_id,
-                store.zone,
-                store_state(store),
-                store.address or output.NOTHING,
-                output.number(store.held),
-                output.number(store.wished),
-                output.number(store.led),
-                output.number(store.log_bytes // 10**6) if store.is_up else output.NOTHING,
-                store.error,
-            )
-            for store in info.stores
-        ],
-        title=f"Stores ({info.replication_factor} {'copy' if info.replication_factor == 1 else 'copies'} of each partition)",
-        numbers={4, 5, 6, 7},
-    )
-    output.line()
-    away = _away(info)
-    output.table(
-        ("partition", "leader", "members", "epoch", "log end", "committed", "lag", "state"),
-        [
-            (
-                str(item.partition),
-                item.leader or output.NOTHING,
-                " ".join(item.members) or output.NOTHING,
-                str(item.epoch) if item.epoch else output.NOTHING,
-                output.number(item.log_end),
-                output.number(item.high_watermark),
-                output.number(max(item.lags.values(), default=0)),
-                partition_state(item, away),
-            )
-            for item in info.partitions
-        ],
-        title="Partitions",
-        numbers={0, 3, 4, 5, 6},
-    )
-
-
-def info_json(info: ClusterInfo) -> dict[str, Any]:
-    """Return a cluster's status for JSON."""
-    from msgspec.structs import asdict
-
-    copies, leaders = remaining(info)
-    away = _away(info)
-    return {
-        "is_settled": _is_settled(info),
-        "copies_to_move": copies,
-        "leaderships_to_move": leaders,
-        "replication_factor": info.replication_factor,
-        "epoch_base": info.epoch_base,
-        "stores": [{**asdict(store), "state": store_state(store)} for store in info.stores],
-        "partitions": [
-            {**asdict(item), "is_settled": item.is_settled, "state": partition_state(item, away)}
-            for item in info.partitions
-        ],
-    }
-
-
-def change_json(change: ClusterChange) -> dict[str, Any]:
-    """Return a change's moves for JSON."""
-    return {
-        "moves": [{"partition": p, "from": a or None, "to": b or None} for p, a, b in change.moves],
-        "preferred_leaders": [{"partition": p, "from": a, "to": b} for p, a, b in change.leaders],
-    }

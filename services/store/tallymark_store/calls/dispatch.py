@@ -20,8 +20,8 @@ from tallymark_protocol.messages import (
     StoreTail,
     StoreWithdraw,
 )
-from tallymark_runtime.catalog import SourceCatalog
 from tallymark_runtime.cluster_records import sources_key
+from tallymark_runtime.metric_catalogs import SourceCatalog
 from tallymark_store.calls.entitlements import EntitlementCalls
 from tallymark_store.calls.names import NAME_CALLS, NameCalls
 from tallymark_store.calls.partition_reads import READS

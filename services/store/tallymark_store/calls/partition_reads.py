@@ -28,8 +28,8 @@ from tallymark_protocol.messages import (
     TotalsResult,
 )
 from tallymark_protocol.periods import period_of
-from tallymark_runtime.catalog import MetricCatalog
 from tallymark_runtime.clock import Clock
+from tallymark_runtime.metric_catalogs import MetricCatalog
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold

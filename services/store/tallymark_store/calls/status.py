@@ -13,7 +13,7 @@ from tallymark_runtime.assignments import NO_LEADER
 from tallymark_store.calls.reads import refuse_damaged
 from tallymark_store.checkpoints.checkpointer import Checkpointer
 from tallymark_store.checkpoints.pins import Pins
-from tallymark_store.engine.folding import replay
+from tallymark_store.engine.logged_runs import replay
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.digests import digest_of

@@ -26,7 +26,7 @@ from tallymark_store.archive.manifest import ArchiveError
 from tallymark_store.checkpoints import checkpoint, incoming_checkpoint
 from tallymark_store.checkpoints.restoring import restore
 from tallymark_store.checkpoints.wal_start import load_wal_start
-from tallymark_store.engine.folding import replay
+from tallymark_store.engine.logged_runs import replay
 from tallymark_store.engine.store import WAY_OUT
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition

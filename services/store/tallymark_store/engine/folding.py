@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from functools import partial
 from typing import Any, TypeVar
@@ -24,12 +24,13 @@ import numpy as np
 from tallymark_protocol.errors import ErrorCode, UnavailableError
 from tallymark_protocol.payload import COLUMNS
 from tallymark_runtime.clock import Clock
+from tallymark_store.engine.backlog import Backlog
+from tallymark_store.engine.logged_runs import read_run
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.partition.freezing import HOLDS_MAX
 from tallymark_store.partition.partition import Partition, joined_digest
-from tallymark_store.partition.prepared import Bytes, FoldItem, Ints
-from tallymark_store.partition.record_runs import RUN_BODY_BYTES_MAX, RUN_BYTES_MAX, RUN_RECORDS_MAX
-from tallymark_store.wal import DamagedError, RecordKind, RecordMeta, Wal
+from tallymark_store.partition.prepared import FoldItem, Ints
+from tallymark_store.wal import DamagedError, Wal
 
 FOLD_SLICE_NS = 15_000_000  # of the loop's time at once
 # Of the loop's time at once, for partitions that no subscriber waits for; the others are folded first.
@@ -41,69 +42,8 @@ BEHIND_EVENTS = 16_384  # of one partition: a read folds that many in a moment
 FOLLOWED_COMMITS = 8  # that are folded at once after a read had to wait for the fold
 BACKLOG_HIGH_BYTES = 192 * 1024 * 1024  # above it, no more requests are read
 BACKLOG_LOW_BYTES = 96 * 1024 * 1024
-_EVENTS = int(RecordKind.EVENTS)
 
 T = TypeVar("T")
-
-
-class Backlog:
-    """Records that this process has appended to a partition as its leader and that are not folded yet, without a gap.
-
-    What lies before the first of them is folded from the log.
-
-    Attributes:
-        bytes: of their payloads.
-    """
-
-    __slots__ = ("_alerting", "_items", "bytes")
-
-    def __init__(self) -> None:
-        self.bytes = 0
-        self._items: deque[FoldItem] = deque()
-        self._alerting: deque[int] = deque()  # base offsets of the records that may raise alerts
-
-    def add(self, item: FoldItem, *, may_alert: bool = False) -> None:
-        """Take a record that has just been appended."""
-        self._items.append(item)
-        self.bytes += len(item.data)
-        if may_alert:
-            self._alerting.append(item.base_offset)
-
-    def may_alert(self, partition: Partition) -> bool:
-        """Say whether a committed record that waits to be folded may raise an alert: one of its metrics has thresholds.
-
-        Of a record in the log the metrics aren't known: it may if any metric has.
-        """
-        if self._items and self._items[0].base_offset == partition.fold.applied:
-            return bool(self._alerting) and self._alerting[0] < partition.high_watermark
-        return partition.fold_behind and bool(partition.judged.schemas.arrays.thresholds.any())
-
-    def fold_next(self, partition: Partition) -> tuple[int, int] | None:
-        """Fold the next committed record, or those that make a run with it; None where it has to be read from the log.
-
-        Returns the number of events, and the bytes of their payloads.
-        """
-        items: list[FoldItem] = []
-        size = 0
-        if not self._items or self._items[0].base_offset != partition.applied:
-            return None
-        for item in self._items:
-            length = len(item.data)
-            fits = 0 < length <= RUN_BODY_BYTES_MAX and size + length <= RUN_BYTES_MAX
-            if item.end_offset > partition.high_watermark or (items and not fits):
-                break
-            items.append(item)
-            size += length
-            if not fits or len(items) >= RUN_RECORDS_MAX:
-                break
-        assert items, "records are committed whole"
-        partition.fold_items(items)
-        for _ in items:  # only once they are in the cells: a failure never passes over a record
-            self._items.popleft()
-        self.bytes -= size
-        while self._alerting and self._alerting[0] < partition.applied:
-            self._alerting.popleft()
-        return sum([item.end_offset - item.base_offset for item in items if len(item.data)]), size
 
 
 class Folding:
@@ -501,56 +441,3 @@ class Folding:
         for partition in partitions:
             while partition.error is None and partition.fold_behind and self.fold_some(partition):
                 pass
-
-
-def replay(wal: Wal, partition: Partition, upto: int | None = None) -> int:
-    """Fold a partition's log from `applied` up to `upto` (None: the log's end); return how many records that were.
-
-    Raises:
-        DamagedError: a record cannot be trusted.
-        RemoteProtocolError: a record makes no sense to this version.
-    """
-    count = 0
-    end = partition.index.log_end if upto is None else upto
-    columns = np.zeros(COLUMNS, dtype=np.int64)
-    while partition.applied < end:
-        records = read_run(wal, partition, end)
-        partition.apply_logged_run(records, columns)
-        count += len(records)
-    return count
-
-
-def read_run(wal: Wal, partition: Partition, end: int) -> list[tuple[RecordMeta, Bytes]]:
-    """Read the record at `applied` from the log, with the records behind it, below `end`, that make a run with it.
-
-    Raises:
-        DamagedError: the first record is damaged.
-    """
-    number = partition.partition
-    index = partition.index
-    row = index.find(partition.applied)
-    assert row >= 0, "the log has every record that is not folded"
-    if partition.judged.end > partition.applied:
-        end = min(end, partition.judged.end)  # a run is judged already, or not at all
-    last = index.find(end - 1) + 1
-    last = min(last, row + RUN_RECORDS_MAX)
-    lengths = index.column("length", row, last).tolist()
-    kinds = index.column("kind", row, last).tolist()
-    assert last > row, "the log has every record that is not folded"
-    records: list[tuple[RecordMeta, Bytes]] = []
-    size = 0
-    for kind, length in zip(kinds, lengths, strict=True):
-        size += length
-        fits = kind == _EVENTS and length <= RUN_BODY_BYTES_MAX and size <= RUN_BYTES_MAX
-        if records and not fits:
-            break
-        try:
-            records.append(wal.read_record(number, row))
-        except DamagedError:
-            if not records:
-                raise
-            break  # the damage is found again when the record's turn comes
-        row += 1
-        if not fits:
-            break
-    return records

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 
 from tallymark_protocol.errors import ErrorCode, WireError
-from tallymark_store.engine.folding import replay
+from tallymark_store.engine.logged_runs import replay
 from tallymark_store.fold.unit_files import TotalsDamagedError
 from tallymark_store.partition.freezing import to_the_end
 from tallymark_store.partition.partition import Partition

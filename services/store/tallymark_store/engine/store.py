@@ -17,7 +17,7 @@ from typing import NamedTuple, Protocol
 
 from tallymark_protocol.errors import BackpressureError, ErrorCode, UnavailableError, WireError, to_wire
 from tallymark_protocol.schema import MetricRecord
-from tallymark_runtime.catalog import FeatureCatalog, MetricCatalog, SourceCatalog
+from tallymark_runtime.metric_catalogs import FeatureCatalog, MetricCatalog, SourceCatalog
 from tallymark_store.engine.alert_tail import Tail
 from tallymark_store.engine.appends import Appends
 from tallymark_store.engine.control_records import ControlRecords

@@ -1,6 +1,7 @@
 """Reads the files of a stopped store again, and counts its events again.
 
 directory        one store's folder as a whole
+partition_check  one partition: checkpoint, archive, recount
 log_files        the segments of the log, byte by byte
 archived_files   the files of an archive, by themselves and against the log
 recount          totals of billing periods from archived events

@@ -12,7 +12,7 @@ from tallymark_protocol.errors import Reason, RemoteProtocolError
 from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.model import AggType
 from tallymark_protocol.payload import COLUMNS
-from tallymark_store.engine.folding import Backlog
+from tallymark_store.engine.backlog import Backlog
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import RecordKind, RecordMeta
 

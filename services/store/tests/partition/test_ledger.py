@@ -25,7 +25,8 @@ from tallymark_protocol.periods import month_of, window_of
 from tallymark_protocol.schema import Part, make_record
 from tallymark_protocol.voids import PLACE, STORED
 from tallymark_protocol.zones import TIME_END_NS, transitions
-from tallymark_store.engine.folding import Backlog, replay
+from tallymark_store.engine.backlog import Backlog
+from tallymark_store.engine.logged_runs import replay
 from tallymark_store.fold.rules import GIVING_BACK, VERSION
 from tallymark_store.wal import RecordKind
 

@@ -15,7 +15,7 @@ from tallymark_protocol.identifiers import encode_event_id, encode_text
 from tallymark_protocol.model import AggType, AlertThreshold, PeriodType, UniqueType
 from tallymark_runtime.disk import DiskError
 from tallymark_store.checkpoints import checkpoint
-from tallymark_store.engine.folding import Backlog
+from tallymark_store.engine.backlog import Backlog
 from tallymark_store.fold.account_totals import period_stats
 from tallymark_store.partition import judge
 from tallymark_store.partition.dedup import STEPS

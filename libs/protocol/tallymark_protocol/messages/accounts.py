@@ -1,0 +1,88 @@
+"""Messages about the names of accounts."""
+
+from __future__ import annotations
+
+from tallymark_protocol.errors import WireError
+from tallymark_protocol.messages.base import Message
+
+
+class StoreNames(Message, frozen=True, tag="store_names"):
+    """Ask a partition's leader for the numbers of accounts by name; all names have their home there."""
+
+    partition: int
+    names: list[str]
+    registers: bool = False  # register the names that have no number yet
+
+
+class NamesResult(Message, frozen=True):
+    """The answer to StoreNames."""
+
+    numbers: list[int]  # by name, in order; of a name that isn't registered: the number that it would get
+    refused: dict[int, int] = {}  # by a name's position the `Reason` why it isn't registered
+    unregistered: list[int] = []  # positions of names that aren't registered, where the call registers none
+
+
+class StoreNameList(Message, frozen=True, tag="store_name_list"):
+    """Ask a partition's leader for names of accounts, by their bytes."""
+
+    partition: int
+    prefix: str = ""
+    after: str = ""  # only names behind this one
+    limit: int = 1_000
+
+
+class StoreForgetName(Message, frozen=True, tag="store_forget_name"):
+    """Have a partition's leader forget a name. The answer is an AccountsResult with the account, or with none."""
+
+    partition: int
+    name: str
+
+
+class AccountNumbers(Message, frozen=True, tag="account_numbers"):
+    """Ask for the numbers of accounts by name."""
+
+    names: list[str]
+    registers: bool = False  # as in StoreNames
+
+
+class UnansweredNames(Message, frozen=True):
+    """Names that no leader has answered for, and why."""
+
+    positions: list[int]  # in the call
+    error: WireError
+
+
+class AccountNumbersResult(Message, frozen=True):
+    """The answer to AccountNumbers."""
+
+    numbers: list[int]  # as in NamesResult; 0 for names in `unanswered`
+    refused: dict[int, int] = {}  # as in NamesResult
+    unregistered: list[int] = []  # as in NamesResult
+    unanswered: list[UnansweredNames] = []
+
+
+class AccountList(Message, frozen=True, tag="account_list"):
+    """Ask for named accounts, by the bytes of their names."""
+
+    prefix: str = ""
+    after: str = ""  # only names behind this one
+    limit: int = 1_000
+
+
+class AccountForget(Message, frozen=True, tag="account_forget"):
+    """Forget an account's name. Its usage stays under its number."""
+
+    name: str
+
+
+class AccountInfo(Message, frozen=True):
+    """A named account."""
+
+    account_id: int
+    account: str  # the name
+
+
+class AccountsResult(Message, frozen=True):
+    """Named accounts, by the bytes of their names."""
+
+    accounts: list[AccountInfo]

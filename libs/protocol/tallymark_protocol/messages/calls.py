@@ -1,0 +1,88 @@
+"""The union of all calls: the body of a CALL frame."""
+
+from tallymark_protocol.messages import (
+    accounts,
+    alerts,
+    cluster,
+    events,
+    features,
+    handshake,
+    keys,
+    metrics,
+    senders,
+    totals,
+)
+
+Call = (
+    handshake.GetTopology
+    | events.StoreEvents
+    | events.StoreWithdraw
+    | events.TakeWithdraw
+    | events.QueryEvents
+    | totals.StoreTotals
+    | totals.StoreRealtime
+    | totals.QueryTotals
+    | totals.QueryRealtime
+    | totals.QueryTop
+    | totals.QuerySums
+    | totals.QueryAccounts
+    | alerts.StoreAlerts
+    | alerts.StoreTail
+    | alerts.QueryAlerts
+    | alerts.AlertsFetch
+    | alerts.WebhookCreate
+    | alerts.WebhookList
+    | alerts.WebhookDelete
+    | alerts.WebhookDeadLetters
+    | alerts.WebhookRedeliver
+    | senders.SenderCreate
+    | senders.SenderList
+    | senders.SenderPause
+    | senders.SenderResume
+    | senders.SenderDelete
+    | senders.SenderSettle
+    | senders.SenderCustomers
+    | accounts.StoreNames
+    | accounts.StoreNameList
+    | accounts.StoreForgetName
+    | accounts.AccountNumbers
+    | accounts.AccountList
+    | accounts.AccountForget
+    | metrics.StoreSources
+    | metrics.StoreMetric
+    | metrics.LoadCreate
+    | metrics.LoadApply
+    | metrics.LoadRevert
+    | metrics.LoadDiscard
+    | metrics.LoadList
+    | metrics.VoidsOpen
+    | metrics.MetricBegins
+    | metrics.MetricCreate
+    | metrics.MetricUpdate
+    | metrics.MetricDelete
+    | metrics.MetricList
+    | features.StoreEntitlement
+    | features.FeatureCreate
+    | features.FeatureUpdate
+    | features.FeatureDelete
+    | features.FeatureList
+    | features.Entitlement
+    | keys.KeyCreate
+    | keys.KeyList
+    | keys.KeyRevoke
+    | keys.KeyRequire
+    | keys.KeyToken
+    | keys.KeyRenewTokens
+    | cluster.StoreStatus
+    | cluster.StoreDigest
+    | cluster.StoreEndRestore
+    | cluster.StoreBackup
+    | cluster.StoreBackupRead
+    | cluster.ClusterStatus
+    | cluster.ClusterDrain
+    | cluster.ClusterRebalance
+    | cluster.ClusterReplace
+    | cluster.ClusterRecover
+    | cluster.ClusterEndRestore
+    | cluster.CoordinatorCall
+)

@@ -1,0 +1,214 @@
+"""Calls about the cluster: the stores' status, backups, moving copies, and the embedded coordinator."""
+
+from __future__ import annotations
+
+from tallymark_protocol.messages.base import Message
+
+
+class StoreStatus(Message, frozen=True, tag="store_status"):
+    """Ask a store for the state of its partitions."""
+
+
+class PartitionStatus(Message, frozen=True):
+    """One partition of a store."""
+
+    partition: int
+    epoch: int
+    log_end: int
+    high_watermark: int
+    applied: int
+    error: str = ""  # why the partition is not served
+    digest: str = ""  # logical digest of the applied state; only in the answer to StoreDigest
+    role: str = ""  # "follower", "candidate", "starting", "leader" or "damaged"
+    leader: str = ""  # node id of the leader that this copy follows; "" if it knows none
+    members: list[tuple[str, str]] = []  # the quorum's members by this copy's log: (node id, copy id)
+    lags: dict[
+        str, int
+    ] = {}  # only from the leader: the offsets that each copy lacks, by node id; learners too
+    copy_id: str = ""
+    # The log time by which periods are sealed until a restore is ended; -1: they are sealed by each event's log time.
+    restored_ns: int = -1
+
+
+class StoreEndRestore(Message, frozen=True, tag="store_end_restore"):
+    """End a restore at a partition's leader: it seals periods by log time again. The answer is a PartitionStatus."""
+
+    partition: int
+
+
+class StatusResult(Message, frozen=True):
+    """All partitions of a store."""
+
+    node_id: str
+    partitions: list[PartitionStatus]
+    log_bytes: int
+    log_full: bool
+    details: dict[str, int] = {}
+
+
+class StoreDigest(Message, frozen=True, tag="store_digest"):
+    """Ask for the digest of a partition's state, and with `recount` for that of a from-scratch recount of its log."""
+
+    partition: int
+    recount: bool = False
+
+
+class StoreBackup(Message, frozen=True, tag="store_backup"):
+    """Ask a partition's leader to keep the files of a backup as of now, until StoreBackupRead has read them."""
+
+    partition: int
+    digest: bool = False  # also return the state's digest, which stops the store for a moment
+    # A new name for what is kept: then the answer comes at once, and lists no file of the checkpoint. With "", and at an older
+    # store, the store chooses the name, and lists all files.
+    token: str = ""
+    is_kept: bool = False  # the token names what is kept already: list its checkpoint's files
+
+
+class BackupFile(Message, frozen=True):
+    """One file of a backup."""
+
+    kind: str  # "checkpoint" or "archive"
+    name: str
+    bytes: int
+    crc32c: int
+
+
+class BackupPlan(Message, frozen=True):
+    """The answer to StoreBackup: the parts of a partition's backup."""
+
+    token: str  # names the kept files in StoreBackupRead
+    log_start: int  # the first offset of the log that belongs to the backup
+    log_end: int  # exclusive; everything below is committed
+    checkpoint: bytes  # manifest of the checkpoint, MessagePack; empty if there is none
+    archive: bytes  # manifest of the archive, JSON; empty if there is none
+    files: list[BackupFile]
+    digest: str = ""  # digest of the state at `log_end`, if asked for
+    archive_problem: str = ""  # why the backup lacks the archive that it should have
+
+
+class StoreBackupRead(Message, frozen=True, tag="store_backup_read"):
+    """Read a piece of a backup's file or of the log, or release the files that are kept for the backup."""
+
+    token: str
+    name: str  # the file's name; empty: the log
+    position: int  # in a file: the byte; in the log: the first offset of a record
+    length: int  # bytes at most; 0: release the files
+    skip: int = 0  # in the log: how many bytes of the first record to pass over
+    has_log: bool = False  # release the log, and read nothing: all of it was read
+
+
+class BackupPiece(Message, frozen=True):
+    """The answer to StoreBackupRead."""
+
+    data: bytes
+    # For a piece of the log: the offset to go on from, and facts about the record that ends at `position`.
+    next_offset: int = 0
+    next_skip: int = 0
+    epoch: int = 0
+    append_ns: int = 0
+
+
+class ClusterStatus(Message, frozen=True, tag="cluster_status"):
+    """Ask for the cluster's stores and partitions, as they are and as they are wished."""
+
+
+class ClusterDrain(Message, frozen=True, tag="cluster_drain"):
+    """Move all copies off a store and place no more on it. With `undo`, allow new copies on it again."""
+
+    node_id: str
+    undo: bool = False
+
+
+class ClusterRebalance(Message, frozen=True, tag="cluster_rebalance"):
+    """Spread copies and leaderships evenly, also over new stores. `replication_factor` 0: keep the number of copies."""
+
+    replication_factor: int = 0
+
+
+class ClusterReplace(Message, frozen=True, tag="cluster_replace"):
+    """Move a store's copies to a successor, or to the stores that suit them best, and place no more on it."""
+
+    node_id: str
+    successor: str = ""
+
+
+class ClusterRecover(Message, frozen=True, tag="cluster_recover"):
+    """Raise the epoch base, after the coordinator was restored from a backup."""
+
+
+class ClusterEndRestore(Message, frozen=True, tag="cluster_end_restore"):
+    """End a restore: periods are sealed by log time again. The answer is a ClusterInfo.
+
+    If a partition can't be asked, its `restored_ns` and `error` in the answer say so. Then repeat the call.
+    """
+
+
+class StoreInfo(Message, frozen=True):
+    """A store, as the cluster knows it."""
+
+    node_id: str
+    address: str  # "" while it is not registered
+    zone: str
+    is_up: bool  # registered with the coordinator
+    is_draining: bool
+    wished: int  # copies that the store should hold
+    held: int  # copies on the store that are members
+    led: int  # partitions that the store leads
+    error: str = ""  # why the store could not be asked
+    log_bytes: int = 0
+    is_full: bool = False
+
+
+class PartitionInfo(Message, frozen=True):
+    """A partition, as its leader reports it; without a leader, as the most advanced copy that answers does."""
+
+    partition: int
+    wished: list[str]  # node ids, the preferred leader first
+    members: list[str]
+    leader: str  # "" while nobody leads it
+    epoch: int = 0
+    log_end: int = 0
+    high_watermark: int = 0
+    lags: dict[str, int] = {}  # by node id
+    error: str = ""
+    restored_ns: int = -1  # as in PartitionStatus
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the partition has the wished members and the wished leader."""
+        return self.is_placed and self.leader == self.wished[0]
+
+    @property
+    def is_placed(self) -> bool:
+        """Whether the partition has the wished members and any leader."""
+        return bool(self.leader) and bool(self.wished) and sorted(self.members) == sorted(self.wished)
+
+
+class ClusterInfo(Message, frozen=True):
+    """The answer to ClusterStatus."""
+
+    stores: list[StoreInfo]
+    partitions: list[PartitionInfo]
+    replication_factor: int
+    epoch_base: int = 0
+
+
+class ClusterChange(Message, frozen=True):
+    """The answer to every change of a cluster: the copies and leaderships that will move."""
+
+    moves: list[tuple[int, str, str]]  # (partition, from, to); "" if a copy is only added, or only removed
+    leaders: list[tuple[int, str, str]] = []  # (partition, from, to): preferred leaders that change
+    epoch_base: int = 0  # after ClusterRecover
+
+
+class CoordinatorCall(Message, frozen=True, tag="coordinator"):
+    """An operation of the coordinator port, for roles that run alone beside an embedded coordinator."""
+
+    operation: str
+    body: bytes
+
+
+class CoordinatorResult(Message, frozen=True):
+    """Its answer."""
+
+    body: bytes

@@ -1,0 +1,175 @@
+"""Messages about events: receipts, appends, and stored events that are listed or taken back."""
+
+from __future__ import annotations
+
+from tallymark_protocol.errors import WireError
+from tallymark_protocol.messages.base import Consistency, Message
+
+
+class PartitionRun(Message, frozen=True):
+    """Where a chunk's events for one partition lie: in chunk order at offsets [base, base + count)."""
+
+    partition: int
+    base_offset: int
+    count: int
+
+
+class EventOutcome(Message, frozen=True):
+    """The outcome of an event that was not simply stored."""
+
+    index: int  # in the chunk
+    reason: int  # errors.Reason
+    partition: int
+    offset: int  # of the original event for a duplicate or a conflict, else -1
+
+
+class PartitionFailure(Message, frozen=True):
+    """A partition that gave no outcome for its events: they may be stored, unless `not_stored` is set."""
+
+    partition: int
+    count: int
+    error: WireError
+    not_stored: bool = False  # the leader refused the events, so none is in the log
+
+
+class Room(Message, frozen=True):
+    """What an account has left of a feature after a taking event."""
+
+    index: int  # of the event in the chunk
+    left: int  # -1: as much as the account likes
+    resets_ns: int  # when some amount is there anew; 2^63-1: never
+
+
+class Receipt(Message, frozen=True):
+    """The answer to a chunk. Events are stored unless `outcomes` lists them or their partition failed."""
+
+    partition_count: int
+    runs: list[PartitionRun]
+    outcomes: list[EventOutcome] = []
+    failures: list[PartitionFailure] = []
+    rooms: list[Room] = []  # of the events of a TAKE frame that have an outcome
+
+
+# APPEND is this header (msgpack), preceded by its length as a u16, followed by the payload's bytes.
+class AppendHeader(Message, frozen=True):
+    """A gateway's request to the leader of a partition."""
+
+    partition: int
+    checksum: int  # CRC-32C of the payload
+    is_async: bool = False  # every chunk in it was sent with ASYNC
+    metrics_revision: int = 0  # the leader judges only once it knows the metrics as of this revision
+
+
+class ChunkOutcome(Message, frozen=True):
+    """The outcome of one chunk of a payload. Outcomes are in the order of the payload's chunk table."""
+
+    base_offset: int  # offset of the first event; -1 if error is set
+    # (index in the payload's part of the chunk, reason, offset of the original or -1), for events not stored
+    exceptions: list[tuple[int, int, int]] = []
+    error: WireError | None = None
+
+
+class Appended(Message, frozen=True):
+    """The answer to an APPEND."""
+
+    # None: all chunks new and all events stored, from base_offset on.
+    chunks: list[ChunkOutcome] | None = None
+    base_offset: int = -1
+    rooms: list[
+        tuple[int, int]
+    ] = []  # for each event of APPEND_TAKES, as in Room: what is left, and when it resets
+
+
+class StoreEvents(Message, frozen=True, tag="store_events"):
+    """Accepted events in log order from offset `from_offset` on, of one account or (None) all, of one metric or all."""
+
+    partition: int
+    account_id: int | None
+    metric_code: str | None
+    start_ns: int
+    end_ns: int
+    from_offset: int = 0
+    limit: int = 100
+    consistency: Consistency = Consistency.LEADER
+    refused: bool = False  # count the refused events instead; needs an account and a metric
+    # With `refused`: only events below this offset, such as the `as_of` of totals that are shown beside them. An older store
+    # counts those up to the moment of the question.
+    end_offset: int = 2**63 - 1
+
+
+class EventRecord(Message, frozen=True):
+    """One stored event in an answer."""
+
+    account_id: int
+    metric_code: str
+    value: int | str
+    event_time_ns: int
+    append_time_ns: int
+    operation: int
+    properties: dict[str, str]
+    event_id: bytes | None  # typed canonical form
+    partition: int
+    offset: int
+    account: str = ""  # the account's name, if it has one
+    load: str = ""  # the name of the load that the event belongs to
+
+
+class EventsResult(Message, frozen=True):
+    """A page of events; `next_offset` continues after it, None at the end."""
+
+    events: list[EventRecord]
+    next_offset: int | None
+    as_of: int
+    lag: int = 0
+    silence_ms: int = 0
+    # Refused events by `Reason`, if asked for; None from an older store.
+    refused: dict[int, int] | None = None
+    refused_since_ns: int = 0  # refused events up to then have left the log and aren't counted; 0: all are
+
+
+class QueryEvents(Message, frozen=True, tag="query_events"):
+    """Raw events, page by page: pass the `cursor` of the page before."""
+
+    account_id: int
+    start_ns: int
+    end_ns: int
+    metric_code: str | None = None
+    cursor: str = ""
+    limit: int = 1_000
+    consistency: Consistency = Consistency.LEADER
+    refused: bool = False  # as in StoreEvents
+    end_offset: int = 2**63 - 1  # as in StoreEvents
+    voided: bool = False  # the copies that void the metric's events, in place of events
+
+
+class EventsPage(Message, frozen=True):
+    """The answer to QueryEvents; an empty cursor means that there are no more events."""
+
+    events: list[EventRecord]
+    cursor: str
+    as_of: dict[int, int] = {}
+    lag: dict[int, int] = {}
+    silence_ms: dict[int, int] = {}
+    refused: dict[int, int] | None = None  # as in EventsResult
+    refused_since_ns: int = 0
+
+
+class StoreWithdraw(Message, frozen=True, tag="store_withdraw"):
+    """Have a partition's leader take back what a chunk of taking events has stored. The answer is a Withdrawn."""
+
+    partition: int
+    payload: bytes  # the chunk's
+
+
+class TakeWithdraw(Message, frozen=True, tag="take_withdraw"):
+    """Take back what a chunk of taking events has stored, if it was: its caller was told no. The answer is a Withdrawn."""
+
+    chunk: bytes  # as it was sent
+
+
+class Withdrawn(Message, frozen=True):
+    """The answer to StoreWithdraw: nothing of the chunk counts, unless metrics are named."""
+
+    voids: list[str] = []  # metrics that have to be opened for voided events first
+    # Whether an event still counts for another caller. Ask again: that caller may be refused as well.
+    is_needed: bool = False

@@ -1,0 +1,76 @@
+"""Calls about features, and what an account may still use."""
+
+from __future__ import annotations
+
+from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.metrics import Found
+from tallymark_protocol.model import Feature
+
+
+class StoreEntitlement(Message, frozen=True, tag="store_entitlement"):
+    """Ask a partition's leader what an account may use of a feature. The answer is an EntitlementResult."""
+
+    partition: int
+    account_id: int
+    feature: str
+
+
+class GrantBalance(Message, frozen=True):
+    """What an account has of a grant, or of a feature's default allowance."""
+
+    amount: int  # for each window; -1: as much as the account likes
+    used: bytes  # 16 bytes; in the window
+    beyond: bytes  # 16 bytes; usage in the window for which no grant had anything left
+    starts_ns: int
+    expires_ns: int
+    window_start_ns: int
+    window_end_ns: int
+    every: int  # 0: once; 1 to 3: anew each day, month, year; 4: the default allowance
+    offset: int  # of the event that made the grant; -1 of a default allowance
+
+
+class EntitlementResult(Message, frozen=True):
+    """The answer to StoreEntitlement: the account's grants of the feature, past and future ones included."""
+
+    grants: list[GrantBalance]
+    now_ns: int
+    partition: int
+    held: int = 0  # by reservations
+
+
+class FeatureCreate(Message, frozen=True, tag="feature_create"):
+    """Create a feature."""
+
+    feature: Feature
+
+
+class FeatureUpdate(Message, frozen=True, tag="feature_update"):
+    """Change a feature: everything but its code and its time zone."""
+
+    feature: Feature
+    found: Found | None = None  # as in MetricUpdate
+
+
+class FeatureDelete(Message, frozen=True, tag="feature_delete"):
+    """Delete a feature, and its grants with it."""
+
+    code: str
+    found: Found | None = None  # as in MetricDelete
+
+
+class FeatureList(Message, frozen=True, tag="feature_list"):
+    """All features."""
+
+
+class FeaturesResult(Message, frozen=True):
+    """The answer to every Feature call: the features concerned."""
+
+    features: list[Feature]
+    found: dict[str, Found] = {}  # their versions, by code
+
+
+class Entitlement(Message, frozen=True, tag="entitlement"):
+    """Ask what an account may use of a feature. The answer is an EntitlementResult."""
+
+    account_id: int
+    feature: str

@@ -1,0 +1,43 @@
+"""The first messages of a connection, and the addresses that clients are told."""
+
+from __future__ import annotations
+
+from tallymark_protocol.messages.base import Message
+
+
+class Hello(Message, frozen=True):
+    """The first frame of a client (or of a node that connects to another)."""
+
+    version_min: int
+    version_max: int
+    software: str = ""  # name and version, for logs only
+    features: list[str] = []
+    credential: str = ""  # a key, a customer token, or from nodes the cluster's secret
+
+
+class Topology(Message, frozen=True):
+    """The addresses of the cluster's roles, each "host:port"."""
+
+    partition_count: int
+    gateways: list[str] = []
+    query: list[str] = []
+    alerts: list[str] = []
+    refresh_seconds: int = 30
+    now_ns: int = 0  # as in `Welcome`, refreshed on long connections; 0: not given
+
+
+class Welcome(Message, frozen=True):
+    """The answer to Hello: the highest version that both sides speak, and the features that both have."""
+
+    version: int
+    node_id: str
+    role: str  # "ingest", "store", "query", "alerts", or several joined by "+"
+    now_ns: int  # the server's clock, so that clients can stamp chunks in server time
+    features: list[str] = []
+    topology: Topology | None = None  # from gateways
+    request_events_max: int = 0
+    request_bytes_max: int = 0
+
+
+class GetTopology(Message, frozen=True, tag="get_topology"):
+    """Ask for the topology again."""

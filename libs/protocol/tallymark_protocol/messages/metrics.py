@@ -1,0 +1,189 @@
+"""Calls about metrics and their loads."""
+
+from __future__ import annotations
+
+from tallymark_protocol.messages.base import Message
+from tallymark_protocol.model import MetricSchema
+from tallymark_protocol.zones import ZoneTable
+
+
+class StoreSources(Message, frozen=True, tag="store_sources"):
+    """Ask a store to say when it knows the sources of metrics, and features, as of a revision. The answer is a SourcesKnown."""
+
+    revision: int  # of the sources
+    features: int = 0  # of the features
+
+
+class SourcesKnown(Message, frozen=True):
+    """The answer to StoreSources: the revision that the store knows."""
+
+    revision: int
+    first_offset: int = -1  # of StoreMetric with a code: from which on the partition counts for the metric
+    # Of StoreMetric with a source: from which offset on the leaders go by it, whichever lead; -1: the metric has another source by now.
+    source_offset: int = -1
+
+
+class MetricCreate(Message, frozen=True, tag="metric_create"):
+    """Create a metric."""
+
+    schema: MetricSchema
+
+
+class Found(Message, frozen=True):
+    """The version of a metric or a feature that a caller has read. A call that names it changes no other: the error is CHANGED."""
+
+    uid: int = 0  # 0: there was none
+    version: int = 0
+
+
+class MetricUpdate(Message, frozen=True, tag="metric_update"):
+    """Change a metric: add thresholds or dimension values, or change the description."""
+
+    schema: MetricSchema
+    found: Found | None = None  # None: whichever version there is
+
+
+class MetricDelete(Message, frozen=True, tag="metric_delete"):
+    """Delete a metric. Its events stay; its code can be created anew, with a new uid."""
+
+    code: str
+    found: Found | None = None  # None: whichever has the code. Its version doesn't matter
+
+
+class MetricList(Message, frozen=True, tag="metric_list"):
+    """All metrics."""
+
+    zones_of: list[str] = []  # codes of the metrics whose clock changes to return as well
+    # Types of CloudEvents that the caller is about to store: refuse a caller whose key doesn't cover all metrics that count them.
+    types: list[str] = []
+
+
+# A load has versions, which are known by their codes. Calls of older clients name none: they mean what the load has when the call
+# arrives. `found_ns` is when the load was applied or reverted last, as the caller knows it. If another call has applied or reverted
+# the load since, the error is CHANGED; -1: that doesn't matter.
+
+
+class LoadCreate(Message, frozen=True, tag="load_create"):
+    """Begin a load, whose events are staged. With `replaces`: a new version of a load that there may be already.
+
+    With `replaces` and a code, the version is incomplete, and no call applies it, until a call without `replaces` names the code.
+    """
+
+    metric_code: str
+    name: str
+    replaces: bool = False
+    code: str = ""  # `loads.version_code`
+    mark: str = ""  # of the load's first version, if this call begins it without a code; "": random
+
+
+class LoadApply(Message, frozen=True, tag="load_apply"):
+    """Have a version of a load count, in place of the one before; without a code: the newest complete one."""
+
+    metric_code: str
+    name: str
+    code: str = ""
+    found_ns: int = -1
+
+
+class LoadRevert(Message, frozen=True, tag="load_revert"):
+    """Have a load count no more; with a code: only if that version counts."""
+
+    metric_code: str
+    name: str
+    code: str = ""
+    found_ns: int = -1
+
+
+class LoadDiscard(Message, frozen=True, tag="load_discard"):
+    """Forget a version and all earlier versions, but not the version that counts; without a code: all versions."""
+
+    metric_code: str
+    name: str
+    code: str = ""
+    found_ns: int = -1
+
+
+class LoadList(Message, frozen=True, tag="load_list"):
+    """Ask for the loads of a metric, the oldest first. Voided events are one without a name."""
+
+    metric_code: str
+
+
+class VoidsOpen(Message, frozen=True, tag="voids_open"):
+    """Prepare a metric for voided events. The answer has a load without a name, whose `code` takes their copies."""
+
+    metric_code: str
+
+
+class LoadVersion(Message, frozen=True):
+    """A staged version of a load."""
+
+    code: str  # of the metric that has its events
+    created_at_ns: int
+    is_complete: bool  # whether it has all its events, as far as its creator knows
+
+
+class LoadInfo(Message, frozen=True):
+    """A load."""
+
+    name: str
+    metric_code: str
+    state: str  # a `loads.LoadState`
+    code: str  # of the metric that has the events that count, or counted last; "" if none did
+    staged_code: str  # of the metric that has staged events; "" if there are none
+    created_at_ns: int
+    changed_at_ns: int  # when it was applied or reverted last; 0: never
+    versions: list[LoadVersion] = []  # the staged ones, the oldest first
+
+
+class LoadsResult(Message, frozen=True):
+    """The answer to every Load call: the loads concerned."""
+
+    loads: list[LoadInfo]
+
+
+class StoreMetric(Message, frozen=True, tag="store_metric"):
+    """Have a partition's leader commit the changes of metrics as of a revision. The answer is a SourcesKnown."""
+
+    partition: int
+    revision: int
+    code: str = ""  # have the partition count for this metric from now on, if it doesn't yet
+    source: int = 0  # the revision of the metric's source, if it counts the events of another metric as well
+
+
+class MetricBegins(Message, frozen=True, tag="metric_begins"):
+    """Ask from which offset on each partition counts for a metric; partitions that don't yet begin now.
+
+    Without a code, ask for nothing but that all totals go by the metrics as of a revision.
+    """
+
+    code: str
+    revision: int = 0  # of the coordinator
+    # Whether the caller goes by `source_offsets`. Early clients don't, and count events twice that come while they copy earlier ones.
+    knows_source_offsets: bool = False
+
+
+class BeginsResult(Message, frozen=True):
+    """The answer to MetricBegins: by partition the first offset whose events count."""
+
+    offsets: dict[int, int]
+    # For a metric that counts the events of another one as well. By partition, the offset from which on each of them counts by itself,
+    # for as long as the source has this revision.
+    source_offsets: dict[int, int] = {}
+    source_metric: str = ""  # that other one
+    source_revision: int = 0
+
+
+class MetricInfo(Message, frozen=True):
+    """A metric in an answer."""
+
+    uid: int
+    version: int
+    schema: MetricSchema
+    zone: ZoneTable | None = None  # the clock changes that its days and periods follow; None unless asked for
+
+
+class MetricsResult(Message, frozen=True):
+    """The answer to every Metric call: the metrics concerned."""
+
+    metrics: list[MetricInfo]

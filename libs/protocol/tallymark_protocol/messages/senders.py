@@ -1,0 +1,124 @@
+"""Calls to an instance of the alerts role about senders."""
+
+from __future__ import annotations
+
+from tallymark_protocol.messages.base import Message
+
+
+class SenderCreate(Message, frozen=True, tag="sender_create"):
+    """Have a metric's usage reported to Stripe, or to an HTTPS address."""
+
+    kind: str  # "stripe" or "cloudevents"
+    metric_code: str
+    url: str = ""  # "": Stripe's address
+    secret: str = ""  # Stripe's key; for other addresses a bearer token, or ""
+    event_name: str = ""  # of Stripe's meter; the type of CloudEvents
+    name: str = ""  # another name makes another sender, with a ledger of its own
+    account_ids: list[int] = []  # empty: all
+    accounts: list[str] = []  # the accounts as the caller named them
+    start_ns: int = 0  # 0: from now on
+    as_of: int = 0
+    report_time: str = ""  # which second of an hour reports carry: "start" or "end"; "": as before, or "end"
+
+
+class SenderList(Message, frozen=True, tag="sender_list"):
+    """Ask for all senders, the oldest first."""
+
+
+class SenderPause(Message, frozen=True, tag="sender_pause"):
+    """Have a sender send nothing until it is resumed."""
+
+    sender_id: str
+    as_of: int = 0
+
+
+class SenderResume(Message, frozen=True, tag="sender_resume"):
+    """Have a paused sender go on, and try refused accounts again."""
+
+    sender_id: str
+    start_ns: int = 0  # report no usage before that time; 0: as before
+    as_of: int = 0
+
+
+class SenderDelete(Message, frozen=True, tag="sender_delete"):
+    """Delete a sender. Its ledger stays."""
+
+    sender_id: str
+    as_of: int = 0
+
+
+class SenderSettle(Message, frozen=True, tag="sender_settle"):
+    """Say what became of a report whose answer was lost for too long; or that the endpoint lacks a report that it had taken."""
+
+    sender_id: str
+    identifier: str
+    is_taken: bool
+
+
+class SenderCustomers(Message, frozen=True, tag="sender_customers"):
+    """Set the Stripe customers of accounts. No accounts: ask for the customers of all."""
+
+    customers: dict[int, str] = {}  # by account; "": none any more
+    as_of: int = 0
+
+
+class SenderBacklog(Message, frozen=True):
+    """Usage that wasn't sent."""
+
+    amount: bytes = bytes(16)  # 128-bit
+    accounts: int = 0
+    examples: list[str] = []  # some of the accounts, perhaps with a cause
+
+
+class UnclearReport(Message, frozen=True):
+    """A report that the endpoint may have taken or not."""
+
+    identifier: str
+    account: str
+    start_ns: int  # the bounds of its usage
+    end_ns: int
+    amount: int
+    planned_ns: int  # shortly before it was sent first
+
+
+class SenderInfo(Message, frozen=True):
+    """A sender, and how far it is behind as of `checked_ns`."""
+
+    id: str
+    kind: str
+    url: str
+    metric_code: str
+    event_name: str
+    name: str
+    account_ids: list[int]
+    accounts: list[str]
+    start_ns: int
+    created_at_ns: int
+    ledger_code: str  # the metric that has what was reported
+    decimals: int | None = None  # of the amounts below
+    paused: str = ""  # why nothing is sent; "" while it is
+    last_error: str = ""  # "" if the last report was taken
+    owner: str = ""  # the alerts instance that sends
+    checked_ns: int = 0  # 0: not yet
+    behind: SenderBacklog = SenderBacklog()  # all that is still to be sent, with the next two
+    unknown: SenderBacklog = SenderBacklog()  # of accounts without a customer
+    refused: SenderBacklog = SenderBacklog()  # of accounts that the endpoint refuses
+    expired: SenderBacklog = SenderBacklog()  # too old to be sent
+    unclear: list[UnclearReport] = []  # some of them
+    unclear_count: int = 0
+    notes: list[str] = []  # what people should know, though reports go on
+    report_time: str = "end"  # which second of an hour its reports carry: "start" or "end"
+
+
+class SendersResult(Message, frozen=True):
+    """The answer to SenderList and to every change of senders: the senders concerned."""
+
+    senders: list[SenderInfo]
+    revision: int = 0  # of the coordinator, in the answer to a list
+
+
+class CustomersResult(Message, frozen=True):
+    """The answer to SenderCustomers."""
+
+    count: int  # accounts with a customer
+    customers: dict[int, str] = {}  # only if the call set none

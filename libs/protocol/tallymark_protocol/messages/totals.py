@@ -1,0 +1,202 @@
+"""Questions for totals, to a query node and from there to stores, and their answers."""
+
+from __future__ import annotations
+
+from tallymark_protocol.messages.base import Consistency, Message
+from tallymark_protocol.periods import Period, PeriodSpec
+
+# An answer has up to 100,000 rows: the garbage collector would look through them again and again while they are read, and
+# structs that no cycle can go through need none (`gc=False`).
+
+
+class Stats(Message, frozen=True, gc=False):
+    """The statistics of a set of events. `sum` is 16 bytes; min, max, last are None if there is no event.
+
+    For COUNT_UNIQUE metrics `count` is the number of operations and only `unique` is set beside it.
+    """
+
+    count: int = 0
+    sum: bytes = b"\x00" * 16
+    min: int | None = None
+    max: int | None = None
+    last_value: int | None = None
+    last_event_at: int | None = None  # the earlier of event time and append time
+    last_offset: int = -1
+    unique: int | None = None
+    alert_flags: int = 0  # bit i: threshold i was crossed in this period (period totals only)
+
+
+class Row(Message, frozen=True, gc=False):
+    """Statistics of one group in one bucket. `group` has one entry per key of group_by."""
+
+    stats: Stats
+    bucket: int = 0
+    group: list[GroupValue] = []
+    account_id: int = -1  # set in Top rows
+    account: str = ""  # the account's name, if it has one
+    # Set where the row is about all accounts: the sum of their totals, as 16 bytes, and their number, -1 if nobody counted
+    # them. Then `stats` is of all their events, without a last one.
+    total: bytes = b""
+    accounts: int = -1
+    # Set where a metric's parts are asked for one by one: the load's name, "" for its own events and for voided ones.
+    load: str = ""
+    subtracts: bool = False  # whether the row is of voided events, whose total is subtracted
+    metric_uid: int = 0  # under which the archive has the events; 0: not told
+    spans: list[int] = []  # the ranges of event time in which a part counts: start, end, start, end
+
+
+class GroupValue(Message, frozen=True, gc=False):
+    """One dimension value of a group. Kind 0: a value; 1: the property was missing; 2: all undeclared values."""
+
+    kind: int
+    value: str = ""
+
+
+class Filter(Message, frozen=True):
+    """A dimension must have one of these values."""
+
+    key: str
+    values: list[str]
+
+
+class StoreTotals(Message, frozen=True, tag="store_totals"):
+    """Statistics of one account's events of one metric, exactly the events timed in each bucket.
+
+    Buckets are sorted and disjoint. `account_id = None` with `top > 0` ranks accounts by their aggregate in the
+    single bucket (no group_by), the highest first, ties by account id. With `top = 0` it adds up the accounts' totals by
+    bucket and group.
+    """
+
+    partition: int
+    metric_code: str
+    account_id: int | None
+    buckets: list[tuple[int, int]]
+    filters: list[Filter] = []
+    group_by: list[str] = []
+    top: int = 0
+    consistency: Consistency = Consistency.LEADER
+    # With `top`: instead of a ranking, so many accounts by their numbers, from the first one above `after` on (-1: from the
+    # lowest one on), with all their groups. Older stores don't know it, so `TotalsResult.is_listed` says that it was heeded.
+    after: int | None = None
+    by_part: bool = False  # rows of their own for the metric's own events, each load and the voided events; needs an account
+
+
+class TotalsResult(Message, frozen=True):
+    """Rows with at least one event (or operation). Ungrouped totals have a row for every bucket."""
+
+    rows: list[Row]
+    as_of: int  # the applied offset at which the answer was computed
+    partition: int = 0
+    metric_uid: int = 0
+    lag: int = 0
+    silence_ms: int = 0
+    # The offset from which on an event counts as timed at its append time at the latest, and the append time that
+    # bounds the times of earlier events.
+    ordered: tuple[int, int] | None = None  # None: there is no such offset
+    is_listed: bool = False  # whether the rows are those that `StoreTotals.after` asks for
+    loads: list[str] = []  # the names of the loads that count in the answer
+    # With `by_part`: the append time of the last record that the answer has; 0 from an older store.
+    log_ns: int = 0
+    # For all accounts: stands for the loads that count, and differs where others do. 0: the partition has no event, or doesn't say it.
+    counting: int = 0
+
+
+class StoreRealtime(Message, frozen=True, tag="store_realtime"):
+    """The running total of the billing period that contains `at_ns` (None: now)."""
+
+    partition: int
+    metric_code: str
+    account_id: int
+    at_ns: int | None = None
+    consistency: Consistency = Consistency.LEADER
+
+
+class RealtimeResult(Message, frozen=True):
+    """The period cell."""
+
+    stats: Stats
+    start_ns: int
+    end_ns: int
+    as_of: int
+    partition: int = 0
+    lag: int = 0
+    silence_ms: int = 0
+    metric_uid: int = 0  # the metric's uid; 0 from an older store
+    loads: list[str] = []  # as in TotalsResult
+
+
+class QueryTotals(Message, frozen=True, tag="query_totals"):
+    """One account's usage of a metric in a period, filtered."""
+
+    account_id: int
+    metric_code: str
+    period: PeriodSpec | Period
+    filters: list[Filter] = []
+    group_by: list[str] = []
+    unit: str | None = None  # "minute", "hour", "day", "month": a time series
+    consistency: Consistency = Consistency.LEADER
+    by_part: bool = False  # as in StoreTotals
+    zone: str = ""  # whose clocks cut a series; "": the metric's
+
+
+class QueryRealtime(Message, frozen=True, tag="query_realtime"):
+    """One account's running total in the current billing period."""
+
+    account_id: int
+    metric_code: str
+    consistency: Consistency = Consistency.LEADER
+
+
+class QueryTop(Message, frozen=True, tag="query_top"):
+    """The accounts with the highest aggregate."""
+
+    metric_code: str
+    period: PeriodSpec | Period
+    limit: int = 10
+    filters: list[Filter] = []
+    consistency: Consistency = Consistency.LEADER
+
+
+class QuerySums(Message, frozen=True, tag="query_sums"):
+    """The totals of all accounts, added up. Fields as in QueryTotals."""
+
+    metric_code: str
+    period: PeriodSpec | Period
+    filters: list[Filter] = []
+    group_by: list[str] = []
+    unit: str | None = None
+    consistency: Consistency = Consistency.LEADER
+    zone: str = ""
+
+
+class QueryAccounts(Message, frozen=True, tag="query_accounts"):
+    """The totals of a partition's accounts, page by page, by account number. Fields as in QueryTotals."""
+
+    metric_code: str
+    period: PeriodSpec | Period
+    partition: int
+    after: int = -1  # the last account of the page before
+    limit: int = 10_000  # accounts
+    filters: list[Filter] = []
+    group_by: list[str] = []
+    consistency: Consistency = Consistency.LEADER
+
+
+class QueryResult(Message, frozen=True):
+    """The answer to QueryTotals, QueryTop, QuerySums and QueryRealtime, with the bounds that it was computed with."""
+
+    rows: list[Row]
+    start_ns: int
+    end_ns: int
+    buckets: list[tuple[int, int]] = []
+    as_of: dict[int, int] = {}  # offset by partition
+    agg_type: int = 0
+    lag: dict[int, int] = {}  # by partition, without zeros
+    silence_ms: dict[int, int] = {}  # by partition, without zeros
+    ordered: dict[int, tuple[int, int]] = {}  # by partition, as in TotalsResult
+    decimals: int | None = None  # of the metric's units
+    loads: list[str] = []  # as in TotalsResult
+    log_ns: int = 0  # as in TotalsResult
+    metric_uid: int = 0  # set for one account's totals
+    zone: str = ""  # that of the question, if it has cut the series
+    counting: int = 0  # as in TotalsResult, for QueryAccounts

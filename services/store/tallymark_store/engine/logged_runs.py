@@ -1,0 +1,66 @@
+"""Records that are folded from the log: at a start, and on a copy that didn't append them."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from tallymark_protocol.payload import COLUMNS
+from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.prepared import Bytes
+from tallymark_store.partition.record_runs import RUN_BODY_BYTES_MAX, RUN_BYTES_MAX, RUN_RECORDS_MAX
+from tallymark_store.wal import DamagedError, RecordKind, RecordMeta, Wal
+
+_EVENTS = int(RecordKind.EVENTS)
+
+
+def replay(wal: Wal, partition: Partition, upto: int | None = None) -> int:
+    """Fold a partition's log from `applied` up to `upto` (None: the log's end); return how many records that were.
+
+    Raises:
+        DamagedError: a record cannot be trusted.
+        RemoteProtocolError: a record makes no sense to this version.
+    """
+    count = 0
+    end = partition.index.log_end if upto is None else upto
+    columns = np.zeros(COLUMNS, dtype=np.int64)
+    while partition.applied < end:
+        records = read_run(wal, partition, end)
+        partition.apply_logged_run(records, columns)
+        count += len(records)
+    return count
+
+
+def read_run(wal: Wal, partition: Partition, end: int) -> list[tuple[RecordMeta, Bytes]]:
+    """Read the record at `applied` from the log, with the records behind it, below `end`, that make a run with it.
+
+    Raises:
+        DamagedError: the first record is damaged.
+    """
+    number = partition.partition
+    index = partition.index
+    row = index.find(partition.applied)
+    assert row >= 0, "the log has every record that is not folded"
+    if partition.judged.end > partition.applied:
+        end = min(end, partition.judged.end)  # a run is judged already, or not at all
+    last = index.find(end - 1) + 1
+    last = min(last, row + RUN_RECORDS_MAX)
+    lengths = index.column("length", row, last).tolist()
+    kinds = index.column("kind", row, last).tolist()
+    assert last > row, "the log has every record that is not folded"
+    records: list[tuple[RecordMeta, Bytes]] = []
+    size = 0
+    for kind, length in zip(kinds, lengths, strict=True):
+        size += length
+        fits = kind == _EVENTS and length <= RUN_BODY_BYTES_MAX and size <= RUN_BYTES_MAX
+        if records and not fits:
+            break
+        try:
+            records.append(wal.read_record(number, row))
+        except DamagedError:
+            if not records:
+                raise
+            break  # the damage is found again when the record's turn comes
+        row += 1
+        if not fits:
+            break
+    return records
