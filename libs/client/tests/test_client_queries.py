@@ -247,6 +247,33 @@ async def test_queries_go_to_query_nodes(gateway):
         assert gateway.calls == []
 
 
+async def test_a_query_keeps_its_timeout_while_another_one_connects(gateway):
+    """The query node takes the connection, and says nothing."""
+    connections = []
+    async with await asyncio.start_server(
+        lambda _, writer: connections.append(writer), "127.0.0.1", 0
+    ) as node:
+        gateway.query_addresses = [f"127.0.0.1:{node.sockets[0].getsockname()[1]}"]
+        async with AsyncClient([gateway.address], timeout=60) as client:
+            patient = asyncio.create_task(client.query_realtime(1, "m"))
+            await until(lambda: connections)
+            with pytest.raises(UnavailableError, match="no answer within the timeout"):
+                await client.query_realtime(1, "m", timeout=0.01)
+            assert len(connections) == 1, "the short call hasn't waited for its own turn to connect"
+            patient.cancel()
+            await asyncio.gather(patient, return_exceptions=True)
+        connections[0].close()
+
+
+@pytest.mark.parametrize("timeout", ["3", dt.timedelta(seconds=1), float("nan"), -1])
+async def test_a_timeout_is_a_number_of_seconds(client, timeout):
+    """Anything else is refused with its cause, and so are events that are none."""
+    with pytest.raises(InvalidRequestError, match="timeout must be a number of seconds"):
+        await client.query_realtime(1, "m", timeout=timeout)
+    with pytest.raises(InvalidRequestError, match="must be an Event or several, not of type NoneType"):
+        await client.ingest(None)
+
+
 async def test_reads_are_repeated(client, gateway):
     """A read is repeated after a lost connection and after an error that may pass."""
     replies = [None, WireError(int(ErrorCode.NOT_LEADER), True, "moving"), m.QueryResult([], 0, 1)]

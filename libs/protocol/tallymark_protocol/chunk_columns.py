@@ -301,7 +301,7 @@ def _column(name: str, value: Any) -> Any:
             raise InvalidRequestError(f"{name} must have one dimension, not {value.ndim}")
         if kind == "S":
             raise InvalidRequestError(
-                f"{name}: arrays of bytes lose zeros at the end of a value; pass a list"
+                f"{name}: arrays of bytes lose zeros at the end of a value; pass a list, or for ids rows of uint8"
             )
         if kind not in "iuOUT" or not value.ndim:
             return _checked_kind(name, kind, value)
@@ -322,7 +322,8 @@ def _column(name: str, value: Any) -> Any:
 def _checked_kind(name: str, kind: str, value: Any) -> Any:
     """Refuse types that an integer column can't have, with a hint, and turn a numpy scalar into a plain value."""
     if kind == "f":
-        raise InvalidRequestError(f"{name} must hold whole numbers, not floats: {scale_hint('value')}")
+        hint = f": {scale_hint('value')}" if name == "values" else ""
+        raise InvalidRequestError(f"{name} must hold whole numbers, not floats{hint}")
     if kind == "M":
         raise InvalidRequestError(
             f"{name} must hold whole nanoseconds: use .astype('datetime64[ns]').astype('int64')"

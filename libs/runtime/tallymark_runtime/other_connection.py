@@ -13,7 +13,7 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from tallymark_runtime.served_endpoint import Hold, ServedEndpoint
+from tallymark_runtime.served_endpoint import PauseReason, ServedEndpoint
 
 if TYPE_CHECKING:
     from tallymark_runtime.transport import FrameServer
@@ -80,7 +80,7 @@ class OtherConnection(ServedEndpoint):
         """Asyncio: the connection is this protocol's from now on."""
         super().connection_made(transport)
         if self._server.is_paused:
-            self.hold(Hold.SERVER)
+            self.hold(PauseReason.SERVER)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Asyncio: the connection is gone."""
@@ -109,7 +109,7 @@ class OtherConnection(ServedEndpoint):
         silent_s = now - self.last_received
         if self._held:
             # As with native connections: only a client that reads nothing either is gone.
-            if self._held == Hold.WRITE and silent_s > bounds.idle_timeout_s:
+            if self._held == PauseReason.WRITE and silent_s > bounds.idle_timeout_s:
                 self.abort_transport()
             return
         is_idle = not self.in_flight and not self.is_listening

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 
-class Hold(enum.IntFlag):
+class PauseReason(enum.IntFlag):
     """Reasons not to read from a connection; it is read while there is none."""
 
     HANDLER = 1  # the handler asked for it
@@ -33,7 +33,7 @@ class ServedEndpoint(Endpoint):
     id: int
     in_flight: int = 0
     _server: FrameServer
-    _held: int = 0  # reasons not to read, of Hold
+    _held: int = 0  # reasons not to read, of PauseReason
 
     @property
     def is_connected(self) -> bool:
@@ -49,7 +49,7 @@ class ServedEndpoint(Endpoint):
         """Write the answers given so far, then close the connection."""
         self.close_transport()
 
-    def hold(self, reason: Hold) -> None:
+    def hold(self, reason: PauseReason) -> None:
         """Read no more until every reason given is released."""
         before = self._held
         self._held = before | reason
@@ -57,7 +57,7 @@ class ServedEndpoint(Endpoint):
             assert self._transport is not None
             self._transport.pause_reading()
 
-    def release(self, reason: Hold) -> None:
+    def release(self, reason: PauseReason) -> None:
         """Take a reason back; reading goes on when it was the last."""
         before = self._held
         self._held = before & ~reason
@@ -70,12 +70,12 @@ class ServedEndpoint(Endpoint):
 
         Only a server may stop reading: if clients did so as well, both could wait for each other for ever.
         """
-        self.hold(Hold.WRITE)
+        self.hold(PauseReason.WRITE)
         self._check_unread()
 
     def resume_writing(self) -> None:
         """Asyncio: the client has caught up."""
-        self.release(Hold.WRITE)
+        self.release(PauseReason.WRITE)
 
     def _check_unread(self) -> None:
         if self.unwritten_bytes > self._server.limits.write_buffer_max_bytes:

@@ -28,7 +28,7 @@ from tallymark_protocol.errors import (
 from tallymark_protocol.frames import Frame
 from tallymark_protocol.messages import Call, FrameType, Message
 from tallymark_runtime.other_connection import FIRST_BYTES, OtherConnection
-from tallymark_runtime.served_endpoint import Hold, ServedEndpoint
+from tallymark_runtime.served_endpoint import PauseReason, ServedEndpoint
 
 if TYPE_CHECKING:
     from tallymark_runtime.access import Access, Caller
@@ -158,11 +158,11 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
 
     def pause(self) -> None:
         """Read nothing more from this connection until `resume`."""
-        self.hold(Hold.HANDLER)
+        self.hold(PauseReason.HANDLER)
 
     def resume(self) -> None:
         """Read on."""
-        self.release(Hold.HANDLER)
+        self.release(PauseReason.HANDLER)
 
     # ------------------------------------------------------------ asyncio's side
 
@@ -271,7 +271,7 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         if not self.connection.is_open:
             self.close_transport()
         elif self._server.is_paused:
-            self.hold(Hold.SERVER)
+            self.hold(PauseReason.SERVER)
 
     def _has_certificate(self) -> bool:
         """Return whether the client has proved itself by a certificate of the cluster's authority."""
@@ -389,7 +389,7 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
             return
         if self._held:
             # The silence of a connection that isn't read means nothing, unless the client reads nothing either.
-            if self._held == Hold.WRITE and now - self.last_received > bounds.idle_timeout_s:
+            if self._held == PauseReason.WRITE and now - self.last_received > bounds.idle_timeout_s:
                 self.abort_transport()
             return
         silent_s = now - self.last_received

@@ -40,7 +40,7 @@ from tallymark_protocol.frames import Frame
 from tallymark_protocol.messages import Call, FrameType, Message, Welcome
 from tallymark_runtime.access import OPEN, Guard
 from tallymark_runtime.other_connection import FIRST_BYTES, OtherFactory
-from tallymark_runtime.served_endpoint import Hold, ServedEndpoint
+from tallymark_runtime.served_endpoint import PauseReason, ServedEndpoint
 from tallymark_runtime.server_connection import ServerConnection, call_deadline
 
 __all__ = [
@@ -240,13 +240,13 @@ class FrameServer:
         self.is_paused = True
         for connection in self._connections.values():
             if connection.is_greeted:
-                connection.hold(Hold.SERVER)
+                connection.hold(PauseReason.SERVER)
 
     def resume(self) -> None:
         """Read from connections again."""
         self.is_paused = False
         for connection in self._connections.values():
-            connection.release(Hold.SERVER)
+            connection.release(PauseReason.SERVER)
 
     async def close(self, *, deadline_s: float = 10.0) -> None:
         """Stop: take no new connections and requests, answer the requests under way, then close.
@@ -261,7 +261,7 @@ class FrameServer:
             local_connections.withdraw(asyncio.get_running_loop(), address)
         for connection in self.connections:
             connection.go_away()
-            connection.release(Hold.SERVER | Hold.HANDLER)
+            connection.release(PauseReason.SERVER | PauseReason.HANDLER)
         await self._wait_until(lambda: all(c.in_flight <= 0 for c in self._connections.values()), deadline_s)
         # A close now could reset connections whose clients still have requests on the way, and with them the
         # answers: clients that know GOAWAY close by themselves.

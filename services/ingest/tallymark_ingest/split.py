@@ -141,7 +141,7 @@ class Splitter:
         self._partition_count = partition_count
         self._seed = seed
         # A few chunks are split in memory that is kept, and that Python reads without numpy: most calls have one event.
-        room = _Room(_FEW_BYTES_MAX, _FEW_EVENTS_MAX, _FEW_EVENTS_MAX, partition_count)
+        room = _SplitMemory(_FEW_BYTES_MAX, _FEW_EVENTS_MAX, _FEW_EVENTS_MAX, partition_count)
         self._native = core.structures["splitter"](
             partition_count=partition_count,
             seed=seed,
@@ -168,7 +168,7 @@ class Splitter:
             if used > 0:  # else the payloads repeat long tables
                 facts = self._facts[:used].tolist()
                 return _read(facts, count, bytes(self._part[: 2 * events]), self._out, bytes)
-        room = _Room(size, events, count, self._partition_count)
+        room = _SplitMemory(size, events, count, self._partition_count)
         used = room.split(data, _bounds_of(bodies), self._partition_count, self._seed)
         if used == NO_MEMORY:
             raise MemoryError("there is no memory to split the request")
@@ -203,7 +203,7 @@ def _bounds_of(bodies: list[bytes]) -> bytes:
     return packed("q", [0, *itertools.accumulate(map(len, bodies))])
 
 
-class _Room:
+class _SplitMemory:
     """The memory that a split writes to: `tm_split_chunks` in the core says what. Memory that nothing touches costs nothing."""
 
     def __init__(self, size: int, events: int, chunk_count: int, partition_count: int) -> None:

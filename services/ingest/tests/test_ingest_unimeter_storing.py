@@ -10,7 +10,7 @@ import pytest
 
 from tallymark_ingest.unimeter import calls, storing
 from tallymark_ingest.unimeter.connection import REQUESTS_MAX
-from tallymark_runtime.served_endpoint import Hold
+from tallymark_runtime.served_endpoint import PauseReason
 
 from .ingest_cluster import P, account, new_cluster
 from .unimeter_client import UnimeterClient, event, events
@@ -115,7 +115,7 @@ async def test_small_requests_for_large_answers_are_bounded(cluster):
     count = 3_000
     async with connected(cluster) as (client, gateway):
         sending = asyncio.ensure_future(asyncio.to_thread(client.socket.sendall, maps(count)))
-        await until(lambda: any(one._held & Hold.WRITE for one in gateway._server.connections))
+        await until(lambda: any(one._held & PauseReason.WRITE for one in gateway._server.connections))
         (connection,) = gateway._server.connections
         assert connection.in_flight <= REQUESTS_MAX
         assert connection.unwritten_bytes < 2 * REQUESTS_MAX * 24_576

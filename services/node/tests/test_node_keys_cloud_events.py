@@ -11,7 +11,7 @@ from tallymark_node.config import Settings
 from tallymark_node.main import cli
 from tallymark_protocol.periods import Period
 
-from .conftest import Http
+from ...conftest import Http
 
 ADMIN = "an administrator's key for tests"
 

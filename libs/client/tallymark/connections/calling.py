@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Collection
+from numbers import Real
 from typing import Any, Final, Protocol
 
 from tallymark.connections.account_numbers import Account, NameBook
@@ -18,6 +19,7 @@ from tallymark_protocol.identifiers import check_account_id
 from tallymark_protocol.messages import Message
 
 TIMEOUT_SECONDS_MAX: Final = 86_400.0
+_NUMBERS: Final = (float, int, Real)  # the abstract class is slow to ask
 
 
 class Follower(Protocol):
@@ -66,7 +68,7 @@ class AsyncCalls:
         if self._closed or loop is not asyncio.get_running_loop():
             loop = self._ready()
         seconds = self._timeout if timeout is None else timeout
-        if not seconds >= 0:  # also true for NaN
+        if not isinstance(seconds, _NUMBERS) or not seconds >= 0:  # NaN is no number from 0
             raise InvalidRequestError(f"timeout must be a number of seconds from 0, not {seconds!r:.40}")
         return loop.time() + min(seconds, TIMEOUT_SECONDS_MAX)
 

@@ -18,7 +18,7 @@ from typing import Any, Final, Literal, TypeVar
 
 from tallymark_framing.connecting import open_link, split_address
 from tallymark_framing.identity import NOBODY, Identity
-from tallymark_framing.link import Link, LinkOptions, LinkOwner, Reply
+from tallymark_framing.link import Link, LinkOptions, LinkOwner, Reply, timed_out
 from tallymark_framing.long_results import LONG_BYTES, decode_in_turns
 from tallymark_protocol.codec import decode, encode
 from tallymark_protocol.errors import (
@@ -342,7 +342,12 @@ class Gateways(LinkOwner):
             return link
         address = known[(self._spread + attempt) % len(known)]
         lock = self._node_locks.setdefault(address, asyncio.Lock())
-        async with lock:
+        try:
+            async with asyncio.timeout_at(deadline):  # another call, with more time, may be connecting
+                await lock.acquire()
+        except TimeoutError:
+            raise timed_out(address) from None
+        try:
             link = self._node_links.get(address)
             if link is not None:
                 return link
@@ -357,6 +362,8 @@ class Gateways(LinkOwner):
                 self._node_links.pop(next(iter(self._node_links))).close_transport()
             self._node_links[address] = link
             return link
+        finally:
+            lock.release()
 
     def refresh(self) -> None:
         """Start asking for the topology anew, at most once in REFRESH_SECONDS_MIN."""

@@ -7,7 +7,7 @@ receipt or its exception. `sender` carries the chunks.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Iterable, Mapping, Sequence, Sized
 from functools import partial
 from typing import Any, Final
 
@@ -187,6 +187,10 @@ class AsyncIngestCalls(AsyncCalls):
             listed = list(events)
         elif isinstance(events, Event):
             listed = [events]
+        elif not isinstance(events, Iterable | Sized):
+            raise InvalidRequestError(
+                f"events must be an Event or several, not of type {type(events).__name__}"
+            )
         else:
             self._ready()  # a client that can't be used leaves a generator unread
             listed = list(events)

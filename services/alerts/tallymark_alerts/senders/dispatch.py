@@ -26,10 +26,12 @@ BUSY_NS: Final = 100 * 10**6
 _JITTER: Final = 0.2
 
 
-class Hold(NamedTuple):
+class Suspension(NamedTuple):
     """An account that the endpoint refuses, or fails with."""
 
-    customer: str | None  # whom the report named: another customer ends the hold; None: no customer does
+    customer: (
+        str | None
+    )  # whom the report named: another customer ends the suspension; None: no customer does
     until_ns: int
     cause: str
     is_refused: bool = True  # False: the endpoint fails with the account
@@ -67,8 +69,8 @@ class Dispatch:
         self._clock = clock
         self._rng = rng
         self._tally = Tally()
-        self._holds: dict[int, Hold] = {}
-        self._suspects: dict[int, Hold] = {}  # accounts that have failed, and may be all that does
+        self._holds: dict[int, Suspension] = {}
+        self._suspects: dict[int, Suspension] = {}  # accounts that have failed, and may be all that does
         self._taken_ns = 0  # when the last report was sent that the endpoint has taken
         self._ending = asyncio.Event()  # set once nothing more will be sent
 
@@ -104,7 +106,7 @@ class Dispatch:
         hold = self._holds.get(account_id)
         return hold is not None and not hold.is_refused and self._clock.now_ns() < hold.until_ns
 
-    def refuse(self, account_id: int, hold: Hold) -> None:
+    def refuse(self, account_id: int, hold: Suspension) -> None:
         """Leave an account alone, as the ledger says that its reports were rejected."""
         self._holds[account_id] = hold
 
@@ -161,7 +163,7 @@ class Dispatch:
 
     def _leaves(self, account_id: int, customer: str, answer: Answer, first_ns: int, number: int) -> bool:
         """Return whether others go on after an account's failure: it may be the only one that fails."""
-        hold = Hold(customer, self._clock.now_ns() + FAILING_NS, answer.error, is_refused=False)
+        hold = Suspension(customer, self._clock.now_ns() + FAILING_NS, answer.error, is_refused=False)
         if self._taken_ns > first_ns:
             self._hold(account_id, hold)
             return True
@@ -178,7 +180,7 @@ class Dispatch:
             self._hold(suspect, hold)
         self._suspects.clear()
 
-    def _hold(self, account_id: int, hold: Hold) -> None:
+    def _hold(self, account_id: int, hold: Suspension) -> None:
         self._holds[account_id] = hold
         self._tally.refused[account_id] = hold.cause
 
@@ -188,4 +190,4 @@ class Dispatch:
             self.stopped = answer.error
             self.is_halted = True
             return
-        self._hold(account_id, Hold(customer, self._clock.now_ns() + HOLD_NS, answer.error))
+        self._hold(account_id, Suspension(customer, self._clock.now_ns() + HOLD_NS, answer.error))

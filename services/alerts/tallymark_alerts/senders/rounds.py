@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
-from tallymark_alerts.senders.dispatch import HOLD_NS, Dispatch, Hold
+from tallymark_alerts.senders.dispatch import HOLD_NS, Dispatch, Suspension
 from tallymark_alerts.senders.finding import (
     Tasks,
     days_of,
@@ -213,7 +213,9 @@ class Rounds:
             if refusal.cause and refused_ns > self._sender.retried_ns:
                 # A customer that Stripe doesn't know won't come to be.
                 until_ns = TIME_END_NS if refusal.customer else refused_ns + HOLD_NS
-                self._dispatch.refuse(account_id, Hold(refusal.customer or None, until_ns, refusal.cause))
+                self._dispatch.refuse(
+                    account_id, Suspension(refusal.customer or None, until_ns, refusal.cause)
+                )
 
     async def _find_open(self, surveyed: Surveyed, tally: Tally) -> None:
         """Add the reports without a known outcome to a tally."""

@@ -20,7 +20,7 @@ from tallymark_ingest.unimeter.usage import alert_push
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.instants import to_ns
 from tallymark_runtime.other_connection import OtherConnection
-from tallymark_runtime.served_endpoint import Hold
+from tallymark_runtime.served_endpoint import PauseReason
 
 if TYPE_CHECKING:
     from tallymark_ingest.unimeter.calls import Sending, UnimeterCalls
@@ -106,9 +106,9 @@ class UnimeterConnection(OtherConnection):
             return
         self.count_buffered(self._requests.buffered_bytes)
         if len(self._slots) >= REQUESTS_MAX:
-            self.hold(Hold.HANDLER)
-        elif self._held & Hold.HANDLER:
-            self.release(Hold.HANDLER)
+            self.hold(PauseReason.HANDLER)
+        elif self._held & PauseReason.HANDLER:
+            self.release(PauseReason.HANDLER)
         self._begin()
         self._write_answers()
 
@@ -123,7 +123,7 @@ class UnimeterConnection(OtherConnection):
 
     def _begin(self) -> None:
         """Begin the waiting requests that may run beside those that run."""
-        while self._waiting and not self._held & Hold.WRITE:
+        while self._waiting and not self._held & PauseReason.WRITE:
             slot = self._waiting[0]
             if self._running and (slot.sort is Sort.ALONE or slot.sort is not self._running_sort):
                 return

@@ -30,7 +30,7 @@ from tallymark_store.archive.pinned_files import PinnedFiles
 from tallymark_store.archive.reading import ReaderMemory
 from tallymark_store.archive.snapshot_archives import SnapshotArchives
 from tallymark_store.archive.threads import StoreClosingError, Threads
-from tallymark_store.engine.disk_room import Room
+from tallymark_store.engine.disk_room import DiskReserve
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 
@@ -96,7 +96,7 @@ class Archiver:
             store,
             clock,
             self._threads,
-            Room(store.wal.segment_bytes),
+            DiskReserve(store.wal.segment_bytes),
             pinned,
             ReaderMemory(footers_bytes),
             self.counters,

@@ -32,7 +32,7 @@ from tallymark_store.archive.parquet_files import (
     offsets_metadata,
     open_file,
 )
-from tallymark_store.engine.disk_room import NO_RESERVE, Room
+from tallymark_store.engine.disk_room import NO_RESERVE, DiskReserve
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 
 _WAITING_MAX: Final = 64  # pieces of a row group that wait; further ones are joined
@@ -252,7 +252,7 @@ def merge_files(
     partition: int,
     files: Sequence[ArchiveFile],
     check: Callable[[], None] = lambda: None,
-    room: Room = NO_RESERVE,
+    room: DiskReserve = NO_RESERVE,
     accounts: AccountTexts | None = None,
 ) -> ArchiveFile:
     """Write one file of several adjacent ones, if the disk has room for it; return the manifest's entry.

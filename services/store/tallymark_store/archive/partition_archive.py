@@ -26,7 +26,7 @@ from tallymark_store.archive.reading import ArchiveReader, ReaderMemory
 from tallymark_store.archive.retention_plan import RetentionPlan
 from tallymark_store.archive.slices import plan_slice, write_slice
 from tallymark_store.archive.threads import Threads
-from tallymark_store.engine.disk_room import Room
+from tallymark_store.engine.disk_room import DiskReserve
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.archived_files import ArchiveFile
@@ -63,7 +63,7 @@ class Shared(NamedTuple):
     store: Store
     clock: Clock
     threads: Threads
-    room: Room  # for merged and rewritten files, which can wait
+    room: DiskReserve  # for merged and rewritten files, which can wait
     pinned: PinnedFiles
     reader_memory: ReaderMemory
     counters: Counters

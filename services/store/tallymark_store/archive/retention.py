@@ -31,7 +31,7 @@ from tallymark_store.archive.manifest import ArchiveError, file_name, unreadable
 from tallymark_store.archive.merge import verify
 from tallymark_store.archive.name_column import AccountTexts
 from tallymark_store.archive.parquet_files import open_file
-from tallymark_store.engine.disk_room import NO_RESERVE, Room
+from tallymark_store.engine.disk_room import NO_RESERVE, DiskReserve
 from tallymark_store.fold.schemas import SchemaTable
 from tallymark_store.queries.scan.archived_files import ArchiveFile, Dropped
 
@@ -124,7 +124,7 @@ def sweep(
     ruled: Mapping[int, Rule],
     metadata: Mapping[str, str],
     check: Callable[[], None] = lambda: None,
-    room: Room = NO_RESERVE,
+    room: DiskReserve = NO_RESERVE,
     accounts: AccountTexts | None = None,
 ) -> Swept:
     """Write a file again without the events to be dropped; write none where no event, or every event, is dropped.

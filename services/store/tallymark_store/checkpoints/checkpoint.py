@@ -25,9 +25,9 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
 import msgspec
-import numpy as np
 
 from tallymark_runtime.disk import Disk, File, FileMissingError
+from tallymark_runtime.disk.paced import PacedFile
 from tallymark_store.checkpoints import container
 
 FORMAT_VERSION = 3
@@ -47,7 +47,6 @@ SPILLED = (CELLS, ALERTS)
 INCOMING = "in-"
 _AGAIN = "-again"  # ends the name of a state file that replaces a rotten one of the same offset
 _MANIFEST = "MANIFEST"
-_WRITE_BYTES = 4 * 1024 * 1024  # between two syncs, so that the log's own syncs get their turn
 
 
 class Manifest(msgspec.Struct, frozen=True):
@@ -117,15 +116,11 @@ def write_container(disk: Disk, name: str, parts: dict[str, container.Part]) -> 
     """Write and sync a file of named parts."""
     file = disk.create(name)
     try:
-        position = 0
+        paced, position = PacedFile(file), 0
         for buffer in container.encode(parts):
-            raw = np.frombuffer(buffer, dtype=np.uint8) if isinstance(buffer, bytes) else buffer
-            for start in range(0, len(raw), _WRITE_BYTES):
-                piece = raw[start : start + _WRITE_BYTES]
-                file.write(position, [piece])
-                file.sync()
-                position += len(piece)
-        file.sync()
+            paced.write(position, buffer)
+            position += len(buffer)
+        paced.sync()
     finally:
         file.close()
 
@@ -158,12 +153,17 @@ def opened_container(disk: Disk, name: str, later: Collection[str]) -> Iterator[
         yield {**parts, **left}
 
 
-@contextlib.contextmanager
-def _opened(disk: Disk, name: str) -> Iterator[File]:
+def open_file(disk: Disk, name: str) -> File:
+    """Open a file of a checkpoint; the caller closes it. Raises CheckpointError where it is missing."""
     try:
-        file = disk.open(name)
+        return disk.open(name)
     except FileMissingError:
         raise CheckpointError(f"checkpoint file {name} is missing") from None
+
+
+@contextlib.contextmanager
+def _opened(disk: Disk, name: str) -> Iterator[File]:
+    file = open_file(disk, name)
     try:
         yield file
     except container.ContainerError as error:

@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy.typing as npt
 
-from tallymark_runtime.disk import Disk, FileMissingError
-from tallymark_store.checkpoints.checkpoint import CheckpointError, ids_name
+from tallymark_runtime.disk import Disk
+from tallymark_store.checkpoints.checkpoint import CheckpointError, ids_name, open_file
 from tallymark_store.partition.dedup import IdFile, IdFileError, IdMerge, open_id_file
 
 ID_FILE_BYTES = 33  # an id in a file takes at least so many
@@ -47,10 +47,7 @@ def id_counts(disk: Disk, entries: Iterable[Entry]) -> list[int]:
     """Return about how many ids each file holds, by its length. Raises CheckpointError where a file is missing."""
     counts = []
     for name, _, _ in entries:
-        try:
-            file = disk.open(name)
-        except FileMissingError:
-            raise CheckpointError(f"checkpoint file {name} is missing") from None
+        file = open_file(disk, name)
         try:
             counts.append(file.size() // ID_FILE_BYTES)
         finally:

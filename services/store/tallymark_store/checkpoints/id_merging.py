@@ -29,7 +29,7 @@ from tallymark_store.checkpoints.id_files import (
 )
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.pins import Pins
-from tallymark_store.engine.disk_room import NO_RESERVE, Room
+from tallymark_store.engine.disk_room import NO_RESERVE, DiskReserve
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.dedup.id_file import IdMerge
@@ -95,7 +95,7 @@ class IdMerger:
         self._pins = pins
         self._damage = damage
         self._offload = offload
-        self._room = Room(store.wal.segment_bytes)
+        self._room = DiskReserve(store.wal.segment_bytes)
         self._wake = asyncio.Event()
         # By partition: a manifest whose files could not be merged. The next try waits for the next manifest, and its
         # publishing removes what this one has left.

@@ -21,7 +21,7 @@ import google_crc32c
 import msgspec
 
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_runtime.disk import Disk, FileMissingError
+from tallymark_runtime.disk import Disk
 from tallymark_store.archive.incoming_archive import MANIFEST_BYTES_MAX as ARCHIVE_MANIFEST_BYTES_MAX
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.replication.membership import MEMBERS_MAX
@@ -116,10 +116,7 @@ def _check_numbers(offer: Offer) -> None:
 
 def measure(disk: Disk, name: str) -> tuple[int, int]:
     """Return the length and the CRC-32C of a file, which is read whole. Raises CheckpointError where it is missing."""
-    try:
-        file = disk.open(name)
-    except FileMissingError:
-        raise checkpoint.CheckpointError(f"checkpoint file {name} is missing") from None
+    file = checkpoint.open_file(disk, name)
     try:
         size, crc = file.size(), 0
         for position in range(0, size, _READ_BYTES):

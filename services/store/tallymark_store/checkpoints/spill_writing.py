@@ -14,7 +14,7 @@ from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints.checkpoint import alerts_name, cells_name
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.spilled_files import write_alerts, write_cells
-from tallymark_store.engine.disk_room import Room
+from tallymark_store.engine.disk_room import DiskReserve
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold.alert_files import AlertFile
 from tallymark_store.fold.unit_files import SpilledFile
@@ -51,7 +51,7 @@ class SpillWriter:
         self._disk = disk
         self._pins = pins
         self._token = token
-        self._room = Room(reserve_bytes)
+        self._room = DiskReserve(reserve_bytes)
         self._offload = offload
         self._count = 0  # of names given
 

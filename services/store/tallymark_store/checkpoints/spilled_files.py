@@ -12,16 +12,16 @@ from typing import TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_runtime.disk import Disk, File, FileMissingError
-from tallymark_store.checkpoints.checkpoint import CheckpointError
-from tallymark_store.engine.disk_room import NO_RESERVE, Room
-from tallymark_store.fold.alert_files import AlertFile, encode, file_bytes
+from tallymark_runtime.disk import ByteArray, Disk
+from tallymark_runtime.disk.paced import PacedFile
+from tallymark_store.checkpoints.checkpoint import CheckpointError, open_file
+from tallymark_store.engine.disk_room import NO_RESERVE, DiskReserve
+from tallymark_store.fold import alert_files, unit_files
+from tallymark_store.fold.alert_files import AlertFile
+from tallymark_store.fold.file_headers import SpilledFileError
 from tallymark_store.fold.unit_files import (
-    Packer,
     SpilledFile,
-    SpilledFileError,
     TotalsDamagedError,
-    file_bytes_max,
 )
 
 Ints = npt.NDArray[np.int64]
@@ -29,7 +29,6 @@ F = TypeVar("F")  # a file as it is read
 
 MERGED_FILES = 8  # neighbours of about one size are merged when there are so many
 _SIZES = 8  # files are of about one size up to this factor
-_WRITE_BYTES = 4 * 1024 * 1024  # between two syncs, so that the log's own syncs get their turn
 
 
 def write_cells(
@@ -39,7 +38,7 @@ def write_cells(
     records: Iterator[Ints],
     record_count: int,
     unit_count: int,
-    room: Room = NO_RESERVE,
+    room: DiskReserve = NO_RESERVE,
 ) -> SpilledFile:
     """Write and sync a file of units, and open it.
 
@@ -56,22 +55,9 @@ def write_cells(
         DiskError: the disk refuses; nothing of the file stays.
         DamagedError: a file that the records are read from is damaged; nothing of the new file stays.
     """
-
-    def fill(file: File) -> None:
-        packer = Packer(partition, records_max=record_count, units_max=unit_count)
-        for part in records:
-            place, data = packer.add(part)
-            if len(data):
-                file.write(place, [data])
-                file.sync()
-        *parts, header = packer.finish()
-        for place, data in parts:
-            file.write(place, [data])
-        file.sync()  # without its header it is no file of units
-        file.write(header[0], [header[1]])
-
-    room.check(disk, name, file_bytes_max(record_count, unit_count))
-    return _write(disk, name, partition, fill, open_cells, room)
+    room.check(disk, name, unit_files.file_bytes_max(record_count, unit_count))
+    buffers = unit_files.encode(partition, records, record_count, unit_count)
+    return _write(disk, name, partition, buffers, open_cells, room)
 
 
 def write_alerts(
@@ -81,38 +67,32 @@ def write_alerts(
     start: int,
     parts: Iterator[Ints],
     count: int,
-    room: Room = NO_RESERVE,
+    room: DiskReserve = NO_RESERVE,
 ) -> AlertFile:
     """Write and sync a file of `count` alert records from a position on, and open it. Raises as `write_cells`."""
-
-    def fill(file: File) -> None:
-        waiting = 0
-        for place, data in encode(partition, start, parts, count):
-            if place == 0:
-                file.sync()  # without its header it is no file of alert records
-            file.write(place, [data])
-            waiting += len(data)
-            if waiting >= _WRITE_BYTES:
-                file.sync()
-                waiting = 0
-
-    room.check(disk, name, file_bytes(count))
-    return _write(disk, name, partition, fill, open_alerts, room)
+    room.check(disk, name, alert_files.file_bytes(count))
+    return _write(
+        disk, name, partition, alert_files.encode(partition, start, parts, count), open_alerts, room
+    )
 
 
 def _write(
     disk: Disk,
     name: str,
     partition: int,
-    fill: Callable[[File], None],
+    buffers: Iterator[tuple[int, ByteArray]],
     open_one: Callable[[Disk, str, int], F],
-    room: Room,
+    room: DiskReserve,
 ) -> F:
     with room.removed_on_failure(disk, name):
         file = disk.create(name)
         try:
-            fill(file)
-            file.sync()
+            paced = PacedFile(file)
+            for place, data in buffers:
+                if place:
+                    paced.write(place, data)
+                else:
+                    paced.seal(data)
         finally:
             file.close()
         disk.sync_dir()
@@ -133,10 +113,7 @@ def open_alerts(disk: Disk, name: str, partition: int) -> AlertFile:
 
 
 def _open(disk: Disk, name: str, partition: int, kind: Callable[[str, npt.NDArray[np.uint8], int], F]) -> F:
-    try:
-        file = disk.open(name)
-    except FileMissingError:
-        raise CheckpointError(f"checkpoint file {name} is missing") from None
+    file = open_file(disk, name)
     try:
         return kind(name, file.map(), partition)
     except SpilledFileError as error:

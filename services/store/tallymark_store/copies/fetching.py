@@ -21,7 +21,7 @@ from tallymark_store.archive import manifest as archives
 from tallymark_store.checkpoints.incoming_checkpoint import incoming_name
 from tallymark_store.copies.sending import PIECE_BYTES, TERMS
 from tallymark_store.copies.transfers import GivenUpError, Transfer, piece_count
-from tallymark_store.engine.disk_room import Room
+from tallymark_store.engine.disk_room import DiskReserve
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.replication.messages import Ask
@@ -117,7 +117,7 @@ class Fetcher:
         if wanted:
             others = sum(other.left for other in self._running) * PIECE_BYTES
             size = sum(size for _, size in wanted.values())
-            Room(self._store.wal.segment_bytes).check(disk, "snapshot", size + others)
+            DiskReserve(self._store.wal.segment_bytes).check(disk, "snapshot", size + others)
         transfer.expect({place: size for place, (_, size) in wanted.items()}, self._clock.monotonic_ns())
         self._running[transfer] = asyncio.Event()
         try:

@@ -15,7 +15,7 @@ import msgspec
 from tallymark_runtime.disk import Disk, DiskError, DiskFullError
 
 
-class Room(msgspec.Struct, frozen=True):
+class DiskReserve(msgspec.Struct, frozen=True):
     """How many bytes of a disk such files leave free."""
 
     reserve_bytes: int
@@ -41,4 +41,4 @@ class Room(msgspec.Struct, frozen=True):
             raise
 
 
-NO_RESERVE = Room(0)
+NO_RESERVE = DiskReserve(0)

@@ -18,7 +18,6 @@ The sums are in memory. Every read of a record compares its 256 records with the
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Iterator, Sequence
 
 import google_crc32c
@@ -26,8 +25,9 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.layouts import Alert
+from tallymark_store.fold.file_headers import Header, SpilledFileError
 from tallymark_store.fold.thresholds import ALERT_BYTES
-from tallymark_store.fold.unit_files import SpilledFileError, damage
+from tallymark_store.fold.unit_files import damage
 
 Ints = npt.NDArray[np.int64]
 Bytes = npt.NDArray[np.uint8]
@@ -35,10 +35,7 @@ Bytes = npt.NDArray[np.uint8]
 VERSION = 1
 SUMMED_RECORDS = 256
 READ_RECORDS = 1 << 14  # returned at a time
-_HEADER = struct.Struct("<8sIIqqqqIII")
-_CRC = struct.Struct("<I")
-_HEADER_BYTES = _HEADER.size + _CRC.size
-_MAGIC = b"TMKALERT"
+_HEADER = Header(b"TMKALERT", VERSION, "qqqqIII")
 
 
 class AlertFile:
@@ -58,20 +55,8 @@ class AlertFile:
         Raises:
             SpilledFileError: the file is damaged, or belongs to another version or partition.
         """
-        head = data[:_HEADER_BYTES].tobytes()
-        if (
-            len(head) < _HEADER_BYTES
-            or google_crc32c.value(head[: _HEADER.size]) != _CRC.unpack(head[-4:])[0]
-        ):
-            raise SpilledFileError(f"file {name}: the header is damaged")
-        magic, version, number, start, count, _, last_ns, sums_crc, _, _ = _HEADER.unpack(
-            head[: _HEADER.size]
-        )
-        if magic != _MAGIC or version != VERSION or number != partition:
-            raise SpilledFileError(
-                f"file {name} doesn't belong to partition {partition} in version {VERSION}"
-            )
-        sums_at = _HEADER_BYTES + ALERT_BYTES * count
+        start, count, _, last_ns, sums_crc, _, _ = _HEADER.unpack(name, data, partition)
+        sums_at = _HEADER.size + ALERT_BYTES * count
         if start < 0 or count < 1 or len(data) != sums_at + 4 * _sum_count(count):
             raise SpilledFileError(f"file {name} has {len(data)} bytes, but its header gives another length")
         sums = data[sums_at:].tobytes()
@@ -84,7 +69,7 @@ class AlertFile:
         self.memory_bytes = len(sums)
         self._partition = partition
         self._sums = np.frombuffer(sums, dtype="<u4")
-        self._records: Bytes = data[_HEADER_BYTES:sums_at]
+        self._records: Bytes = data[_HEADER.size : sums_at]
 
     def rows(self, start: int, end: int) -> Ints:
         """Return the records of the positions [start, end), all of which this file must have.
@@ -116,7 +101,7 @@ class AlertFile:
             place = at * SUMMED_RECORDS * ALERT_BYTES
             part = self._records[place : place + SUMMED_RECORDS * ALERT_BYTES]
             is_sound = google_crc32c.value(part.tobytes()) == int(self._sums[at])
-            yield -1 if is_sound else _HEADER_BYTES + place
+            yield -1 if is_sound else _HEADER.size + place
 
 
 class AlertFiles:
@@ -195,7 +180,7 @@ class AlertFiles:
 
 def file_bytes(count: int) -> int:
     """Return the size of a file with `count` records."""
-    return _HEADER_BYTES + ALERT_BYTES * count + 4 * _sum_count(count)
+    return _HEADER.size + ALERT_BYTES * count + 4 * _sum_count(count)
 
 
 def _sum_count(records: int) -> int:
@@ -203,10 +188,7 @@ def _sum_count(records: int) -> int:
 
 
 def encode(partition: int, start: int, parts: Iterator[Ints], count: int) -> Iterator[tuple[int, Bytes]]:
-    """Yield the buffers of a file of `count` records from position `start` on, each with its place in the file.
-
-    The header comes last. Write it after all else is durable.
-    """
+    """Yield the buffers of a file of `count` records from position `start` on, each with its place; the header last."""
     sums = np.zeros(_sum_count(count), dtype="<u4")
     waiting = np.zeros((0, Alert.WORDS), dtype=np.int64)
     first_ns = last_ns = done = 0
@@ -222,15 +204,14 @@ def encode(partition: int, start: int, parts: Iterator[Ints], count: int) -> Ite
         for at in range(0, whole, SUMMED_RECORDS):
             piece = data[at * ALERT_BYTES : (at + SUMMED_RECORDS) * ALERT_BYTES]
             sums[(done + at) // SUMMED_RECORDS] = google_crc32c.value(piece.tobytes())
-        yield _HEADER_BYTES + done * ALERT_BYTES, data
+        yield _HEADER.size + done * ALERT_BYTES, data
         done += whole
         waiting = waiting[whole:]
     assert done == count, "as many records as were announced"
-    yield _HEADER_BYTES + count * ALERT_BYTES, sums.view(np.uint8)
+    yield _HEADER.size + count * ALERT_BYTES, sums.view(np.uint8)
     header = _HEADER.pack(
-        _MAGIC, VERSION, partition, start, count, first_ns, last_ns, google_crc32c.value(sums.tobytes()), 0, 0
+        partition, start, count, first_ns, last_ns, google_crc32c.value(sums.tobytes()), 0, 0
     )
-    header += _CRC.pack(google_crc32c.value(header))
     yield 0, np.frombuffer(header, dtype=np.uint8)
 
 

@@ -16,12 +16,13 @@ from tallymark_store.fold.alert_files import AlertFile, AlertFiles
 from tallymark_store.fold.alert_positions import AlertPositions
 from tallymark_store.fold.alert_records import AlertRecords
 from tallymark_store.fold.dimensions import Dimensions
+from tallymark_store.fold.file_headers import SpilledFileError
 from tallymark_store.fold.fold import Fold, FoldContent
 from tallymark_store.fold.growing_arrays import StoredTable
 from tallymark_store.fold.rules import FEATURES, FIRST, NAMES, PARTS, LogRules, decode_rules, encode_rules
 from tallymark_store.fold.schemas import SchemaTable
 from tallymark_store.fold.state import FoldState, SavedTables
-from tallymark_store.fold.unit_files import SpilledFile, SpilledFileError, SpilledFiles
+from tallymark_store.fold.unit_files import SpilledFile, SpilledFiles
 
 Ints = npt.NDArray[np.int64]
 

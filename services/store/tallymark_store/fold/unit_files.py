@@ -17,8 +17,8 @@ The header is written last: a file without a header is not a whole file.
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 import google_crc32c
 import numpy as np
@@ -26,13 +26,12 @@ import numpy.typing as npt
 
 from tallymark_core.layouts import Cell, Cut, Unit, UnitFile, UnitFileFigures
 from tallymark_core.library import core
+from tallymark_store.fold.file_headers import Header, SpilledFileError
 from tallymark_store.fold.units import BLOCK_BYTES, BLOCK_RECORDS, BLOCK_WORDS
 from tallymark_store.wal.errors import DamagedError
 
 Ints = npt.NDArray[np.int64]
 Bytes = npt.NDArray[np.uint8]
-
-# Columns of a list of units, the core's `tm_unit`.
 
 VERSION = 1
 # Records of the largest unit: a set of 130,000 entries; larger units stay in memory.
@@ -41,14 +40,8 @@ PIECE_RECORDS = 1 << 18  # records that leave memory together: 24 MiB
 _WRITTEN_RECORDS = 1 << 17  # records packed at a time
 _CHECKED_BLOCKS = 1 << 12  # blocks checked at a time
 _FILTER_BITS = 12  # per unit
-_HEADER = struct.Struct("<8sIIQQQQqqqqII")
-_CRC = struct.Struct("<I")
-_MAGIC = b"TMKCELLS"
+_HEADER = Header(b"TMKCELLS", VERSION, "QQQQqqqqII")
 _HIGHEST = 2**63 - 1
-
-
-class SpilledFileError(Exception):
-    """The bytes are not a whole file of units; the message says what is wrong."""
 
 
 class SpilledFile:
@@ -69,15 +62,9 @@ class SpilledFile:
         Raises:
             SpilledFileError: the file is damaged, or belongs to another version or partition.
         """
-        head = data[: _HEADER.size + _CRC.size].tobytes()
-        if len(data) < BLOCK_BYTES or google_crc32c.value(head[: _HEADER.size]) != _CRC.unpack(head[-4:])[0]:
-            raise SpilledFileError(f"file {name}: the header is damaged")
-        magic, version, number, records, blocks, units, filters, *rest = _HEADER.unpack(head[: _HEADER.size])
-        *starts, index_crc, filter_crc = rest
-        if magic != _MAGIC or version != VERSION or number != partition:
-            raise SpilledFileError(
-                f"file {name} doesn't belong to partition {partition} in version {VERSION}"
-            )
+        records, blocks, units, filters, *starts, index_crc, filter_crc = _HEADER.unpack(
+            name, data, partition
+        )
         index_at = BLOCK_BYTES * (1 + blocks)
         filter_at = index_at + 24 * blocks
         if len(data) != filter_at + 64 * filters or not 0 < records <= blocks * BLOCK_RECORDS or filters < 1:
@@ -107,8 +94,7 @@ class SpilledFile:
 
     def damage(self) -> Iterator[int]:
         """Check the bytes that opening the file didn't check. Yield each damaged block, -1 for sound parts."""
-        head = _HEADER.size + _CRC.size
-        yield head if self._data[head:BLOCK_BYTES].any() else -1
+        yield _HEADER.size if self._data[_HEADER.size : BLOCK_BYTES].any() else -1
         for first in range(0, int(self.row[UnitFile.BLOCK_COUNT]), _CHECKED_BLOCKS):
             block = core.unsound_block(self.row, first, first + _CHECKED_BLOCKS)
             yield -1 if block < 0 else BLOCK_BYTES * (1 + block)
@@ -230,83 +216,47 @@ def merged_records(partition: int, files: Sequence[SpilledFile]) -> Iterator[Int
         yield out[:count]
 
 
-class Packer:
-    """A file that is being made: `add` sorted records, then `finish`. Both return buffers and their places."""
+def encode(
+    partition: int, parts: Iterator[Ints], records_max: int, units_max: int
+) -> Iterator[tuple[int, Bytes]]:
+    """Yield the buffers of a file of sorted records, each with its place in the file. The header comes last."""
+    index: Ints = np.zeros((records_max // BLOCK_RECORDS + 1, 3), dtype=np.int64)
+    lines = np.zeros((max(1, -(-units_max * _FILTER_BITS // 512)), 8), dtype=np.uint64)  # of the filter
+    figures: Ints = np.zeros(UnitFileFigures.WORDS, dtype=np.int64)
+    figures[UnitFileFigures.LAST_KIND] = -1
+    figures[UnitFileFigures.FIRST_START : UnitFileFigures.FIRST_START + 2] = _HIGHEST
+    figures[UnitFileFigures.LAST_START : UnitFileFigures.LAST_START + 2] = -_HIGHEST - 1
+    last: Ints = np.zeros((1, BLOCK_WORDS), dtype=np.int64)  # the block that isn't full yet
+    count = 0  # of the records so far
+    for records in parts:
+        first, used = divmod(count, BLOCK_RECORDS)
+        full = (used + len(records)) // BLOCK_RECORDS
+        blocks = np.empty((full + 1, BLOCK_WORDS), dtype=np.int64)
+        blocks[0] = last[0]
+        core.pack_units(records, len(records), blocks, first, figures, index, lines, len(lines))
+        count += len(records)
+        last = blocks[full:].copy()
+        yield BLOCK_BYTES * (1 + first), _raw(blocks[:full])
+    block_count, used = divmod(count, BLOCK_RECORDS)
+    if used:
+        core.seal_last_block(last, block_count, figures)
+        block_count += 1
+        yield BLOCK_BYTES * block_count, _raw(last)
+    index_bytes, filter_bytes = _raw(index[:block_count]), _raw(lines)
+    yield BLOCK_BYTES * (1 + block_count), index_bytes
+    yield BLOCK_BYTES * (1 + block_count) + len(index_bytes), filter_bytes
+    starts = figures[UnitFileFigures.FIRST_START : UnitFileFigures.FIRST_START + 4].tolist()
+    checksums = [google_crc32c.value(part.tobytes()) for part in (index_bytes, filter_bytes)]
+    header = _HEADER.pack(
+        partition, count, block_count, int(figures[UnitFileFigures.UNITS]), len(lines), *starts, *checksums
+    )
+    yield 0, np.frombuffer(header.ljust(BLOCK_BYTES, b"\0"), dtype=np.uint8)
 
-    def __init__(self, partition: int, *, records_max: int, units_max: int) -> None:
-        blocks = records_max // BLOCK_RECORDS + 1
-        self._partition = partition
-        self._index: Ints = np.zeros((blocks, 3), dtype=np.int64)
-        filters = max(1, -(-units_max * _FILTER_BITS // 512))
-        self._filter = np.zeros((filters, 8), dtype=np.uint64)
-        self._figures: Ints = np.zeros(UnitFileFigures.WORDS, dtype=np.int64)
-        self._figures[UnitFileFigures.LAST_KIND] = -1
-        self._figures[UnitFileFigures.FIRST_START : UnitFileFigures.FIRST_START + 2] = _HIGHEST
-        self._figures[UnitFileFigures.LAST_START : UnitFileFigures.LAST_START + 2] = -_HIGHEST - 1
-        self._blocks: Ints = np.zeros((1, BLOCK_WORDS), dtype=np.int64)
-        self._first = 0  # the number of the first block in `_blocks`
 
-    @property
-    def records(self) -> int:
-        """The number of records added so far."""
-        return int(self._figures[UnitFileFigures.RECORDS])
-
-    def add(self, records: Ints) -> tuple[int, Bytes]:
-        """Append records. Return the full blocks, and their place in the file."""
-        used = self.records - self._first * BLOCK_RECORDS  # in the block that is not full
-        blocks = np.empty(((used + len(records)) // BLOCK_RECORDS + 1, BLOCK_WORDS), dtype=np.int64)
-        blocks[0] = self._blocks[0]
-        core.pack_units(
-            records,
-            len(records),
-            blocks,
-            self._first,
-            self._figures,
-            self._index,
-            self._filter,
-            len(self._filter),
-        )
-        full = self.records // BLOCK_RECORDS - self._first
-        place = BLOCK_BYTES * (1 + self._first)
-        self._first += full
-        self._blocks = blocks[full : full + 1].copy()
-        return place, blocks[:full].reshape(-1).view(np.uint8)
-
-    def finish(self) -> list[tuple[int, Bytes]]:
-        """Return the remaining buffers. The header comes last; write it after all else is durable."""
-        out: list[tuple[int, Bytes]] = []
-        if self.records % BLOCK_RECORDS:
-            core.seal_last_block(self._blocks, self._first, self._figures)
-            out.append((BLOCK_BYTES * (1 + self._first), self._blocks.reshape(-1).view(np.uint8)))
-            self._first += 1
-        blocks = self._first
-        index = self._index[:blocks].reshape(-1).view(np.uint8)
-        filters = self._filter.reshape(-1).view(np.uint8)
-        at = BLOCK_BYTES * (1 + blocks)
-        out.append((at, index))
-        out.append((at + len(index), filters))
-        figures = self._figures.tolist()
-        header = _HEADER.pack(
-            _MAGIC, VERSION, self._partition, figures[UnitFileFigures.RECORDS], blocks, figures[UnitFileFigures.UNITS],
-            len(self._filter), *figures[UnitFileFigures.FIRST_START : UnitFileFigures.FIRST_START + 4],
-            google_crc32c.value(index.tobytes()), google_crc32c.value(filters.tobytes()),
-        )  # fmt: skip
-        header += _CRC.pack(google_crc32c.value(header))
-        out.append((0, np.frombuffer(header.ljust(BLOCK_BYTES, b"\0"), dtype=np.uint8)))
-        return out
+def _raw(words: npt.NDArray[Any]) -> Bytes:
+    return words.reshape(-1).view(np.uint8)
 
 
 def file_bytes_max(records: int, units: int) -> int:
     """Return the largest size of a file with so many records and units."""
     return (BLOCK_BYTES + 24) * (records // BLOCK_RECORDS + 2) + 64 * (units * _FILTER_BITS // 512 + 1)
-
-
-def pack_in_memory(partition: int, records: Iterator[Ints], records_max: int, units_max: int) -> Bytes:
-    """Return a whole file's bytes at once, for tests."""
-    packer = Packer(partition, records_max=records_max, units_max=units_max)
-    parts = [packer.add(part) for part in records]
-    parts += packer.finish()
-    data = np.zeros(max(place + len(part) for place, part in parts), dtype=np.uint8)
-    for place, part in parts:
-        data[place : place + len(part)] = part
-    return data

@@ -28,7 +28,7 @@ T = TypeVar("T")
 HOLDS_MAX: Final = 2  # of all partitions at once: each keeps a processor busy
 
 
-class Hold:
+class TotalsHold:
     """The right to hold a partition's totals, for one function after the other."""
 
     def __init__(self, partition: Partition) -> None:

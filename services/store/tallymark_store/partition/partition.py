@@ -21,7 +21,7 @@ from tallymark_protocol.schema import MetricRecord, decode_record
 from tallymark_store.fold import Fold, rules
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.partition import record_runs
-from tallymark_store.partition.freezing import Hold
+from tallymark_store.partition.freezing import TotalsHold
 from tallymark_store.partition.judged_state import JudgedState
 from tallymark_store.partition.prepared import Bytes, FoldItem, Ints, as_array, as_columns
 from tallymark_store.partition.record_runs import Run
@@ -73,7 +73,7 @@ class Partition:
 
         # The fold's state, as of `applied`.
         self.fold = Fold(partition, hash_seed=salt)
-        self.hold = Hold(self)
+        self.hold = TotalsHold(self)
         # The newest checkpoint has rotted, or may have: another one is due, and until then the log is kept.
         self.needs_log = False
 

@@ -217,6 +217,7 @@ class StoreDirectory:
             )
 
     def numbers(self, wal: Wal) -> list[int]:
+        """Return the partitions that the log, the promises or the cluster know."""
         known = {*wal.partitions, *self.copies}
         if self._cluster is not None:
             known |= set(range(self._cluster.partition_count))

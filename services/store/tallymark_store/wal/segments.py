@@ -14,6 +14,7 @@ import threading
 from collections import OrderedDict, deque
 
 from tallymark_runtime.disk import Disk, DiskFullError, File, FileMissingError
+from tallymark_runtime.disk.paced import PacedFile
 from tallymark_store.wal import kept_room
 from tallymark_store.wal.errors import LogFullError
 from tallymark_store.wal.format import (
@@ -28,7 +29,7 @@ from tallymark_store.wal.format import (
 SEGMENTS_AHEAD = 1  # prepared beside the one in use
 MAPS_MAX = 64  # segments kept mapped for reading
 ZERO_BYTES = 1024 * 1024  # written at once
-ZERO_SYNC_BYTES = 4 * ZERO_BYTES  # synced at once: more would hold up the log's own syncs
+
 
 _ZEROS = bytes(ZERO_BYTES)
 FIRST_BYTES_MAX = 16 * 1024 * 1024  # of the segment that a start waits for
@@ -187,11 +188,9 @@ class SegmentStore:
             return
 
     def _fill(self, file: File, number: int, size: int) -> None:
+        paced = PacedFile(file)
         for start in range(0, size, ZERO_BYTES):
-            piece = min(ZERO_BYTES, size - start)
-            file.write(start, [_ZEROS if piece == ZERO_BYTES else bytes(piece)])
-            if (start + piece) % ZERO_SYNC_BYTES == 0:
-                file.sync()
+            paced.write(start, _ZEROS[: size - start])
         header = pack_segment_header(self.log_id, number, size)
         file.write(0, [header])
         file.write(size - SEGMENT_HEADER_BYTES, [header])

@@ -17,7 +17,7 @@ from tallymark_runtime.disk import Disk, DiskError, DiskFullError
 from tallymark_store.archive import merge_policy
 from tallymark_store.checkpoints import checkpoint, checkpointer, id_merging, recycling, writing
 from tallymark_store.checkpoints.checkpointer import Checkpointer
-from tallymark_store.engine.disk_room import Room
+from tallymark_store.engine.disk_room import DiskReserve
 from tallymark_store.node import StoreNode
 from tallymark_store.partition.folder import folder
 
@@ -290,7 +290,7 @@ async def test_a_merge_of_ids_that_does_not_fit_leaves_nothing_behind(
     with pytest.raises(DiskFullError):
         await merger.merge(0)
     assert disk.list() == before
-    monkeypatch.setattr(merger, "_room", Room(2**62))
+    monkeypatch.setattr(merger, "_room", DiskReserve(2**62))
     with pytest.raises(DiskFullError, match="make room"):
         await merger.merge(0)
     assert not node.store.partitions[0].needs_log

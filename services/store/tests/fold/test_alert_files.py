@@ -19,8 +19,8 @@ from tallymark_store.fold import Fold
 from tallymark_store.fold.alert_files import AlertFile, AlertFiles, in_pieces
 from tallymark_store.fold.alert_records import AlertChoice
 from tallymark_store.fold.digests import digest_of
+from tallymark_store.fold.file_headers import SpilledFileError
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
-from tallymark_store.fold.unit_files import SpilledFileError
 from tallymark_store.wal import DamagedError
 
 from ..fold_reference import alerts_of

@@ -18,15 +18,15 @@ from tallymark_store.fold import unit_files as spilled_module
 from tallymark_store.fold.account_totals import day_rows, period_stats
 from tallymark_store.fold.day_cells import everywhere, scan_days
 from tallymark_store.fold.digests import digest_of
+from tallymark_store.fold.file_headers import SpilledFileError
 from tallymark_store.fold.rankings import top_period
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 from tallymark_store.fold.spilled_copies import spilled_copies
 from tallymark_store.fold.unit_files import (
     Piece,
     SpilledFile,
-    SpilledFileError,
+    encode,
     merged_records,
-    pack_in_memory,
 )
 from tallymark_store.fold.units import BLOCK_BYTES, BLOCK_RECORDS
 from tallymark_store.wal.errors import DamagedError
@@ -34,6 +34,15 @@ from tallymark_store.wal.errors import DamagedError
 from ..fold_reference import alerts_of, check_alerts
 from ..payload_builder import build_payload, event, place
 from .test_fold import ACCOUNTS, BASE, DAY, SCHEMAS, random_log, recount, rows_of, run
+
+
+def pack_in_memory(*what):
+    """Return the bytes of the file that `encode` makes."""
+    parts = list(encode(*what))
+    data = np.zeros(max(at + len(part) for at, part in parts), dtype=np.uint8)
+    for at, part in parts:
+        data[at : at + len(part)] = part
+    return data
 
 
 def make_file(fold: Fold, piece: Piece, name: str = "f") -> SpilledFile:

@@ -13,7 +13,7 @@ from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.model import AggType, AlertThreshold, DimensionFilter, UniqueType
 from tallymark_protocol.payload import C_CHUNK_TABLE, COLUMNS
-from tallymark_store.engine import folding
+from tallymark_store.engine import logged_runs
 from tallymark_store.engine.folding import Folding
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.partition import record_runs
@@ -224,18 +224,22 @@ async def test_a_run_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     copy.high_watermark = copy.log_end
     folds = Manual(driver, {0: copy})
     sizes = [int(x) for x in copy.index.column("length")[4:12]]
-    assert len(folding.read_run(driver.wal, copy, copy.high_watermark)) == 1  # the run is a schema record
+    assert len(logged_runs.read_run(driver.wal, copy, copy.high_watermark)) == 1  # the run is a schema record
     for _ in METRICS:
         folds.fold_some(copy)
     kinds = copy.index.column("kind")[len(METRICS) :].tolist()
-    assert len(folding.read_run(driver.wal, copy, copy.high_watermark)) == kinds.index(RecordKind.SCHEMA) > 10
-    monkeypatch.setattr(folding, "RUN_RECORDS_MAX", 3)
-    assert len(folding.read_run(driver.wal, copy, copy.high_watermark)) == 3
-    monkeypatch.setattr(folding, "RUN_RECORDS_MAX", 64)
-    monkeypatch.setattr(folding, "RUN_BYTES_MAX", sum(sizes[:2]))
-    assert len(folding.read_run(driver.wal, copy, copy.high_watermark)) == 2
-    monkeypatch.setattr(folding, "RUN_BODY_BYTES_MAX", sizes[0] - 1)
-    assert len(folding.read_run(driver.wal, copy, copy.high_watermark)) == 1
+    assert (
+        len(logged_runs.read_run(driver.wal, copy, copy.high_watermark))
+        == kinds.index(RecordKind.SCHEMA)
+        > 10
+    )
+    monkeypatch.setattr(logged_runs, "RUN_RECORDS_MAX", 3)
+    assert len(logged_runs.read_run(driver.wal, copy, copy.high_watermark)) == 3
+    monkeypatch.setattr(logged_runs, "RUN_RECORDS_MAX", 64)
+    monkeypatch.setattr(logged_runs, "RUN_BYTES_MAX", sum(sizes[:2]))
+    assert len(logged_runs.read_run(driver.wal, copy, copy.high_watermark)) == 2
+    monkeypatch.setattr(logged_runs, "RUN_BODY_BYTES_MAX", sizes[0] - 1)
+    assert len(logged_runs.read_run(driver.wal, copy, copy.high_watermark)) == 1
     assert folds.fold_some(copy)
     assert copy.applied == int(copy.index.column("base_offset")[5])
 

@@ -16,7 +16,7 @@ from tallymark_protocol.messages import Appended, Consistency, StoreDigest
 from tallymark_protocol.schema import make_record
 from tallymark_runtime.disk import DiskError
 from tallymark_store.config import replica_config
-from tallymark_store.engine import folding
+from tallymark_store.engine import backlog, folding, logged_runs
 from tallymark_store.replication.effects import Role
 from tallymark_store.replication.messages import Rebuild
 from tallymark_store.replication.ports import DurableState
@@ -329,7 +329,8 @@ async def test_calls_of_a_discarded_copy_are_refused(
     store = node.store
     monkeypatch.setattr(folding, "FOLD_SLICE_NS", 0)
     if not recount:
-        monkeypatch.setattr(folding, "RUN_RECORDS_MAX", 1)
+        monkeypatch.setattr(backlog, "RUN_RECORDS_MAX", 1)
+        monkeypatch.setattr(logged_runs, "RUN_RECORDS_MAX", 1)
         monkeypatch.setattr(store.folding, "soon", lambda: None)
         monkeypatch.setattr(store.folding, "committed", lambda *_: None)
         await cluster.append(leader, ids(5, 1_000), (2, 0))

@@ -34,6 +34,7 @@ import numpy.typing as npt
 
 from tallymark_core.library import core
 from tallymark_runtime.disk import Disk, File, FileMissingError
+from tallymark_runtime.disk.paced import PacedFile
 
 ENTRY_DTYPE = np.dtype([("lo", "<u8"), ("hi", "<u8"), ("fingerprint", "<u8"), ("offset", "<i8")])
 """One remembered event id, as checkpoints carry it."""
@@ -48,7 +49,6 @@ _ENTRY_BYTES = ENTRY_DTYPE.itemsize
 _MAGIC = b"TMKIDS01"
 _HEAD = struct.Struct("<8sqqQQI")
 _CRC = struct.Struct("<I")
-_WRITE_BYTES = 4 * 1024 * 1024  # between two syncs, so that syncs of the log get between them
 _COUNT_MAX = 1 << 40
 _DIGEST_BLOCKS = 512  # blocks of entries that are searched together for renewals
 
@@ -320,9 +320,9 @@ class _Writer:
         self._fences: list[U64] = []
         self._checksums: list[int] = []
         self._rest: U64 = np.zeros(0, dtype=np.uint64)  # less than a block
-        self._unsynced = 0
         self._position = PAGE_BYTES
         self._file: File = disk.create(name)
+        self._paced = PacedFile(self._file)
 
     def add(self, words: U64) -> None:
         """Write the next entries. The caller may change the array afterwards."""
@@ -345,14 +345,8 @@ class _Writer:
         self._write(raw)
 
     def _write(self, raw: U8) -> None:
-        for at in range(0, len(raw), _WRITE_BYTES):
-            piece = raw[at : at + _WRITE_BYTES]
-            self._file.write(self._position, [piece])
-            self._position += len(piece)
-            self._unsynced += len(piece)
-            if self._unsynced >= _WRITE_BYTES:
-                self._file.sync()
-                self._unsynced = 0
+        self._paced.write(self._position, raw)
+        self._position += len(raw)
 
     def finish(self) -> None:
         """Write the last entries and the index, and make the file durable; a sync of the folder makes its name durable."""
@@ -372,8 +366,7 @@ class _Writer:
         start, end = self._range
         head = _HEAD.pack(_MAGIC, start, end, self.count, len(self._bits), google_crc32c.value(index))
         head = head.ljust(PAGE_BYTES - _CRC.size, b"\0")
-        self._file.write(0, [head + _CRC.pack(google_crc32c.value(head))])
-        self._file.sync()
+        self._paced.seal(head + _CRC.pack(google_crc32c.value(head)))
 
     def close(self) -> None:
         """Close the file; without `finish` it is of no use."""

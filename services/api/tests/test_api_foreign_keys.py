@@ -10,7 +10,7 @@ from tallymark import AsyncClient, Draw, EventSource, Feature, MetricSchema, Tal
 from tallymark_node import dev
 from tallymark_node.config import Settings
 
-from .conftest import Http
+from ...conftest import Http
 
 ADMIN = "an administrator's key for tests"
 CHAT = {
