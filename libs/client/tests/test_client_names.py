@@ -1,10 +1,11 @@
 """Accounts by name: each name is asked for once, and a home that doesn't answer holds up its own events only."""
 
+import asyncio
 import random
 
 import numpy as np
 import pytest
-from fake_gateway import SILENCE, FakeGateway
+from fake_gateway import SILENCE, FakeGateway, hold, until
 
 from tallymark import (
     AsyncClient,
@@ -16,6 +17,8 @@ from tallymark import (
     UnavailableError,
 )
 from tallymark.connections import account_numbers
+from tallymark.events import sender
+from tallymark_protocol import limits
 from tallymark_protocol.account_names import encode_name, first_number, home_of
 from tallymark_protocol.errors import ErrorCode, WireError
 from tallymark_protocol.limits import ACCOUNT_NAMES_CALL_MAX
@@ -222,3 +225,66 @@ async def test_names_that_are_forgotten_during_a_call_are_asked_for_again(client
     receipt = await client.ingest([Event(name, "m") for name in names])
     assert receipt.n_stored == len(names)
     assert gateway.cluster.counted() == numbers(*names)
+
+
+async def failed_for_a_name(client, gateway, events):
+    """Return the exception of a call during which no name can be learned."""
+    gateway.registry.away = set(range(4))
+    with pytest.raises(IngestError) as failed:
+        await client.ingest(events, timeout=0.05)
+    gateway.registry.away = set()
+    return failed.value
+
+
+async def test_an_event_of_a_new_name_counts_once_for_two_retries_at_once(client, gateway):
+    """Both get the event's receipt."""
+    error = await failed_for_a_name(client, gateway, [Event("new", "m")])
+    receipts = await asyncio.gather(error.retry(), error.retry())
+    assert receipts[0].offsets == receipts[1].offsets != [None]
+    assert gateway.cluster.counted() == numbers("new")
+
+
+async def test_an_event_of_a_new_name_counts_once_for_a_call_and_a_retry(client, gateway):
+    """A call with some of the events stores only these. The retry stores the others, and tells of all."""
+    events = [Event("one", "m"), Event("two", "m"), Event("three", "m", value=1.5)]
+    error = await failed_for_a_name(client, gateway, events)
+    again = await client.ingest(events[1:])
+    assert gateway.cluster.counted() == numbers("two")
+    retried = await error.retry()
+    assert gateway.cluster.counted() == numbers("one", "two")
+    assert retried.offsets[1] == again.offsets[0]
+    assert [one.message[:8] for one in (*again.rejected, *retried.rejected)] == ["event 1:", "event 2:"]
+
+
+async def test_a_call_that_is_cancelled_while_it_learns_a_name_leaves_its_events_at_once(client, gateway):
+    """The next call, in the same turn of the loop, resumes the chunk that was sent."""
+    events = [Event(2, "m"), Event("new", "m")]
+    gateway.answers[AccountNumbers] = SILENCE
+    call = asyncio.create_task(client.ingest(events))
+    await until(lambda: gateway.cluster.counted() and gateway.calls)
+    gateway.answers[AccountNumbers] = gateway.registry
+    call.cancel()
+    assert (await client.ingest(events)).n_stored == 2
+    assert gateway.cluster.counted() == sorted([2, *numbers("new")])
+    await asyncio.gather(call, return_exceptions=True)
+
+
+async def test_chunks_of_a_new_name_that_find_no_room_stay_with_their_call(client, gateway, monkeypatch):
+    """The exception's receipt has all events, and its retry stores them."""
+    monkeypatch.setattr(sender, "FLIGHTS_MAX", 1)
+    monkeypatch.setattr(limits, "REQUEST_EVENTS_MAX", 2)
+    gateway.script.append(hold)
+    with pytest.raises(IngestError) as failed:
+        await client.ingest([Event("new", "m") for _ in range(8)], timeout=0.2)
+    receipt = failed.value.receipt
+    assert sorted(receipt.unknown + receipt.not_stored) == list(range(8))
+    gateway.release()
+    assert (await failed.value.retry()).n_stored == 8
+    assert gateway.cluster.counted() == numbers(*["new"] * 8)
+
+
+async def test_events_keep_their_order_while_others_are_unresolved(client, gateway):
+    """An account is named by its number and as text."""
+    await failed_for_a_name(client, gateway, [Event("other", "m")])
+    first, last = (await client.ingest([Event("42", "m"), Event(42, "m")])).offsets
+    assert first < last

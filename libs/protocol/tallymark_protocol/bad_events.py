@@ -35,6 +35,11 @@ class BadEvent(msgspec.Struct, frozen=True):
     message: str  # a sentence that begins with "event <index>: "
 
 
+def at_index(bad: BadEvent, index: int) -> BadEvent:
+    """Return the same fault of an event that has another index."""
+    return BadEvent(index, bad.reason, bad.message.replace(f"event {bad.index}:", f"event {index}:", 1))
+
+
 def with_others_refused(bad: Sequence[BadEvent], count: int) -> list[BadEvent]:
     """Return all `count` events of a call as left out, because some are bad and the events stand together."""
     by_index = {one.index: one for one in bad}

@@ -7,9 +7,9 @@ receipt or its exception. `sender` carries the chunks.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Collection, Iterable, Mapping, Sequence, Sized
+from collections.abc import Awaitable, Collection, Coroutine, Iterable, Mapping, Sequence, Sized
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from tallymark.answers.entitlements import (
     Taken,
@@ -19,10 +19,11 @@ from tallymark.answers.failures import IngestError, ingest_error
 from tallymark.answers.receipt import Part, Receipt
 from tallymark.connections.calling import AsyncCalls
 from tallymark.connections.gateways import backoff_seconds
-from tallymark.events.sender import DONE, FAILED, Flight, Landing, Sender, timeout_error
+from tallymark.events.newcomers import Newcomers
+from tallymark.events.sender import DONE, FAILED, Flight, Landing, Sender, Waiter, timeout_error
 from tallymark.events.unresolved import UnresolvedEvents
 from tallymark_protocol.account_names import NAMED_MIN
-from tallymark_protocol.bad_events import BadEvent, with_others_refused
+from tallymark_protocol.bad_events import at_index, with_others_refused
 from tallymark_protocol.chunk import Body, Prepared, prepare_columns, prepare_events
 from tallymark_protocol.errors import (
     InvalidRequestError,
@@ -33,6 +34,8 @@ from tallymark_protocol.messages import (
     FrameType,
 )
 from tallymark_protocol.model import DeliveryMode, Event, PropertySets
+
+T = TypeVar("T")
 
 _COLUMN_LONG: Final = 100  # events
 
@@ -48,11 +51,12 @@ class _Call:
         flights: one for each chunk.
         parts: by flight the chunk, with the call's index of each of its events.
         unnamed: events without a flight by index: the numbers of their accounts aren't known yet.
+        newcomers: the same events; by `Newcomers` the call's index of the event at each position.
         kind, flags, is_brief: of all flights, as in `Flight`.
     """
 
     __slots__ = (
-        "bad", "events", "flags", "flights", "is_brief", "kind", "n_events", "parts", "unnamed",
+        "bad", "events", "flags", "flights", "is_brief", "kind", "n_events", "newcomers", "parts", "unnamed",
     )  # fmt: skip
 
     def __init__(
@@ -68,6 +72,9 @@ class _Call:
         self.events = events
         self.bad = prepared.bad
         self.unnamed = prepared.unnamed
+        self.newcomers: dict[Newcomers, dict[int, int]] = {}
+        if self.unnamed:
+            self.newcomers[Newcomers(self.unnamed)] = {index: index for index in self.unnamed}
         self.flags = flags
         self.kind = kind
         self.is_brief = is_brief
@@ -82,6 +89,22 @@ class _Call:
         self.flights.append(flight)
         self.parts.append(tuple.__new__(Part, (flight.chunk, indices)))  # `Part(…)` runs a function in Python
         return flight
+
+    def adopt(self) -> list[Flight]:
+        """Take over the flights and faults that the call's newcomers have got, by this call or another; return the flights."""
+        adopted = []
+        for newcomers, indices in self.newcomers.items():
+            for flight, positions in newcomers.flights:
+                if mine := {place: indices.pop(at) for place, at in enumerate(positions) if at in indices}:
+                    adopted.append(flight)
+                    self.parts.append(Part(flight.chunk, mine))
+            self.bad += [at_index(bad, indices.pop(at)) for at, bad in newcomers.bad.items() if at in indices]
+        self.flights += adopted
+        self.newcomers = {newcomers: indices for newcomers, indices in self.newcomers.items() if indices}
+        self.unnamed = {
+            index: self.unnamed[index] for indices in self.newcomers.values() for index in indices.values()
+        }
+        return adopted
 
     @property
     def is_settled(self) -> bool:
@@ -144,6 +167,30 @@ class _Attempt(Landing):
             self.exception()  # asyncio complains about an exception that nobody looks at
 
 
+class _Aside(Waiter):
+    """Waits for other work of an attempt than its flights, so that the attempt hears at once when its call is cancelled."""
+
+    __slots__ = ("_attempt",)
+
+    def __init__(self, attempt: _Attempt) -> None:
+        super().__init__(loop=attempt.get_loop())
+        self._attempt = attempt
+
+    def give_up(self) -> None:
+        """Take notice that the call is cancelled."""
+        self._attempt.give_up()
+
+    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Return the result of the work, which ends with the call."""
+        task = self.get_loop().create_task(work)
+        task.add_done_callback(lambda _: None if self.done() else self.set_result(None))
+        try:
+            await self
+        finally:
+            task.cancel()
+        return task.result()
+
+
 class AsyncIngestCalls(AsyncCalls):
     """The calls of an `AsyncClient` that store events."""
 
@@ -198,27 +245,35 @@ class AsyncIngestCalls(AsyncCalls):
         if self._names.numbers:
             self._names.expire()
         if self._unresolved.entries:
+            accounts = [event.account_id for event in listed if isinstance(event, Event)]
+            await self._has_met(
+                [name for name in filter(_is_text, accounts) if name not in self._names.numbers],
+                accounts,
+                deadline,
+            )
             call = self._resume(listed, delivery)
         else:
             prepared = prepare_events(listed, self._names.numbers)
-            if prepared.unnamed and await self._has_met(prepared, (e.account_id for e in listed), deadline):
+            if prepared.unnamed and await self._has_met(
+                _names_of(prepared.unnamed), (e.account_id for e in listed), deadline
+            ):
                 prepared = prepare_events(listed, self._names.numbers)
             flags = 0 if delivery is None else _flags(delivery, listed)
             call = _Call(len(listed), listed, prepared, flags)
         return await self._settle(call, deadline)
 
-    async def _has_met(self, prepared: Prepared, accounts: Iterable[Any], deadline: float) -> bool:
+    async def _has_met(self, names: Collection[Any], accounts: Iterable[Any], deadline: float) -> bool:
         """Learn the numbers of a call's new names first where the call may name their accounts by number as well.
 
         Events of new names are sent later than the others; then an account's events would be stored in another order than
         they were given. Return whether the events have to be prepared again.
         """
-        names = dict.fromkeys(str(event.account_id) for event in prepared.unnamed.values())
-        if not any(map(str.isdecimal, names)) and not any(
-            isinstance(account, int) and account >= NAMED_MIN for account in accounts
+        if not names or not (
+            any(map(str.isdecimal, names))
+            or any(isinstance(account, int) and account >= NAMED_MIN for account in accounts)
         ):
             return False
-        await self._learn_early(names, deadline)
+        await self._learn_early(dict.fromkeys(names), deadline)
         return True
 
     async def _meet(self, accounts: Any, deadline: float) -> None:
@@ -251,7 +306,7 @@ class AsyncIngestCalls(AsyncCalls):
         flags = _flags(delivery, events)
         self._unresolved.expire(self._sender.loop.time())
         fresh: list[int] = []
-        resumed: dict[Flight, dict[int, int]] = {}
+        resumed: dict[Flight | Newcomers, dict[int, int]] = {}
         for index, event in enumerate(events):
             claim = self._unresolved.claim(event)
             if claim is None:
@@ -259,19 +314,16 @@ class AsyncIngestCalls(AsyncCalls):
             else:
                 resumed.setdefault(claim.flight, {})[claim.position] = index
         prepared = prepare_events([events[index] for index in fresh], self._names.numbers)
-        bad = [
-            BadEvent(
-                fresh[b.index],
-                b.reason,
-                b.message.replace(f"event {b.index}:", f"event {fresh[b.index]}:", 1),
-            )
-            for b in prepared.bad
-        ]
+        bad = [at_index(one, fresh[one.index]) for one in prepared.bad]
         unnamed = {fresh[index]: event for index, event in prepared.unnamed.items()}
         call = _Call(len(events), events, Prepared([], bad, unnamed), flags)
         for flight, indices in resumed.items():
-            call.flights.append(flight)
-            call.parts.append(Part(flight.chunk, indices))
+            if isinstance(flight, Newcomers):
+                call.newcomers = {flight: indices, **call.newcomers}
+                call.unnamed = {**{index: events[index] for index in indices.values()}, **call.unnamed}
+            else:
+                call.flights.append(flight)
+                call.parts.append(Part(flight.chunk, indices))
         for body in prepared.bodies:
             call.fly(body, [fresh[index] for index in body.indices])
         return call
@@ -355,7 +407,9 @@ class AsyncIngestCalls(AsyncCalls):
         await self._meet(account_ids, deadline)
         prepared = prepare()
         if prepared.unnamed and await self._has_met(
-            prepared, [account_ids] if isinstance(account_ids, str) else account_ids, deadline
+            _names_of(prepared.unnamed),
+            [account_ids] if isinstance(account_ids, str) else account_ids,
+            deadline,
         ):
             prepared = prepare()
         count = len(prepared.bad) + len(prepared.unnamed) + sum(body.event_count for body in prepared.bodies)
@@ -422,8 +476,7 @@ class AsyncIngestCalls(AsyncCalls):
         self._names.expire()
         prepared = prepare_events(events, self._names.numbers)
         if prepared.unnamed:
-            names = dict.fromkeys(str(event.account_id) for event in prepared.unnamed.values())
-            await self._names.learn(names, deadline)
+            await self._names.learn(_names_of(prepared.unnamed), deadline)
             prepared = prepare_events(events, self._names.numbers)
         return prepared
 
@@ -436,24 +489,17 @@ class AsyncIngestCalls(AsyncCalls):
         """
         assert self._loop is not None, "a connected client has a loop"
         call = attempt.call
+        flight_of = partial(Flight, flags=call.flags, kind=call.kind, is_brief=call.is_brief)
         tries = 0
         error: TallymarkError | None = None
         while True:
-            unnamed = call.unnamed
-            names = dict.fromkeys(str(event.account_id) for event in unnamed.values())
-            refused, error = await self._names.learn(names, deadline, error)
-            call.bad += [
-                BadEvent(index, refused[name].reason, f"event {index}: {refused[name].message}")
-                for index, event in unnamed.items()
-                if (name := str(event.account_id)) in refused
-            ]
-            left = {index: event for index, event in unnamed.items() if event.account_id not in refused}
-            indices = list(left)
-            prepared = prepare_events(list(left.values()), self._names.numbers)
-            call.bad += [BadEvent(indices[b.index], b.reason, b.message) for b in prepared.bad]
-            call.unnamed = {indices[index]: event for index, event in prepared.unnamed.items()}
-            for body in prepared.bodies:
-                flight = call.fly(body, [indices[index] for index in body.indices])
+            refused, error = await _Aside(attempt).run(
+                self._names.learn(_names_of(call.unnamed), deadline, error)
+            )
+            # Every event belongs to the call's flights before the first of them waits for room, which may fail.
+            for newcomers, indices in call.newcomers.items():
+                newcomers.place(indices, self._names.numbers, refused, flight_of)
+            for flight in call.adopt():
                 await self._start(attempt, deadline, flight)
             if not call.unnamed:
                 return None
@@ -463,11 +509,13 @@ class AsyncIngestCalls(AsyncCalls):
             pause = backoff_seconds(tries, self._rng)
             if not error.retriable or self._loop.time() + pause >= deadline:
                 return error
-            await asyncio.sleep(pause)
+            await _Aside(attempt).run(asyncio.sleep(pause))
 
     def _settle(self, call: _Call, deadline: float) -> Awaitable[Receipt]:
         """Send or resume a call's flights. The answer gives the receipt once each flight has ended, or the deadline has passed."""
         attempt = _Attempt(self, call)
+        if call.newcomers:
+            call.adopt()
         flights = iter(call.flights)
         try:
             for flight in flights:
@@ -513,6 +561,7 @@ class AsyncIngestCalls(AsyncCalls):
 
     def _failure(self, call: _Call, cause: TallymarkError | None) -> IngestError:
         """Return the exception of a call, and remember the call's events."""
+        call.adopt()
         self._remember(call)
         if cause is None:
             errors = [
@@ -531,6 +580,8 @@ class AsyncIngestCalls(AsyncCalls):
             for flight, part in zip(call.flights, call.parts, strict=True):
                 if flight.state is not FAILED:
                     self._unresolved.release(flight, _positions(part.indices))
+            for newcomers, indices in call.newcomers.items():
+                self._unresolved.release(newcomers, [*indices])
         return await self._settle(call, deadline)
 
     def keep(self, receipt: Receipt) -> None:
@@ -552,6 +603,14 @@ class AsyncIngestCalls(AsyncCalls):
             placed = indices if isinstance(indices, Mapping) else dict(enumerate(indices))
             by_position = {position: events[index] for position, index in placed.items()}
             self._unresolved.add(flight, by_position, now)
+        for newcomers, places in call.newcomers.items():
+            self._unresolved.add(
+                newcomers, {position: events[index] for position, index in places.items()}, now
+            )
+
+
+def _names_of(unnamed: Mapping[int, Event]) -> Collection[str]:
+    return dict.fromkeys(str(event.account_id) for event in unnamed.values())
 
 
 def _flags(delivery: DeliveryMode | None, events: list[Event]) -> int:

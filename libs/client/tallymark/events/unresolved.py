@@ -3,7 +3,7 @@
 When an ingest call fails, callers naturally call it again with the same events. This table finds an event by its
 identity as an object, and keeps the object alive so that no other can take its place. It gives the flight that the
 event was part of, so that the flight is resumed instead of the event being counted twice. The call's flights that are
-done are in the table, too, because their outcome is known.
+done are in the table, too, because their outcome is known. An event that has no flight yet is found among its `Newcomers`.
 
 An object may stand for several events: each occurrence is an entry of its own and is claimed once. The table is
 bounded in chunks, bytes and age, and forgets the oldest entries first.
@@ -15,6 +15,7 @@ from collections import OrderedDict, deque
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from tallymark.events.newcomers import Newcomers
 from tallymark.events.sender import FAILED, Flight
 from tallymark_protocol import limits
 from tallymark_protocol.model import Event
@@ -24,11 +25,13 @@ BYTES_MAX: Final = 8 * limits.REQUEST_BYTES_MAX
 # Twice the time for which a chunk may be retried: asking for an event of an expired chunk must still fail.
 SECONDS_MAX: Final = 2 * limits.CHUNK_RETRY_NS_MAX / 1e9
 
+Carrier = Flight | Newcomers
+
 
 class Claim(NamedTuple):
-    """An event's place: position `position` of a flight's chunk."""
+    """An event's place: its position in a flight's chunk, or among newcomers."""
 
-    flight: Flight
+    flight: Carrier
     position: int
 
 
@@ -47,20 +50,20 @@ class UnresolvedEvents:
     def __init__(self, *, flights_max: int = FLIGHTS_MAX, bytes_max: int = BYTES_MAX) -> None:
         self._flights_max = flights_max
         self._bytes_max = bytes_max
-        self.entries: OrderedDict[Flight, _Entry] = OrderedDict()  # oldest first
+        self.entries: OrderedDict[Carrier, _Entry] = OrderedDict()  # oldest first
         self._claims: dict[int, deque[Claim]] = {}  # by id() of the event, oldest first
         self._bytes = 0
 
     def __len__(self) -> int:
         return len(self.entries)
 
-    def add(self, flight: Flight, events: Mapping[int, Event], now: float) -> None:
+    def add(self, flight: Carrier, events: Mapping[int, Event], now: float) -> None:
         """Remember events of a flight, given by their positions in its chunk."""
-        if flight.state is FAILED and not flight.chunk.sent:
+        if isinstance(flight, Flight) and flight.state is FAILED and not flight.chunk.sent:
             return
         entry = self.entries.get(flight)
         if entry is None:
-            self._bytes += flight.chunk.body.chunk_bytes
+            self._bytes += _size(flight)
         entry = self.entries[flight] = _Entry({} if entry is None else entry.events, now)
         self.entries.move_to_end(flight)
         for position, event in events.items():
@@ -81,13 +84,13 @@ class UnresolvedEvents:
         if claims is None:
             return None
         claim = claims[0]
-        if claim.flight.state is not FAILED:
+        if not isinstance(claim.flight, Flight) or claim.flight.state is not FAILED:
             self.release(claim.flight, [claim.position])
         elif len(claims) > 1:
             claims.rotate(-1)  # each occurrence of the object gets its own place
         return claim
 
-    def release(self, flight: Flight, positions: list[int]) -> None:
+    def release(self, flight: Carrier, positions: list[int]) -> None:
         """Forget entries of a flight whose caller has asked for them."""
         entry = self.entries.get(flight)
         if entry is None:
@@ -104,7 +107,7 @@ class UnresolvedEvents:
         self._claims = {}
         self._bytes = 0
         for flight, entry in self.entries.items():
-            self._bytes += flight.chunk.body.chunk_bytes
+            self._bytes += _size(flight)
             for position, event in entry.events.items():
                 self._claims.setdefault(id(event), deque()).append(Claim(flight, position))
 
@@ -116,17 +119,21 @@ class UnresolvedEvents:
                 return
             self._forget(flight)
 
-    def _forget(self, flight: Flight) -> None:
+    def _forget(self, flight: Carrier) -> None:
         for position, event in self.entries[flight].events.items():
             self._unlink(event, flight, position)
         self._drop(flight)
 
-    def _drop(self, flight: Flight) -> None:
+    def _drop(self, flight: Carrier) -> None:
         del self.entries[flight]
-        self._bytes -= flight.chunk.body.chunk_bytes
+        self._bytes -= _size(flight)
 
-    def _unlink(self, event: Event, flight: Flight, position: int) -> None:
+    def _unlink(self, event: Event, flight: Carrier, position: int) -> None:
         claims = self._claims[id(event)]
         claims.remove(Claim(flight, position))
         if not claims:
             del self._claims[id(event)]
+
+
+def _size(carrier: Carrier) -> int:
+    return carrier.chunk.body.chunk_bytes if isinstance(carrier, Flight) else carrier.size
