@@ -68,11 +68,16 @@ async def test_a_statement_is_proved_by_the_archive_alone(tmp_path):
             {"aggregation": "sum", "account_id": "1", "metric_uid": "1", "from": 0, "to": 1, "lines": []},
             tmp_path,
         )
+
+    def is_behind(statements):
+        has_archive = any(tmp_path.rglob("MANIFEST.json"))
+        return not has_archive or any(differences_from_archive(one, tmp_path) for one in statements)
+
     settings = Settings(port=0, data_dir=str(tmp_path), archive_events=1, archive_interval_seconds=0.05)
     async with dev.running(settings) as node, AsyncClient([node.address]) as client:
         made = [(await fill(client, agg)).document for agg in AGGREGATIONS]
         async with asyncio.timeout(30):
-            while [1 for one in made if await asyncio.to_thread(differences_from_archive, one, tmp_path)]:
+            while await asyncio.to_thread(is_behind, made):
                 await client.ingest([Event("acme", "count")])  # the archive follows the log
     totals = {one["aggregation"]: one["total"] for one in made}
     assert totals == {"count": "4", "sum": "46", "max": "30", "latest": "30", "count_unique": "3"}

@@ -12,7 +12,7 @@ import pytest
 @pytest.fixture(scope="module", autouse=True)
 def usage(node):
     """Store usage of November and December, of a sum, a greatest value and a count."""
-    from .conftest import Http
+    from ...conftest import Http
 
     api = Http(node.api_address)
     for metric in (
