@@ -94,6 +94,9 @@ async def grant(client: AsyncClient) -> None:
             await client.grant(account, "credits", 1_500 * (number + 1), id=f"payment-{number}")
         await client.take(account, "seconds", 10 * account, id="taken")
     await client.change_grant(3, "credits", "payment-0", amount=400)
+    if hasattr(Draw, "by"):
+        draw = Draw("seconds", by="region", rates={"eu": 1, "us": 3}, otherwise=2)
+        await client.features.update(Feature("credits", draws=[draw]))
 
 
 async def correct(client: AsyncClient) -> None:

@@ -353,6 +353,16 @@ class Draw:
     FEATURE: int
     RATE: int
     COUNTS: int
+    KEY_START: int
+    KEY_END: int
+    FIRST_PRICE: int
+    END_PRICE: int
+    WORDS: int
+
+class Price:
+    START: int
+    END: int
+    RATE: int
     WORDS: int
 
 class Feature:

@@ -20,6 +20,7 @@ from tallymark_protocol.instants import SECOND_NS, Instant, instant_of_argument,
 from tallymark_protocol.model import (
     AggType,
     DeliveryMode,
+    Draw,
     Event,
     EventId,
     Every,
@@ -108,8 +109,9 @@ def check_feature(feature: Feature) -> None:
             raise _invalid(f"metric {draw.metric!r:.100} is given twice")
         if draw.metric.startswith(GRANTS_PREFIX):
             raise _invalid(f"{draw.metric!r:.100} holds grants, which draw on nothing")
-        if not 1 <= draw.rate <= limits.FEATURE_RATE_MAX:
-            raise _invalid(f"the rate of {draw.metric!r:.100} must be 1 to {limits.FEATURE_RATE_MAX}")
+        _check_rates(draw)
+    if sum(len(draw.rates) for draw in feature.draws) > limits.FEATURE_PRICES_MAX:
+        raise _invalid(f"a feature has at most {limits.FEATURE_PRICES_MAX} rates by the values of dimensions")
     if feature.default is not None:
         check_amount(feature.default.amount)
     try:
@@ -120,13 +122,46 @@ def check_feature(feature: Feature) -> None:
         raise _invalid(f"the description has {size} bytes, more than {limits.DESCRIPTION_BYTES_MAX}")
 
 
+def _check_rates(draw: Draw) -> None:
+    metric, most = f"{draw.metric!r:.100}", limits.FEATURE_RATE_MAX
+    if draw.by is None:
+        if draw.rates or draw.otherwise is not None:
+            raise _invalid(f"the draw of {metric} has rates or otherwise: name their dimension with by")
+        if not 1 <= draw.rate <= most:
+            raise _invalid(f"the rate of {metric} must be 1 to {most}")
+        return
+    if draw.otherwise is None or draw.rate != 1:
+        raise _invalid(
+            f"the draw of {metric} goes by a dimension: give the rate of all other values as otherwise, and no rate"
+        )
+    if not all(0 <= rate <= most for rate in (draw.otherwise, *draw.rates.values())):
+        raise _invalid(f"the rates of {metric} must be 0 to {most}")
+    for text in (draw.by, *draw.rates):
+        try:
+            size = len(text.encode())
+        except UnicodeEncodeError:
+            raise _invalid(f"{text!r:.100} has a lone surrogate, which UTF-8 can't encode") from None
+        if size > limits.PRICED_VALUE_BYTES_MAX:
+            raise _invalid(f"{text!r:.100} has {size} bytes, more than {limits.PRICED_VALUE_BYTES_MAX}")
+
+
+def without_prices(feature: Feature) -> Feature:
+    """Return a feature as a release can read it that knows no rates by dimension: each draw has its rate `otherwise`."""
+    draws = [Draw(draw.metric, max(draw.rate_of({}), 1)) for draw in feature.draws]
+    return msgspec.structs.replace(feature, draws=draws)
+
+
 def check_draws(feature: Feature, metrics: list[MetricSchema]) -> int | None:
     """Check that the metrics of a feature can draw on it, and return the decimals of its amounts.
 
     Raises:
         InvalidRequestError: their values don't add up to one quantity.
     """
-    for metric in metrics:
+    for draw, metric in zip(feature.draws, metrics, strict=True):
+        if draw.by is not None and draw.by not in [dimension.key for dimension in metric.filters]:
+            raise _invalid(
+                f"metric {metric.code!r} declares no dimension {draw.by!r:.100}, on which its rate is to depend"
+            )
         if not metric.aggregation.adds_up:
             raise _invalid(
                 f"metric {metric.code!r} is a {metric.agg_type.name}: only COUNT and SUM metrics draw on features"

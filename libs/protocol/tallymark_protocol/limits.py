@@ -16,6 +16,8 @@ DESCRIPTION_BYTES_MAX = 1_024
 FEATURE_CODE_BYTES_MAX = 40
 FEATURE_DRAWS_MAX = 16  # metrics that draw on one feature
 FEATURE_RATE_MAX = 10**9
+FEATURE_PRICES_MAX = 1_000  # rates by the value of a dimension, of all draws of a feature
+PRICED_VALUE_BYTES_MAX = 256  # of a value that has a rate
 FEATURES_MAX = 1_000  # of a cluster
 RESERVED_SECONDS_MAX = 86_400  # for which an account may reserve something
 

@@ -123,11 +123,26 @@ class MetricSchema(msgspec.Struct, frozen=True, kw_only=True):
 Every = Literal["day", "month", "year"]
 
 
-class Draw(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A metric whose events use a feature up."""
+class Draw(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """A metric whose events use a feature up: at one rate, or at a rate for each value of a dimension.
+
+    A **rate** is how much one event of a COUNT metric uses, or each 1 of a SUM metric's values.
+    """
 
     metric: str  # a COUNT or a SUM
-    rate: int = 1  # how much one event of a COUNT metric uses, or each 1 of a SUM metric's values
+    # A factory's value is always encoded, as the records of features have it.
+    rate: int = msgspec.field(default_factory=lambda: 1)
+    by: str | None = None  # the dimension on which the rate depends; None: `rate` holds for all events
+    rates: dict[str, int] = {}  # by value of that dimension; 0: free
+    otherwise: int | None = None  # the rate of events with another value, or without one
+
+    def rate_of(self, properties: Mapping[str, str]) -> int:
+        """Return the rate of an event with these properties."""
+        if self.by is None or self.otherwise is None:
+            return self.rate
+        return (
+            self.rates.get(properties[self.by], self.otherwise) if self.by in properties else self.otherwise
+        )
 
 
 class Allowance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -145,6 +160,11 @@ class Feature(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     default: Allowance | None = None  # None: nothing without a grant
     time_zone: str = "UTC"  # of the windows of grants
     description: str = ""
+
+    @property
+    def has_prices(self) -> bool:
+        """Whether a rate depends on a dimension."""
+        return any(draw.by is not None for draw in self.draws)
 
 
 EventId = str | bytes | uuid.UUID | int

@@ -64,6 +64,15 @@ def copy_properties(
     }
 
 
+def voided_properties(copy: Mapping[str, str]) -> dict[str, str]:
+    """Return the properties of the voided event, given those of its copy."""
+    properties = {key: value for key, value in copy.items() if key not in {PLACE, STORED, REASON, AMENDED}}
+    for key, value in [*properties.items()]:
+        if value.startswith(UNDECLARED) and key in properties:
+            properties[key] = properties.pop(WAS + value.removeprefix(UNDECLARED), value)
+    return properties
+
+
 def voided_place(properties: Mapping[str, str]) -> VoidedPlace | None:
     """Return the place that a copy names; None where it names none."""
     partition, _, offset = properties.get(PLACE, "").partition(":")

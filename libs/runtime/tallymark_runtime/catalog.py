@@ -319,6 +319,7 @@ async def register(
             knows_metric_sources=True,
             knows_features=True,
             knows_loads=True,
+            knows_prices=True,
         )
         value = msgspec.msgpack.encode(node)
         await coordinator.put(node_key(role, node_id), value, lease=lease)

@@ -74,6 +74,7 @@ class Node(msgspec.Struct, frozen=True):
     knows_features: bool = False  # whether its release knows features
     knows_loads: bool = False  # whether its release knows loads
     knows_sources_first: bool = False  # whether it reads the sources of metrics before it leads
+    knows_prices: bool = False  # whether its release knows rates that depend on a dimension
 
 
 class Units(msgspec.Struct, frozen=True):

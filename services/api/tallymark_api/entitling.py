@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -28,6 +28,16 @@ class DrawDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     metric: str
     rate: int = 1
+    by: Annotated[str, Meta(description="The dimension on which the rate depends.")] | UnsetType = UNSET
+    rates: Annotated[dict[str, int], Meta(description="By value of that dimension; 0: free.")] | UnsetType = (
+        UNSET
+    )
+    otherwise: (
+        Annotated[int, Meta(description="The rate of events with another value, or none.")] | UnsetType
+    ) = UNSET
+
+
+D = TypeVar("D", Draw, DrawDocument)
 
 
 class AllowanceDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -177,12 +187,17 @@ async def delete_feature(around: Surroundings, call: Call) -> Answer:
     return Answer(204)
 
 
+def _as(kind: type[D], draw: Draw | DrawDocument) -> D:
+    """Return a draw as the SDK or as a document has it: both leave out the fields that aren't given."""
+    return msgspec.convert(msgspec.to_builtins(draw), kind)
+
+
 async def _feature_of(around: Surroundings, document: FeatureDocument) -> Feature:
     default = document.default
     decimals = None if default is None else await _decimals_of_draws(around, document)
     return Feature(
         code=document.code,
-        draws=[Draw(draw.metric, draw.rate) for draw in document.draws],
+        draws=[_as(Draw, draw) for draw in document.draws],
         default=None if default is None else Allowance(_amount(default.amount, decimals), default.every),
         time_zone=document.time_zone,
         description=document.description,
@@ -194,7 +209,7 @@ async def _document_of(around: Surroundings, feature: Feature) -> FeatureDocumen
     decimals = None if default is None else await _decimals_of_draws(around, feature)
     return FeatureDocument(
         code=feature.code,
-        draws=[DrawDocument(draw.metric, draw.rate) for draw in feature.draws],
+        draws=[_as(DrawDocument, draw) for draw in feature.draws],
         default=None
         if default is None
         else AllowanceDocument(values.shown_amount(default.amount, decimals), default.every),

@@ -70,6 +70,7 @@ class Settlement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     feature: str
     id: str
     used: dict[str, Annotated[Any, _VALUE]] = {}
+    properties: Annotated[dict[str, str], Meta(description="Of the events that store the usage.")] = {}
 
 
 async def take(around: Surroundings, call: Call) -> Answer:
@@ -139,7 +140,9 @@ async def settle(around: Surroundings, call: Call) -> Answer:
         await around.client.release(account, wanted.feature, wanted.id, timeout=limits.CALL_SECONDS)
         return Answer(204)
     used = {metric: (await _value(around, metric, value))[0] for metric, value in wanted.used.items()}
-    await around.client.settle(account, wanted.feature, wanted.id, used, timeout=limits.CALL_SECONDS)
+    await around.client.settle(
+        account, wanted.feature, wanted.id, used, properties=wanted.properties, timeout=limits.CALL_SECONDS
+    )
     return Answer(204)
 
 

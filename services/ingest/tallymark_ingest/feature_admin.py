@@ -26,6 +26,7 @@ from tallymark_protocol.features import (
     encode_feature,
     grants_metric,
     grants_schema,
+    without_prices,
 )
 from tallymark_protocol.messages import (
     FeatureCreate,
@@ -85,13 +86,15 @@ class FeatureAdmin:
             case FeatureCreate():
                 return FeaturesResult([await self.create(call.feature)])
             case FeatureUpdate():
-                return FeaturesResult([await self.update(call.feature, call.found)])
+                return FeaturesResult(
+                    [await self.update(call.feature, call.found, knows_prices=call.knows_prices)]
+                )
             case FeatureDelete():
-                return FeaturesResult([await self.delete(call.code, call.found)])
+                return FeaturesResult([_readable(await self.delete(call.code, call.found), call)])
             case FeatureList():
                 records = [feature_of(item) for item in (await self._coordinator.range(FEATURES)).items]
                 return FeaturesResult(
-                    [record.feature for record in records],
+                    [_readable(record.feature, call) for record in records],
                     {record.feature.code: Found(record.uid, record.version) for record in records},
                 )
 
@@ -140,7 +143,9 @@ class FeatureAdmin:
                 )
         raise _contended(feature.code)
 
-    async def update(self, feature: Feature, found: Found | None = None) -> Feature:
+    async def update(
+        self, feature: Feature, found: Found | None = None, *, knows_prices: bool = True
+    ) -> Feature:
         """Change a feature. Events from then on use it up by the new rates, and the default allowance changes at once.
 
         Raises as `create`, NotFoundError where there is no feature with this code, and UnavailableError (CHANGED) where it has another
@@ -153,6 +158,11 @@ class FeatureAdmin:
             if old.feature == feature:
                 return feature
             check_found(found, old.uid, old.version, f"the feature {feature.code!r}")
+            if old.feature.has_prices and not knows_prices:
+                raise InvalidRequestError(
+                    f"the feature {feature.code!r} has rates by a dimension, which this client's release would drop: update the client",
+                    code=ErrorCode.INVALID_SCHEMA,
+                )
             if old.feature.time_zone != feature.time_zone:
                 raise InvalidRequestError(
                     f"time_zone of a feature can't change: {old.feature.time_zone} to {feature.time_zone}",
@@ -214,6 +224,10 @@ class FeatureAdmin:
 
     async def _metrics(self, feature: Feature) -> tuple[Sequence[KeyValue], int | None]:
         """Return the metrics that a feature names, and the decimals of its amounts."""
+        if feature.has_prices:
+            await check_nodes(
+                self._coordinator, lambda node: node.knows_prices, "knows no rates by a dimension"
+            )
         listed = await self._coordinator.range(FEATURES)
         others = [known for item in listed.items if (known := feature_of(item).feature).code != feature.code]
         if len(others) >= limits.FEATURES_MAX:
@@ -262,6 +276,10 @@ async def check_not_drawn(coordinator: Coordinator, code: str) -> None:
                 code=ErrorCode.INVALID_SCHEMA,
                 details={"features": [feature.code]},
             )
+
+
+def _readable(feature: Feature, call: FeatureList | FeatureDelete) -> Feature:
+    return feature if call.knows_prices else without_prices(feature)
 
 
 def _contended(code: str) -> UnavailableError:

@@ -126,6 +126,7 @@ def compose(
             knows_loads=True,
             knows_features=True,
             knows_sources_first=True,
+            knows_prices=True,
         ),
         sources=definitions.sources,
         lease=lease,

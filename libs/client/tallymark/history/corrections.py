@@ -41,13 +41,11 @@ from tallymark_protocol.voids import (
     AMENDS,
     PLACE,
     REASON,
-    STORED,
-    UNDECLARED,
-    WAS,
     copy_properties,
     id_of_amended,
     id_of_copy,
     id_of_next,
+    voided_properties,
 )
 from tallymark_protocol.zones import TIME_END_NS
 
@@ -492,20 +490,13 @@ async def _void_of(
 
 
 def _voided(copy: StoredEvent, metric_code: str) -> Voided:
-    properties = dict(copy.properties)
-    partition, _, offset = properties.pop(PLACE, "-1:-1").partition(":")
-    for key in (AMENDED, STORED):
-        properties.pop(key, None)
-    reason = properties.pop(REASON, "")
-    for key, value in copy.properties.items():
-        if value.startswith(UNDECLARED):
-            properties[key] = properties.pop(WAS + value.removeprefix(UNDECLARED), value)
+    partition, _, offset = copy.properties.get(PLACE, "-1:-1").partition(":")
     event = msgspec.structs.replace(
         copy,
         metric_code=metric_code,
-        properties=properties,
+        properties=voided_properties(copy.properties),
         id=None,
         partition=int(partition),
         offset=int(offset),
     )
-    return Voided(event=event, reason=reason)
+    return Voided(event=event, reason=copy.properties.get(REASON, ""))

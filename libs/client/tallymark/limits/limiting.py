@@ -24,12 +24,13 @@ from tallymark.limits.reservations import SECONDS as RESERVED_SECONDS
 from tallymark.limits.reservations import (
     Aggregations,
     AsyncReservation,
+    Usage,
     check_settled,
-    check_used,
     digest_of,
     held_or_refused,
     name_of,
     usage_events,
+    usage_of,
 )
 from tallymark.limits.unanswered_takes import UnansweredTakes
 from tallymark.reading.querying import AsyncQueryCalls
@@ -223,7 +224,7 @@ class AsyncLimitCalls(AsyncQueryCalls):
         return AsyncReservation(
             name,
             partial(self.hold, account, feature, amount, id=name, seconds=seconds, timeout=timeout),
-            partial(self.settle, account, feature, name, timeout=timeout),
+            partial(self._settle_usage, account, feature, name, timeout=timeout),
         )
 
     async def hold(
@@ -251,6 +252,7 @@ class AsyncLimitCalls(AsyncQueryCalls):
         id: EventId,  # noqa: A002 - of the reservation
         used: Mapping[str, int],
         *,
+        properties: Mapping[str, str] | None = None,
         timeout: float | None = None,
     ) -> None:
         """Store what was used under a reservation, by metric, and end it. A repeated call stores nothing again.
@@ -262,6 +264,7 @@ class AsyncLimitCalls(AsyncQueryCalls):
             feature: the feature's code.
             id: of the reservation.
             used: for a SUM metric the value, for a COUNT metric the number of events.
+            properties: of the events that store the usage, such as the model on which its rate depends.
             timeout: seconds, retries included.
 
         Raises:
@@ -270,8 +273,13 @@ class AsyncLimitCalls(AsyncQueryCalls):
             AlreadyExistsError: the reservation was settled with other usage, and this one isn't stored.
             UnavailableError, OutcomeUnknownError: as `ingest`; call again.
         """
-        name, used = name_of(id), check_used(used)
-        aggregations = await self._aggregations.of(used, timeout) if used else {}
+        await self._settle_usage(account, feature, id, usage_of(used, properties), timeout=timeout)
+
+    async def _settle_usage(
+        self, account: Account, feature: str, reservation: EventId, used: Usage, *, timeout: float | None
+    ) -> None:
+        name = name_of(reservation)
+        aggregations = await self._aggregations.of([metric for metric, _ in used], timeout) if used else {}
         events = usage_events(account, used, aggregations, f"{feature}/{name}/settled")
         settlement = settlement_event(account, feature, digest_of(used), id=f"{name}/settled")
         end = end_event(account, feature, f"{name}/held", id=self._rng.getrandbits(128))

@@ -15,6 +15,7 @@ from tallymark.answers.failures import unknown_feature, unknown_metric
 from tallymark.answers.receipt import Receipt
 from tallymark.connections.account_numbers import Account
 from tallymark_protocol.aggregations import Aggregation
+from tallymark_protocol.chunk_sections import GIVE_UP, property_set
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     ErrorCode,
@@ -30,6 +31,10 @@ SECONDS: Final = 600.0  # for which a reservation lasts
 ID_BYTES_MAX: Final = 180  # of a reservation; its events' ids are a little longer
 
 _KNOWN_S: Final = 30.0  # for which a client believes what it has read about metrics
+
+Properties = tuple[tuple[str, str], ...]  # sorted by key
+Usage = Mapping[tuple[str, Properties], int]
+"""The amounts that were used, by metric and properties."""
 
 
 class AsyncReservation:
@@ -48,18 +53,22 @@ class AsyncReservation:
         self,
         reservation: EventId,
         hold: Callable[[], Awaitable[Taken]],
-        settle: Callable[[Mapping[str, int]], Awaitable[None]],
+        settle: Callable[[Usage], Awaitable[None]],
     ) -> None:
         self.id = reservation
         self.left: int | None = None
         self.expires_at: dt.datetime | None = None
         self._hold = hold
         self._settle = settle
-        self._used: Counter[str] = Counter()
+        self._used: Counter[tuple[str, Properties]] = Counter()
 
-    def use(self, used: Mapping[str, int]) -> None:
-        """Report usage by metric. Several reports add up. Raises InvalidRequestError for what can't have been used."""
-        self._used.update(check_used(used))
+    def use(self, used: Mapping[str, int], properties: Mapping[str, str] | None = None) -> None:
+        """Report usage by metric, with the properties of its events. Several reports add up.
+
+        Raises:
+            InvalidRequestError: the usage is impossible, or no event can have the properties.
+        """
+        self._used.update(usage_of(used, properties))
 
     async def __aenter__(self) -> Self:
         answer = await self._hold()
@@ -89,8 +98,8 @@ def name_of(reservation: EventId) -> str:
     return name
 
 
-def check_used(used: Mapping[str, int]) -> dict[str, int]:
-    """Return what was used, by metric. Raises InvalidRequestError."""
+def usage_of(used: Mapping[str, int], properties: Mapping[str, str] | None) -> Usage:
+    """Return the usage that a caller reports. Raises InvalidRequestError."""
     if not isinstance(used, Mapping):
         raise InvalidRequestError(f"usage is a mapping of numbers by metric, not {used!r:.40}")
     for metric, value in used.items():
@@ -98,17 +107,29 @@ def check_used(used: Mapping[str, int]) -> dict[str, int]:
             raise InvalidRequestError(
                 f"what was used of {metric!r:.80} must be a whole number from 0, not {value!r:.40}"
             )
-    return {metric: value for metric, value in used.items() if value}
+    try:
+        items = tuple(sorted((properties or {}).items()))
+        property_set(items)
+    except GIVE_UP:
+        raise InvalidRequestError(f"properties are short texts by key, not {properties!r:.80}") from None
+    return {(metric, items): value for metric, value in used.items() if value}
 
 
-def digest_of(used: Mapping[str, int]) -> str:
+def digest_of(used: Usage) -> str:
     """Return a digest of what was used, by which another settlement of the same reservation is told from a repeated one."""
-    text = "\n".join(f"{metric} {value}" for metric, value in sorted(used.items()))
+    text = "\n".join(
+        f"{metric} {value}{_mark(properties)}" for (metric, properties), value in sorted(used.items())
+    )
     return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
 
 
+def _mark(properties: Properties) -> str:
+    """Return a text that tells usage with these properties from other usage of its metric; empty without properties."""
+    return f"/{hashlib.blake2b(property_set(properties), digest_size=8).hexdigest()}" if properties else ""
+
+
 def usage_events(
-    account: Account, used: Mapping[str, int], aggregations: Mapping[str, Aggregation], prefix: str
+    account: Account, used: Usage, aggregations: Mapping[str, Aggregation], prefix: str
 ) -> list[Event]:
     """Return the events that store what was used. `prefix` begins their ids.
 
@@ -117,17 +138,20 @@ def usage_events(
         InvalidRequestError: a metric takes no such numbers.
     """
     events = []
-    for metric, value in used.items():
+    for (metric, items), value in used.items():
+        properties, name = dict(items), prefix + _mark(items)
         if metric not in aggregations:
             raise unknown_metric(metric)
         if aggregations[metric].counts_distinct:
             raise InvalidRequestError(f"{metric!r:.80} counts distinct values, not amounts")
         if aggregations[metric].has_values:
-            events.append(Event(account, metric, value, id=prefix))
+            events.append(Event(account, metric, value, properties=properties, id=name))
             continue
         if value > REQUEST_EVENTS_MAX:
             raise InvalidRequestError(f"{value} events of {metric!r:.80} are more than {REQUEST_EVENTS_MAX}")
-        events += [Event(account, metric, id=f"{prefix}/{number}") for number in range(value)]
+        events += [
+            Event(account, metric, properties=properties, id=f"{name}/{number}") for number in range(value)
+        ]
     return events
 
 

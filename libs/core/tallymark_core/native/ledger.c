@@ -247,6 +247,40 @@ static bool draw_event(const tm_ledger *ledger, const use *event) {
     return true;
 }
 
+/* Compare a text of a payload with a text of the ledger, in the order of prices. */
+static int compare_texts(const uint8_t *data, span text, const tm_ledger *ledger, int64_t start, int64_t end) {
+    int64_t length = text.end - text.start;
+    if (length != end - start) return length < end - start ? -1 : 1;
+    return length ? memcmp(data + text.start, ledger->texts + start, (size_t)length) : 0;
+}
+
+static int64_t rate_of_value(const uint8_t *data, span value, const tm_draw *rule, const tm_ledger *ledger) {
+    for (int64_t low = rule->first_price, high = rule->end_price; low < high;) {
+        int64_t middle = low + (high - low) / 2;
+        const tm_price *price = &ledger->prices[middle];
+        int order = compare_texts(data, value, ledger, price->start, price->end);
+        if (order == 0) return price->rate;
+        if (order < 0)
+            high = middle;
+        else
+            low = middle + 1;
+    }
+    return rule->rate;
+}
+
+static int64_t rate_of(
+    const uint8_t *data, const tm_columns *columns, int64_t event, const tm_draw *rule, const tm_ledger *ledger) {
+    if (rule->first_price == rule->end_price) return rule->rate;
+    span set = property_set_of(data, columns, properties_of(data, columns, event));
+    for (int64_t position = set.start; position < set.end;) {
+        property found = property_at(data, position);
+        if (compare_texts(data, found.key, ledger, rule->key_start, rule->key_end) == 0)
+            return rate_of_value(data, found.value, rule, ledger);
+        position = found.value.end;
+    }
+    return rule->rate;
+}
+
 int64_t tm_draw_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, int64_t first,
     int64_t last, int64_t base_offset, int64_t append_ns, const int64_t *slots, const tm_ledger *ledger) {
     for (int64_t i = first; i < last; i++) {
@@ -259,7 +293,7 @@ int64_t tm_draw_events(const uint8_t *data, const tm_columns *columns, const uin
             .time = time_of(data, columns, i, append_ns),
             .account = account_of(data, columns, i),
             .feature = rule->feature,
-            .cost = (wide)rule->rate * (rule->counts ? 1 : value_of(data, columns, i)),
+            .cost = (wide)rate_of(data, columns, i, rule, ledger) * (rule->counts ? 1 : value_of(data, columns, i)),
         };
         if (event.cost > 0 && !draw_event(ledger, &event)) return i;
     }

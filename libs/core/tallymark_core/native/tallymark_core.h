@@ -746,10 +746,21 @@ typedef struct {
 
 /* What an event of a metric uses; by the metric's slot. */
 typedef struct {
-    int64_t feature; /* -1: nothing */
-    int64_t rate;
-    int64_t counts; /* whether each event uses the rate itself, whatever its value */
+    int64_t feature;   /* -1: nothing */
+    int64_t rate;      /* of an event that no price is for */
+    int64_t counts;    /* whether each event uses the rate itself, whatever its value */
+    int64_t key_start; /* of the dimension on which the rate depends, in the ledger's texts */
+    int64_t key_end;
+    int64_t first_price; /* [first_price, end_price): by the length of their values, then by the bytes */
+    int64_t end_price;
 } tm_draw;
+
+/* The rate of events that have a value of a dimension. */
+typedef struct {
+    int64_t start; /* of the value, in the ledger's texts */
+    int64_t end;
+    int64_t rate;
+} tm_price;
 
 /* A feature, with its default allowance. */
 typedef struct {
@@ -771,6 +782,8 @@ typedef struct {
     tm_grant_change *changes;
     int64_t changes_room;
     const tm_draw *draws;
+    const tm_price *prices;
+    const uint8_t *texts;
     const tm_feature *features;
     tm_ledger_counters *counters;
     uint64_t seed;

@@ -49,6 +49,7 @@ class FeatureUpdate(Message, frozen=True, tag="feature_update"):
 
     feature: Feature
     found: Found | None = None  # as in MetricUpdate
+    knows_prices: bool = False  # as in FeatureList
 
 
 class FeatureDelete(Message, frozen=True, tag="feature_delete"):
@@ -56,10 +57,13 @@ class FeatureDelete(Message, frozen=True, tag="feature_delete"):
 
     code: str
     found: Found | None = None  # as in MetricDelete
+    knows_prices: bool = False  # as in FeatureList
 
 
 class FeatureList(Message, frozen=True, tag="feature_list"):
     """All features."""
+
+    knows_prices: bool = False  # whether the caller can read rates that depend on a dimension
 
 
 class FeaturesResult(Message, frozen=True):

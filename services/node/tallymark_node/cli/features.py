@@ -10,7 +10,7 @@ from tallymark_node.cli import parse
 from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, client_command, confirm, connected
 
 if TYPE_CHECKING:
-    from tallymark import AsyncClient, Feature
+    from tallymark import AsyncClient, Draw, Feature
 
 EVERY = ("day", "month", "year")
 UNLIMITED = "unlimited"
@@ -31,6 +31,13 @@ def features() -> None:
     help="A metric whose events use it up; repeatable.",
 )
 @click.option(
+    "--rate",
+    "prices",
+    multiple=True,
+    metavar="METRIC/DIMENSION/VALUE=RATE",
+    help="The rate of a --draw's events with this value of a dimension, such as tokens/model/large=12; repeatable.",
+)
+@click.option(
     "--default",
     metavar="AMOUNT[/EVERY]",
     help="For accounts without a grant: 1000/month, 5/day, unlimited; or 100, once.",
@@ -39,15 +46,21 @@ def features() -> None:
 @click.option("--description", default="", help="For people.")
 @client_command
 async def create(
-    options: Options, code: str, draws: tuple[str, ...], default: str | None, zone: str, description: str
+    options: Options,
+    code: str,
+    draws: tuple[str, ...],
+    prices: tuple[str, ...],
+    default: str | None,
+    zone: str,
+    description: str,
 ) -> None:
     """Create the feature CODE. Without --draw it is plain access, such as single sign-on."""
-    from tallymark import Allowance, AlreadyExistsError, Draw, Feature
+    from tallymark import Allowance, AlreadyExistsError, Feature
     from tallymark_node import output
 
-    rates = [draw.partition("=") for draw in draws]
+    drawn = _draws(draws, prices)
     async with connected(options) as client:
-        named = {metric for metric, _, _ in rates}
+        named = {draw.metric for draw in drawn}
         schemas = [schema for schema in await client.metrics.list() if schema.code in named]
         decimals = next((schema.places for schema in schemas if schema.aggregation.has_values), None)
         allowance = None
@@ -58,7 +71,7 @@ async def create(
             allowance = Allowance(_amount(amount, decimals), every or None)  # type: ignore[arg-type]
         feature = Feature(
             code=code,
-            draws=[Draw(metric, parse.whole(rate) if rate else 1) for metric, _, rate in rates],
+            draws=drawn,
             default=allowance,
             time_zone=zone,
             description=description,
@@ -95,7 +108,7 @@ async def list_(options: Options) -> None:
             [
                 (
                     feature.code,
-                    "; ".join(f"{d.metric} x {d.rate}" if d.rate != 1 else d.metric for d in feature.draws),
+                    "; ".join(map(_draw_text, feature.draws)),
                     _default(feature, decimals.get(feature.code)),
                     feature.time_zone,
                     feature.description,
@@ -217,6 +230,39 @@ async def entitlement(options: Options, account: int | str, feature: str) -> int
             rows += [("the default allowance", "", shown(rest), "", "")] if rest > 0 else []
         output.table(("grant", "amount", "left", "since", "until"), rows)
     return 0 if found.allowed else 1
+
+
+def _draws(draws: tuple[str, ...], prices: tuple[str, ...]) -> list[Draw]:
+    """Return the draws that --draw and --rate mean. Where a metric has a --rate, the rate of its --draw holds for other values."""
+    from tallymark import Draw
+
+    named = [draw.partition("=") for draw in draws]
+    priced: dict[str, tuple[str, dict[str, int]]] = {}
+    for price in prices:
+        where, _, rate = price.rpartition("=")
+        if where.count("/") < 2:
+            raise click.UsageError(f"--rate {price}: write METRIC/DIMENSION/VALUE=RATE")
+        metric, dimension, value = where.split("/", 2)
+        if metric not in [code for code, _, _ in named]:
+            raise click.UsageError(
+                f"--rate {price}: name the metric with --draw {metric}=RATE, the rate of other values"
+            )
+        by, rates = priced.setdefault(metric, (dimension, {}))
+        if by != dimension or value in rates:
+            raise click.UsageError(f"--rate {price}: a metric has one rate for each value of one dimension")
+        rates[value] = parse.whole(rate)
+    found = []
+    for metric, _, text in named:
+        plain = parse.whole(text) if text else 1
+        found.append(Draw(metric, 1, *priced[metric], plain) if metric in priced else Draw(metric, plain))
+    return found
+
+
+def _draw_text(draw: Draw) -> str:
+    if draw.by is None:
+        return draw.metric if draw.rate == 1 else f"{draw.metric} x {draw.rate}"
+    rates = "".join(f"{value} x {rate}, " for value, rate in draw.rates.items())
+    return f"{draw.metric} by {draw.by} ({rates}others x {draw.otherwise})"
 
 
 async def _decimals(client: AsyncClient) -> dict[str, int | None]:

@@ -49,7 +49,7 @@ from tallymark_protocol.payload import C_EVENTS, COLUMNS, OK, explain, metric_co
 from tallymark_runtime.instruments import count_in
 from tallymark_store.engine.own_appends import with_new_usage
 from tallymark_store.engine.store_counters import StoreCounters
-from tallymark_store.fold.rules import FEATURES
+from tallymark_store.fold.rules import FEATURES, version_for
 from tallymark_store.fold.schemas import PayloadMetrics
 from tallymark_store.partition import judge
 from tallymark_store.partition.counted_again import count_again
@@ -541,7 +541,8 @@ class Appends:
         partition = self.leading(number)
         self._store.raise_rules(partition)
         self._store.control_records.refresh_schemas(partition)
-        if partition.judged.rules.version < FEATURES:
+        needed = [version_for(record.feature) for record in self._store.features.all()]
+        if partition.judged.rules.version < max(needed, default=FEATURES):
             raise UnavailableError("a store of the cluster doesn't know features yet: go on with the upgrade")
 
     # ------------------------------------------------------------ start and end

@@ -213,7 +213,8 @@ class ControlRecords:
                 )
         for uid, record in current.items():
             place = ledger.place_of(uid)
-            if place < 0 or ledger.features[place].version < record.version:
+            is_due = place < 0 or ledger.features[place].version < record.version
+            if is_due and partition.judged.rules.version >= rules.version_for(record.feature):
                 self.append_feature(partition, record)
 
     def on_features(self) -> None:

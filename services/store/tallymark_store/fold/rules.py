@@ -14,7 +14,8 @@ From the first offset of version 3 on the log may have NAMES records (`partition
 FEATURE records (`partition.ledger`), and from that of version 5 on SCHEMA records with parts (`fold.parts`). From that of
 version 6 on voided events give back what they had used of a feature (`partition.given_back`), and a grant that comes once adds to the
 feature's default allowance. From that of version 7 on, overage that a grant has kept since it was over is given back before other grants
-are, and a grant ends no earlier than the change that says so.
+are, and a grant ends no earlier than the change that says so. From that of version 8 on, a FEATURE record may have rates that
+depend on a dimension.
 
 When an earlier state of a log was restored, the log begins a new **history** (`engine.histories`): its alerts get
 names and positions that no alert of the lost part had. After the restore of a backup, the periods that were open at
@@ -31,6 +32,7 @@ from typing import Final
 import msgspec
 
 from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_protocol.model import Feature
 
 HISTORIES: Final = 2  # the first version that knows histories
 NAMES: Final = 3  # the first version that knows the names of accounts
@@ -40,8 +42,14 @@ PARTS: Final = 5  # the first version that knows parts of metrics
 GIVING_BACK: Final = 6
 # The first version by which no grant gets back what an event hadn't used of it, as far as is known.
 EXACT_GIVING_BACK: Final = 7
-VERSION: Final = 7  # the newest rules that this software knows
+PRICES: Final = 8  # the first version that knows rates by a dimension
+VERSION: Final = 8  # the newest rules that this software knows
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
+
+
+def version_for(feature: Feature) -> int:
+    """Return the first version by which a log may have a feature."""
+    return PRICES if feature.has_prices else FEATURES
 
 
 class RaiseVersion(msgspec.Struct, frozen=True, tag="version", forbid_unknown_fields=True):

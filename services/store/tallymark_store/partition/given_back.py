@@ -14,7 +14,7 @@ import numpy as np
 from tallymark_protocol.features import EVERY_ADDED, EVERY_DEFAULT, FeatureRecord
 from tallymark_protocol.payload import parse_properties
 from tallymark_protocol.single_events import metric_numbers, read_event, read_time
-from tallymark_protocol.voids import voided_place
+from tallymark_protocol.voids import voided_place, voided_properties
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.cell_stats import aggregation
 from tallymark_store.partition.grant_events import Rows
@@ -30,6 +30,7 @@ class Voided(NamedTuple):
     offset: int
     stored_ns: int
     time_ns: int
+    properties: Mapping[str, str]
 
 
 class Cost(NamedTuple):
@@ -55,11 +56,20 @@ def voided_events(
     found = []
     for event in np.flatnonzero(chosen).tolist():
         copy, time_ns = read_event(data, columns, event), read_time(data, columns, event)
-        place = voided_place(parse_properties(copy.properties))
+        properties = parse_properties(copy.properties)
+        place = voided_place(properties)
         if place is not None:
             stored_ns = place.stored_ns if place.stored_ns >= 0 else time_ns
             found.append(
-                Voided(copy.account, int(owner_of[event]), copy.value, place.offset, stored_ns, time_ns)
+                Voided(
+                    copy.account,
+                    int(owner_of[event]),
+                    copy.value,
+                    place.offset,
+                    stored_ns,
+                    time_ns,
+                    voided_properties(properties),
+                )
             )
     return found
 
@@ -76,7 +86,7 @@ def cost_of(voided: Voided, log: Iterable[tuple[int, FeatureRecord]], schemas: S
     uid = int(schemas.uids[voided.slot])
     for record in newest.values():
         if uid in record.metrics and not record.deleted:
-            rate = record.feature.draws[record.metrics.index(uid)].rate
+            rate = record.feature.draws[record.metrics.index(uid)].rate_of(voided.properties)
             cost = rate * voided.value if aggregation(schemas, voided.slot).has_values else rate
             return Cost(record.uid, cost) if cost > 0 else None
     return None

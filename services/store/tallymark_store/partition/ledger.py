@@ -38,9 +38,11 @@ from tallymark_protocol.periods import Period, period_of, window_of
 from tallymark_protocol.single_events import SingleEvent, read_event
 from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
+from tallymark_store.fold.cell_stats import aggregation
 from tallymark_store.fold.growing_arrays import Arena
 from tallymark_store.fold.hash_index import Index
 from tallymark_store.fold.rules import EXACT_GIVING_BACK, GIVING_BACK, VERSION
+from tallymark_store.partition.draws import Drawing, draw_tables
 from tallymark_store.partition.given_back import Voided, cost_of, grants_used, voided_events
 from tallymark_store.partition.grant_events import GRANT, GrantEvents, Rows, read_grants
 from tallymark_store.partition.prepared import Bytes, Ints
@@ -115,7 +117,8 @@ class Ledger:
         self._index: Index
         self._changes: Rows = np.zeros(0, CHANGE)
         self._counters: Ints = np.array([0, 0, -1], np.int64)
-        self._draws: Ints = np.zeros((0, 3), np.int64)  # by slot of the metric
+        self._drawing: dict[int, Drawing] = {}  # by slot of the metric
+        self._tables = draw_tables({}, 0)
         self._allowances: Ints = np.zeros((0, 4), np.int64)  # by place of the feature
         self._holders: dict[int, int] = {}  # the place of the feature whose grants a metric's slot has
         self._room: Ints = np.zeros(2, np.int64)  # what the core writes about one account
@@ -125,11 +128,6 @@ class Ledger:
         self._schemas = -1  # the changes of metrics that the tables by slot know
         self._uses: dict[bytes, _Uses] = {}  # by the slots of payloads
         self._native: Structure | None = None
-
-    @property
-    def begins_at(self) -> int:
-        """The offset of the first FEATURE record: events behind it use features up."""
-        return self._log[0][0]
 
     # ------------------------------------------------------------ features
 
@@ -166,8 +164,7 @@ class Ledger:
     def _use_schemas(self, schemas: SchemaTable) -> None:
         """Find the slots of the metrics that draw on features, or have their grants."""
         self._schemas = schemas.changes
-        self._draws = np.zeros((schemas.count, 3), np.int64)
-        self._draws[:, 0] = -1
+        self._drawing = {}
         self._holders = {}
         self._uses = {}
         self._native = None
@@ -180,7 +177,8 @@ class Ledger:
             for uid, draw in zip(record.metrics, record.feature.draws, strict=True):
                 slot = schemas.slot_of_uid(uid)
                 if slot >= 0:
-                    self._draws[slot] = place, draw.rate, schemas.agg_types[slot] == 0
+                    self._drawing[slot] = Drawing(place, draw, not aggregation(schemas, slot).has_values)
+        self._tables = draw_tables(self._drawing, schemas.count)
         drawing = {
             schemas.slot_of_uid(uid) for _, record in self._log for uid in record.metrics
         }  # at any time
@@ -195,7 +193,7 @@ class Ledger:
         if found is None:
             known = slots[slots >= 0]
             has_grants = not self._holders.keys().isdisjoint(known.tolist())
-            draws = self._draws[known, 0] >= 0
+            draws = np.isin(known, [*self._drawing])
             held = [slot in self._holders for slot in known.tolist()]
             is_complete = len(known) == len(slots) and bool((draws | held).all())
             gives_back = not self._voids.keys().isdisjoint(known.tolist())
@@ -221,10 +219,9 @@ class Ledger:
         """Say whether one of a payload's metrics neither draws on a feature that is known here, nor has its grants."""
         return not self.features or not self._look(schemas, slots).is_complete
 
-    def draw_of(self, slot: int) -> tuple[int, int, int]:
-        """Return the feature that a metric draws on (-1: none), the rate, and whether each event uses just that."""
-        place, rate, counts = self._draws[slot].tolist()
-        return place, rate, counts
+    def drawing(self, slot: int) -> Drawing | None:
+        """Return how a metric's events use a feature up; None if they don't."""
+        return self._drawing.get(slot)
 
     def holder_of(self, slot: int) -> int:
         """Return the feature whose grants are a metric's events, -1 for another metric."""
@@ -374,7 +371,7 @@ class Ledger:
                 index=(self._index.table, self._index.shards),
                 changes=self._changes,
                 changes_room=len(self._changes),
-                draws=self._draws,
+                **self._tables._asdict(),
                 features=self._allowances,
                 counters=self._counters,
                 seed=self._salt,

@@ -17,6 +17,7 @@ from tallymark_protocol.payload import C_TIME_ENCODING, parse_properties
 from tallymark_protocol.single_events import SingleEvent, read_event, taking_columns
 from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
+from tallymark_store.partition.draws import Drawing
 from tallymark_store.partition.ledger import NOTHING, Ledger, key_of
 from tallymark_store.partition.prepared import Bytes, Ints
 
@@ -59,12 +60,12 @@ def lone_room(
     """Return what the only event of a payload leaves, as `judge_takes` does; None where that has to judge the event."""
     if ledger.lacks_feature(schemas, slots) or columns[C_TIME_ENCODING] != ABSENT:
         return None
-    place, rate, counts = ledger.draw_of(int(slots[0]))
-    if place < 0:
+    drawing = ledger.drawing(int(slots[0]))
+    if drawing is None:
         return None  # the event reserves something
     event = read_event(data, columns, 0)
-    cost = rate if counts else rate * event.value
-    left, resets_ns = ledger.left(event.account, place, append_ns, append_ns)
+    cost = _cost(drawing, data, columns, 0, event.value)
+    left, resets_ns = ledger.left(event.account, drawing.place, append_ns, append_ns)
     if left == UNLIMITED and cost >= 0:
         return left, resets_ns
     return (left - cost, resets_ns) if 0 <= cost <= left else None
@@ -99,8 +100,10 @@ def judge_takes(
     events = zip(*taking_columns(data, columns), verdicts.tolist(), keys, strict=True)
     for event, (account, metric, value, sent_ns, verdict, key) in enumerate(events):
         slot = int(slots[metric])
-        place, rate, counts = ledger.draw_of(slot) if has_features and slot >= 0 else (-1, 0, 0)
-        cost = rate if counts else rate * value
+        drawing = ledger.drawing(slot) if has_features else None
+        place, cost = (
+            (-1, 0) if drawing is None else (drawing.place, _cost(drawing, data, columns, event, value))
+        )
         until_ns = -1  # of a reservation
         if place < 0 and has_features:
             place = ledger.holder_of(slot)
@@ -129,6 +132,16 @@ def judge_takes(
         rest = UNLIMITED if left == UNLIMITED else max(left - before, 0)
         rooms.append((rest, resets_ns if until_ns < 0 else until_ns))
     return rooms
+
+
+def _cost(drawing: Drawing, data: Bytes, columns: Ints, event: int, value: int) -> int:
+    """Return the cost of a payload's event; below 0 for a negative value, also where the event's rate is 0."""
+    if value < 0 and not drawing.counts:
+        return -1
+    has_prices = drawing.draw.by is not None
+    return drawing.cost(
+        value, parse_properties(read_event(data, columns, event).properties) if has_prices else {}
+    )
 
 
 def _reserved(

@@ -23,7 +23,7 @@ from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.model import AggType, Allowance, Draw, Event, Feature
 from tallymark_protocol.periods import month_of, window_of
 from tallymark_protocol.schema import Part, make_record
-from tallymark_protocol.voids import PLACE, STORED
+from tallymark_protocol.voids import PLACE, STORED, copy_properties
 from tallymark_protocol.zones import TIME_END_NS, transitions
 from tallymark_store.engine.backlog import Backlog
 from tallymark_store.engine.logged_runs import replay
@@ -44,8 +44,19 @@ VOIDS = {  # the copies of voided events, by metric
     "calls": metric(14, code="tallymark.part.calls"),
     "tokens": metric(15, code="tallymark.part.tokens", agg_type=AggType.SUM),
 }
+RATES = {
+    "large": 12,
+    "": 2,
+    "free": 0,
+    "größer": 5,
+    "small": 1,
+    "largest": 40,
+}  # of tokens; 3 for other models
 FEATURE = Feature(
-    "api", draws=[Draw("calls"), Draw("tokens", 3)], default=Allowance(20), time_zone="Europe/Berlin"
+    "api",
+    draws=[Draw("calls"), Draw("tokens", by="model", rates=RATES, otherwise=3)],
+    default=Allowance(20),
+    time_zone="Europe/Berlin",
 )
 RECORD = FeatureRecord(uid=20, version=1, feature=FEATURE, metrics=[11, 12], zone=ZONE)
 GRANTS = make_record(20, grants_schema(FEATURE, None))
@@ -95,6 +106,12 @@ def with_default(in_force: list[Grant], grants: dict[Any, Grant]) -> list[Grant]
     return in_force if any(grant.every for grant in in_force) else [*in_force, grants[None]]
 
 
+def cost_of(sent: Event) -> int:
+    """Return how much of the feature an event uses."""
+    rate = RATES.get(sent.properties.get("model", "none"), 3)
+    return {"calls": 1, "tokens": rate * int(sent.value), "other": 0}[sent.metric_code]
+
+
 class Model:
     """What each account may use, by the plainest rules."""
 
@@ -116,7 +133,7 @@ class Model:
             if "expires_at" in sent.properties:
                 grant.expires = now
             return
-        cost = {"calls": 1, "tokens": 3 * int(sent.value), "other": 0}[sent.metric_code]
+        cost = cost_of(sent)
         time = now if sent.timestamp is None else sent.timestamp
         in_force = [
             grant for key, grant in grants.items() if key is not None and grant.starts <= now < grant.expires
@@ -137,7 +154,7 @@ class Model:
     def give_back(self, voided: Event, stored: int, number: int, now: int) -> None:
         """Take back what an event had used, which was stored with a number."""
         grants = self.grants.setdefault(int(voided.account_id), {None: Default()})
-        cost = {"calls": 1, "tokens": 3 * int(voided.value), "other": 0}[voided.metric_code]
+        cost = cost_of(voided)
         time = stored if voided.timestamp is None else min(voided.timestamp, stored)  # type: ignore[type-var]
         granted = [
             grant
@@ -239,7 +256,9 @@ class Run:
                 VOIDS[one.metric_code].schema.code,
                 one.value,
                 append_ns if one.timestamp is None else one.timestamp,
-                {PLACE: f"0:{offset}", STORED: str(append_ns)},
+                copy_properties(
+                    one.properties, 0, offset, append_ns, "", [*one.properties][: rng.randrange(3)]
+                ),
             )
         kind = rng.random()
         if kind < 0.08:
@@ -253,7 +272,9 @@ class Run:
             return change_event(account, "api", rng.choice(granted), **terms, id=rng.getrandbits(40))  # type: ignore[arg-type]
         time = None if rng.random() < 0.7 else self.now - rng.choice([0, HOUR, 3 * DAY, 40 * DAY])
         code, value = rng.choice([("calls", 7), ("tokens", rng.choice([-4, 0, 1, 9])), ("other", 2)])
-        return Event(account, code, value, time)
+        models = [*RATES, "larger", "smalL", "larg"]
+        keys = rng.sample(["model", "mode", "area", "modell"], rng.randrange(4))
+        return Event(account, code, value, time, {key: rng.choice(models) for key in keys})
 
     def lose_leadership(self) -> None:
         """Take uncommitted records back, and count them again as they are read from the log."""
