@@ -149,6 +149,7 @@ check: $(VENV)/.test compiler ## format, lint, types, layers
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+	$(BIN)/pytest -q --noconftest libs/protocol/tests/test_protocol_aggregations_outside_python.py
 	@$(BIN)/clang-format --dry-run --Werror $(C_SOURCES) $(C_HEADERS)
 	@$(MAKE) --no-print-directory --output-sync -j$$(nproc) tidy
 

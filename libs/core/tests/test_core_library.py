@@ -83,9 +83,3 @@ def test_only_contiguous_arrays_are_taken():
         core.is_ordered(np.zeros(8, dtype=np.uint64)[::2], 4)
     with pytest.raises(TypeError, match="contiguous"):
         core.structures["schemas"](metrics=np.zeros((4, 4))[:, 1])
-
-
-def test_the_header_has_every_aggregation():
-    """Under the number that schemas have it by."""
-    found = re.findall(r"AGGREGATION_(\w+) = (\d+)", HEADER.read_text())
-    assert found == [(kind.name, str(kind.value)) for kind in AggType]

@@ -1,7 +1,7 @@
 """The aggregations: how a metric's events become one number, and what follows from that.
 
 Code that treats metrics differently by their aggregation asks `Aggregation`, never a list of its own. Whoever adds an aggregation adds
-a member to `AggType` and a case to `aggregation_of`, and `mypy` names what is still missing.
+a member to `AggType` and a case to `aggregation_of`, and `make check` names what is still missing.
 """
 
 from __future__ import annotations

@@ -171,6 +171,7 @@ class FoldReference:
             return None
         if agg == AggType.MAX:
             return max(e.value for e in events)
+        assert agg == AggType.LATEST
         return max(events, key=self.order).value
 
     def _members(self, events: list[Folded]) -> int:

@@ -221,10 +221,12 @@ class _Asking:
 
     def _value(self, totals: Totals, subject: str | None) -> Decimal:
         """Return the one number of a row. All subjects together count as one subject."""
-        if subject is None and self._schema.agg_type is AggType.MAX:
-            assert totals.max is not None, "a row has events"
-            return Decimal(in_units(totals.max, self._schema.decimals or 0))
-        return Decimal(totals.total or 0)
+        match self._schema.agg_type:
+            case AggType.MAX if subject is None:
+                assert totals.max is not None, "a row has events"
+                return Decimal(in_units(totals.max, self._schema.decimals or 0))
+            case AggType.COUNT | AggType.SUM | AggType.MAX | AggType.LATEST | AggType.COUNT_UNIQUE:
+                return Decimal(totals.total or 0)
 
 
 def _group(value: Any) -> str | None:
