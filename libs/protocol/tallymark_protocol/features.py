@@ -93,6 +93,7 @@ def check_feature(feature: Feature) -> None:
     """
     if not isinstance(feature, Feature):
         raise _invalid(f"a feature is made from a Feature, not {type(feature).__name__}")
+    _check_types_of_rates(feature)
     try:
         msgspec.convert(msgspec.to_builtins(feature), Feature)
     except (msgspec.ValidationError, TypeError, ValueError, OverflowError) as error:
@@ -122,6 +123,20 @@ def check_feature(feature: Feature) -> None:
         raise _invalid(f"the description has {size} bytes, more than {limits.DESCRIPTION_BYTES_MAX}")
 
 
+def _check_types_of_rates(feature: Feature) -> None:
+    """Name the entry of `rates` that has a wrong type, which msgspec's errors don't."""
+    for draw in feature.draws if isinstance(feature.draws, list | tuple) else ():
+        for value, rate in (
+            draw.rates.items() if isinstance(draw, Draw) and isinstance(draw.rates, dict) else ()
+        ):
+            if type(value) is not str:
+                raise _invalid(
+                    f"rates go by text, not by {value!r:.60}: otherwise is the rate of all other values"
+                )
+            if type(rate) is not int:
+                raise _invalid(f"the rate of {value!r:.60} must be a whole number, not {rate!r:.40}")
+
+
 def _check_rates(draw: Draw) -> None:
     metric, most = f"{draw.metric!r:.100}", limits.FEATURE_RATE_MAX
     if draw.by is None:
@@ -142,7 +157,9 @@ def _check_rates(draw: Draw) -> None:
         except UnicodeEncodeError:
             raise _invalid(f"{text!r:.100} has a lone surrogate, which UTF-8 can't encode") from None
         if size > limits.PRICED_VALUE_BYTES_MAX:
-            raise _invalid(f"{text!r:.100} has {size} bytes, more than {limits.PRICED_VALUE_BYTES_MAX}")
+            raise _invalid(
+                f"{text[:40]!r}… in the rates of {metric} has {size} bytes, more than {limits.PRICED_VALUE_BYTES_MAX}"
+            )
 
 
 def without_prices(feature: Feature) -> Feature:

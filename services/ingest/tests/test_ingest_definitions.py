@@ -104,8 +104,10 @@ async def test_calls_of_early_clients_change_whatever_there_is(calls):
     """They name no version."""
     await calls.admin.answer(calls.create(calls.described("first")))
     for message in (calls.update(calls.described("second")), calls.delete("x")):
-        *fields, found = msgspec.msgpack.decode(msgspec.msgpack.encode(message))
-        assert found is None
+        tag, *values = msgspec.msgpack.decode(msgspec.msgpack.encode(message))
+        found = message.__struct_fields__.index("found")
+        assert values[found] is None
+        fields = [tag, *values[:found]]
         await calls.admin.answer(decode_call(msgspec.msgpack.encode(fields)))
     with pytest.raises(NotFoundError):
         await calls.admin.answer(calls.delete("x"))

@@ -4,6 +4,7 @@ import msgspec
 import pytest
 
 from tallymark import (
+    OTHER,
     AggType,
     AlreadyExistsError,
     AsyncClient,
@@ -115,7 +116,9 @@ def test_a_thousand_rates(client, code):
         ({"by": "model", "rate": 5, "otherwise": 5}, "and no rate"),
         ({"by": "modle", "otherwise": 5}, "declares no dimension 'modle'"),
         ({"by": "model", "otherwise": 5, "rates": {"a": -1}}, "must be 0 to"),
-        ({"by": "model", "otherwise": 5, "rates": {"a": 1.5}}, "wrong type"),
+        ({"by": "model", "otherwise": 5, "rates": {"a": 1.5}}, "the rate of 'a' must be a whole number"),
+        ({"by": "model", "otherwise": 5, "rates": {OTHER: 1}}, "otherwise is the rate of all other"),
+        ({"by": "model", "otherwise": 5, "rates": [1]}, "wrong type"),
         ({"by": "model", "otherwise": 5, "rates": {"a" * 257: 1}}, "257 bytes"),
         ({"by": "model", "otherwise": 5, "rates": {"\ud800": 1}}, "surrogate"),
         ({"by": "model", "otherwise": 5, "rates": dict.fromkeys(map(str, range(1_001)), 1)}, "at most 1000"),
@@ -140,6 +143,21 @@ def test_http_and_the_command_mean_the_same_feature(client, code, api, tally):
     assert "name the metric with --draw" in tally("features", "create", "other", *rates, status=2).output
 
 
+def test_the_command_changes_rates(client, code, left, tally):
+    """The rate of other values must be named, too."""
+    large = f"--rate={code}/model/large=20"
+    assert (
+        f"--draw {code}=RATE" in tally("features", "update", code, f"--draw={code}", large, status=2).output
+    )
+    assert (
+        f"{large[7:]}.5: '20.5' is not"
+        in tally("features", "update", code, f"--draw={code}=5", f"{large}.5", status=2).output
+    )
+    assert "updated feature" in tally("features", "update", code, f"--draw={code}=5", large).stdout
+    client.ingest(Event("acme", code, 10, properties=LARGE))
+    assert left() == 800
+
+
 async def test_an_older_client_lists_features_and_drops_no_rates(server, code, left):
     """It sees the rate `otherwise`, and can't change the feature."""
     async with AsyncClient(server) as older:
@@ -152,4 +170,8 @@ async def test_an_older_client_lists_features_and_drops_no_rates(server, code, l
 
 def test_plain_draws_and_settlements_have_the_bytes_that_released_stores_have():
     assert msgspec.msgpack.encode(Draw("m")) == msgspec.msgpack.encode({"metric": "m", "rate": 1})
-    assert digest_of(usage_of({"b": 2, "a": 1}, None)) == "bb1fb8e020622d3dde6bf1b46af3b555"
+    assert (
+        digest_of(usage_of({"b": 2, "a": 1}, None))
+        == digest_of({"b": 2, "a": 1})
+        == "bb1fb8e020622d3dde6bf1b46af3b555"
+    )

@@ -25,6 +25,7 @@ from tallymark.limits.reservations import (
     Aggregations,
     AsyncReservation,
     Usage,
+    amounts_of,
     check_settled,
     digest_of,
     held_or_refused,
@@ -279,7 +280,8 @@ class AsyncLimitCalls(AsyncQueryCalls):
         self, account: Account, feature: str, reservation: EventId, used: Usage, *, timeout: float | None
     ) -> None:
         name = name_of(reservation)
-        aggregations = await self._aggregations.of([metric for metric, _ in used], timeout) if used else {}
+        metrics = [metric for metric, _, _ in amounts_of(used)]
+        aggregations = await self._aggregations.of(metrics, timeout) if used else {}
         events = usage_events(account, used, aggregations, f"{feature}/{name}/settled")
         settlement = settlement_event(account, feature, digest_of(used), id=f"{name}/settled")
         end = end_event(account, feature, f"{name}/held", id=self._rng.getrandbits(128))

@@ -33,8 +33,8 @@ ID_BYTES_MAX: Final = 180  # of a reservation; its events' ids are a little long
 _KNOWN_S: Final = 30.0  # for which a client believes what it has read about metrics
 
 Properties = tuple[tuple[str, str], ...]  # sorted by key
-Usage = Mapping[tuple[str, Properties], int]
-"""The amounts that were used, by metric and properties."""
+Usage = Mapping[str | tuple[str, Properties], int]
+"""The amounts that were used: by metric, or by metric and properties."""
 
 
 class AsyncReservation:
@@ -60,7 +60,7 @@ class AsyncReservation:
         self.expires_at: dt.datetime | None = None
         self._hold = hold
         self._settle = settle
-        self._used: Counter[tuple[str, Properties]] = Counter()
+        self._used: Counter[str | tuple[str, Properties]] = Counter()
 
     def use(self, used: Mapping[str, int], properties: Mapping[str, str] | None = None) -> None:
         """Report usage by metric, with the properties of its events. Several reports add up.
@@ -98,8 +98,8 @@ def name_of(reservation: EventId) -> str:
     return name
 
 
-def usage_of(used: Mapping[str, int], properties: Mapping[str, str] | None) -> Usage:
-    """Return the usage that a caller reports. Raises InvalidRequestError."""
+def check_used(used: Mapping[str, int]) -> dict[str, int]:
+    """Return the amounts above 0, by metric. Raises InvalidRequestError."""
     if not isinstance(used, Mapping):
         raise InvalidRequestError(f"usage is a mapping of numbers by metric, not {used!r:.40}")
     for metric, value in used.items():
@@ -107,18 +107,29 @@ def usage_of(used: Mapping[str, int], properties: Mapping[str, str] | None) -> U
             raise InvalidRequestError(
                 f"what was used of {metric!r:.80} must be a whole number from 0, not {value!r:.40}"
             )
+    return {metric: value for metric, value in used.items() if value}
+
+
+def usage_of(used: Mapping[str, int], properties: Mapping[str, str] | None) -> Usage:
+    """Return the usage that a caller reports. Raises InvalidRequestError."""
+    amounts = check_used(used)
     try:
         items = tuple(sorted((properties or {}).items()))
         property_set(items)
     except GIVE_UP:
         raise InvalidRequestError(f"properties are short texts by key, not {properties!r:.80}") from None
-    return {(metric, items): value for metric, value in used.items() if value}
+    return {(metric, items) if items else metric: value for metric, value in amounts.items()}
+
+
+def amounts_of(used: Usage) -> list[tuple[str, Properties, int]]:
+    """Return each amount of a usage behind its metric and its properties."""
+    return [(key, (), value) if isinstance(key, str) else (*key, value) for key, value in used.items()]
 
 
 def digest_of(used: Usage) -> str:
     """Return a digest of what was used, by which another settlement of the same reservation is told from a repeated one."""
     text = "\n".join(
-        f"{metric} {value}{_mark(properties)}" for (metric, properties), value in sorted(used.items())
+        f"{metric} {value}{_mark(properties)}" for metric, properties, value in sorted(amounts_of(used))
     )
     return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
 
@@ -138,7 +149,7 @@ def usage_events(
         InvalidRequestError: a metric takes no such numbers.
     """
     events = []
-    for (metric, items), value in used.items():
+    for metric, items, value in amounts_of(used):
         properties, name = dict(items), prefix + _mark(items)
         if metric not in aggregations:
             raise unknown_metric(metric)

@@ -10,6 +10,8 @@ from tallymark_node.cli import parse
 from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, client_command, confirm, connected
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from tallymark import AsyncClient, Draw, Feature
 
 EVERY = ("day", "month", "year")
@@ -21,72 +23,100 @@ def features() -> None:
     """Define what customers may use, and which metrics use it up."""
 
 
-@features.command()
-@click.argument("code")
-@click.option(
-    "--draw",
-    "draws",
-    multiple=True,
-    metavar="METRIC[=RATE]",
-    help="A metric whose events use it up; repeatable.",
+_DEFINITION = (
+    click.argument("code"),
+    click.option(
+        "--draw",
+        "draws",
+        multiple=True,
+        metavar="METRIC[=RATE]",
+        help="A metric whose events use it up; repeatable.",
+    ),
+    click.option(
+        "--rate",
+        "prices",
+        multiple=True,
+        metavar="METRIC/DIMENSION/VALUE=RATE",
+        help="The rate of a --draw's events with this value of a dimension, such as tokens/model/large=12; repeatable.",
+    ),
+    click.option(
+        "--default",
+        metavar="AMOUNT[/EVERY]",
+        help="For accounts without a grant: 1000/month, 5/day, unlimited; or 100, once.",
+    ),
+    click.option("--zone", default="UTC", show_default=True, help="The IANA time zone of days and months."),
+    click.option("--description", default="", help="For people."),
 )
-@click.option(
-    "--rate",
-    "prices",
-    multiple=True,
-    metavar="METRIC/DIMENSION/VALUE=RATE",
-    help="The rate of a --draw's events with this value of a dimension, such as tokens/model/large=12; repeatable.",
-)
-@click.option(
-    "--default",
-    metavar="AMOUNT[/EVERY]",
-    help="For accounts without a grant: 1000/month, 5/day, unlimited; or 100, once.",
-)
-@click.option("--zone", default="UTC", show_default=True, help="The IANA time zone of days and months.")
-@click.option("--description", default="", help="For people.")
-@client_command
-async def create(
-    options: Options,
+
+
+def _with_definition(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Give a command the arguments of `_defined`."""
+    for parameter in reversed(_DEFINITION):
+        command = parameter(command)
+    return command
+
+
+async def _defined(
+    client: AsyncClient,
     code: str,
     draws: tuple[str, ...],
     prices: tuple[str, ...],
     default: str | None,
     zone: str,
     description: str,
-) -> None:
-    """Create the feature CODE. Without --draw it is plain access, such as single sign-on."""
-    from tallymark import Allowance, AlreadyExistsError, Feature
-    from tallymark_node import output
+) -> Feature:
+    """Return the feature that a command's arguments define."""
+    from tallymark import Allowance, Feature
 
     drawn = _draws(draws, prices)
+    named = {draw.metric for draw in drawn}
+    schemas = [schema for schema in await client.metrics.list() if schema.code in named]
+    decimals = next((schema.places for schema in schemas if schema.aggregation.has_values), None)
+    allowance = None
+    if default is not None:
+        amount, _, every = default.partition("/")
+        if every and every not in EVERY:
+            raise click.UsageError(f"--default: {every!r} is none of {', '.join(EVERY)}")
+        allowance = Allowance(_amount(amount, decimals), every or None)  # type: ignore[arg-type]
+    return Feature(code=code, draws=drawn, default=allowance, time_zone=zone, description=description)
+
+
+def _report(options: Options, feature: Feature, text: str) -> None:
+    from tallymark_node import output
+
+    if options.as_json:
+        output.document(_feature_json(feature))
+    else:
+        output.line(text)
+
+
+@features.command()
+@_with_definition
+@client_command
+async def create(options: Options, **definition: Any) -> None:
+    """Create the feature CODE. Without --draw it is plain access, such as single sign-on."""
+    from tallymark import AlreadyExistsError
+
     async with connected(options) as client:
-        named = {draw.metric for draw in drawn}
-        schemas = [schema for schema in await client.metrics.list() if schema.code in named]
-        decimals = next((schema.places for schema in schemas if schema.aggregation.has_values), None)
-        allowance = None
-        if default is not None:
-            amount, _, every = default.partition("/")
-            if every and every not in EVERY:
-                raise click.UsageError(f"--default: {every!r} is none of {', '.join(EVERY)}")
-            allowance = Allowance(_amount(amount, decimals), every or None)  # type: ignore[arg-type]
-        feature = Feature(
-            code=code,
-            draws=drawn,
-            default=allowance,
-            time_zone=zone,
-            description=description,
-        )
-        text = f"created feature {code}"
+        feature = await _defined(client, **definition)
+        text = f"created feature {feature.code}"
         try:
             await client.features.create(feature)
         except AlreadyExistsError as error:
             if not error.identical:
                 raise
-            text = f"feature {code} exists already as this very one"
-    if options.as_json:
-        output.document(_feature_json(feature))
-    else:
-        output.line(text)
+            text = f"feature {feature.code} exists already as this very one"
+    _report(options, feature, text)
+
+
+@features.command()
+@_with_definition
+@client_command
+async def update(options: Options, **definition: Any) -> None:
+    """Replace the whole definition of the feature CODE, for events from now on. Its grants stay."""
+    async with connected(options) as client:
+        feature = await client.features.update(await _defined(client, **definition))
+    _report(options, feature, f"updated feature {feature.code}")
 
 
 @features.command("list")
@@ -243,19 +273,28 @@ def _draws(draws: tuple[str, ...], prices: tuple[str, ...]) -> list[Draw]:
         if where.count("/") < 2:
             raise click.UsageError(f"--rate {price}: write METRIC/DIMENSION/VALUE=RATE")
         metric, dimension, value = where.split("/", 2)
-        if metric not in [code for code, _, _ in named]:
+        if metric not in [code for code, _, text in named if text]:
             raise click.UsageError(
                 f"--rate {price}: name the metric with --draw {metric}=RATE, the rate of other values"
             )
         by, rates = priced.setdefault(metric, (dimension, {}))
         if by != dimension or value in rates:
             raise click.UsageError(f"--rate {price}: a metric has one rate for each value of one dimension")
-        rates[value] = parse.whole(rate)
+        rates[value] = _rate(rate, f"--rate {price}")
     found = []
     for metric, _, text in named:
-        plain = parse.whole(text) if text else 1
+        plain = _rate(text, f"--draw {metric}={text}") if text else 1
         found.append(Draw(metric, 1, *priced[metric], plain) if metric in priced else Draw(metric, plain))
     return found
+
+
+def _rate(text: str, option: str) -> int:
+    from tallymark import InvalidRequestError
+
+    try:
+        return parse.whole(text)
+    except InvalidRequestError as error:
+        raise InvalidRequestError(f"{option}: {error.message}") from None
 
 
 def _draw_text(draw: Draw) -> str:

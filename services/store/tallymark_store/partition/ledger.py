@@ -129,6 +129,11 @@ class Ledger:
         self._uses: dict[bytes, _Uses] = {}  # by the slots of payloads
         self._native: Structure | None = None
 
+    @property
+    def begins_at(self) -> int:
+        """The offset of the first FEATURE record: events behind it use features up."""
+        return self._log[0][0]
+
     # ------------------------------------------------------------ features
 
     def place_of(self, uid: int) -> int:
