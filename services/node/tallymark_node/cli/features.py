@@ -109,7 +109,7 @@ async def create(options: Options, **definition: Any) -> None:
     _report(options, feature, text)
 
 
-@features.command()
+@features.command(short_help="Replace a feature's definition.")
 @_with_definition
 @client_command
 async def update(options: Options, **definition: Any) -> None:
