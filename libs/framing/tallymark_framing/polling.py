@@ -71,9 +71,8 @@ class Polling:
             self._give_way()
             lost_ns = self._now_ns() - began_ns
             if lost_ns <= self._window_ns:
-                self._loop.call_soon(
-                    self._poll
-                )  # a loop with a callback to run looks at its sockets without sleeping
+                # A loop with a callback to run looks at its sockets without sleeping.
+                self._loop.call_soon(self._poll)
                 return
             self._rested_ns = began_ns + REST_FACTOR * lost_ns
         self._is_polling = self._pays = False

@@ -125,10 +125,12 @@ def check_feature(feature: Feature) -> None:
 
 def _check_types_of_rates(feature: Feature) -> None:
     """Name the entry of `rates` that has a wrong type, which msgspec's errors don't."""
-    for draw in feature.draws if isinstance(feature.draws, list | tuple) else ():
-        for value, rate in (
-            draw.rates.items() if isinstance(draw, Draw) and isinstance(draw.rates, dict) else ()
-        ):
+    if not isinstance(feature.draws, list | tuple):
+        return
+    for draw in feature.draws:
+        if not isinstance(draw, Draw) or not isinstance(draw.rates, dict):
+            continue
+        for value, rate in draw.rates.items():
             if type(value) is not str:
                 raise _invalid(
                     f"rates go by text, not by {value!r:.60}: otherwise is the rate of all other values"

@@ -83,12 +83,11 @@ class _Call:
         for body in prepared.bodies:
             self.fly(body, body.indices)
 
-    def fly(self, body: Body, indices: Sequence[int]) -> Flight:
+    def fly(self, body: Body, indices: Sequence[int]) -> None:
         """Make a flight of some of the call's events."""
         flight = Flight(body, self.flags, self.kind, self.is_brief)
         self.flights.append(flight)
         self.parts.append(tuple.__new__(Part, (flight.chunk, indices)))  # `Part(…)` runs a function in Python
-        return flight
 
     def adopt(self) -> list[Flight]:
         """Take over the flights and faults that the call's newcomers have got, by this call or another; return the flights."""

@@ -29,9 +29,8 @@ _JITTER: Final = 0.2
 class Suspension(NamedTuple):
     """An account that the endpoint refuses, or fails with."""
 
-    customer: (
-        str | None
-    )  # whom the report named: another customer ends the suspension; None: no customer does
+    # The customer that the report named: another customer ends the suspension; None: no customer does.
+    customer: str | None
     until_ns: int
     cause: str
     is_refused: bool = True  # False: the endpoint fails with the account

@@ -19,10 +19,11 @@ class Drawing(NamedTuple):
     draw: Draw
     counts: bool  # whether each event uses its rate itself, whatever its value
 
-    def cost(self, value: int, properties: Mapping[str, str]) -> int:
-        """Return how much of the feature an event uses."""
-        rate = self.draw.rate_of(properties)
-        return rate if self.counts else rate * value
+
+def event_cost(draw: Draw, value: int, properties: Mapping[str, str], *, counts: bool) -> int:
+    """Return how much of a feature an event uses; `counts` as in `Drawing`."""
+    rate = draw.rate_of(properties)
+    return rate if counts else rate * value
 
 
 class DrawTables(NamedTuple):

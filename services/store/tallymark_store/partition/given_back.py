@@ -17,6 +17,7 @@ from tallymark_protocol.single_events import metric_numbers, read_event, read_ti
 from tallymark_protocol.voids import voided_place, voided_properties
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.cell_stats import aggregation
+from tallymark_store.partition.draws import event_cost
 from tallymark_store.partition.grant_events import Rows
 from tallymark_store.partition.prepared import Bytes, Ints
 
@@ -86,8 +87,9 @@ def cost_of(voided: Voided, log: Iterable[tuple[int, FeatureRecord]], schemas: S
     uid = int(schemas.uids[voided.slot])
     for record in newest.values():
         if uid in record.metrics and not record.deleted:
-            rate = record.feature.draws[record.metrics.index(uid)].rate_of(voided.properties)
-            cost = rate * voided.value if aggregation(schemas, voided.slot).has_values else rate
+            draw = record.feature.draws[record.metrics.index(uid)]
+            counts = not aggregation(schemas, voided.slot).has_values
+            cost = event_cost(draw, voided.value, voided.properties, counts=counts)
             return Cost(record.uid, cost) if cost > 0 else None
     return None
 

@@ -17,7 +17,7 @@ from tallymark_protocol.payload import C_TIME_ENCODING, parse_properties
 from tallymark_protocol.single_events import SingleEvent, read_event, taking_columns
 from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
-from tallymark_store.partition.draws import Drawing
+from tallymark_store.partition.draws import Drawing, event_cost
 from tallymark_store.partition.ledger import NOTHING, Ledger, key_of
 from tallymark_store.partition.prepared import Bytes, Ints
 
@@ -139,9 +139,8 @@ def _cost(drawing: Drawing, data: Bytes, columns: Ints, event: int, value: int) 
     if value < 0 and not drawing.counts:
         return -1
     has_prices = drawing.draw.by is not None
-    return drawing.cost(
-        value, parse_properties(read_event(data, columns, event).properties) if has_prices else {}
-    )
+    properties = parse_properties(read_event(data, columns, event).properties) if has_prices else {}
+    return event_cost(drawing.draw, value, properties, counts=drawing.counts)
 
 
 def _reserved(

@@ -23,8 +23,6 @@ from tallymark_store.wal.opening import Recovery
 
 if TYPE_CHECKING:
     from tallymark_store.verify.archived_files import ArchiveFiles
-
-if TYPE_CHECKING:
     from tallymark_store.verify.directory import StoreDirectory
 
 _OTHER_INDEX = "the kept start of the log says something else of a record than the record itself"
@@ -41,7 +39,6 @@ class PartitionCheck:
         self._number = number
         self._scratch = directory.scratch
         self._is_damaged = found.is_damaged(number)
-        self._foreign = found.start_ignored
         self._disk = directory.disk
         self._checkpoints = f"{directory.prefix}checkpoints/{folder(number)}"
         self._archive = f"{directory.prefix}archive/{folder(number)}"

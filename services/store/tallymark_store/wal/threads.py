@@ -24,9 +24,8 @@ from tallymark_store.wal.log import Wal
 from tallymark_store.wal.writer import Group
 
 ROOM_RETRY_S = 1.0  # between two attempts to find room for a group or a segment
-SMALL_BYTES_MAX = (
-    16 * 1024
-)  # of a group that `wake` syncs itself: a hundred calls with one event each have fewer
+# The largest group that `wake` syncs itself: a hundred calls with one event each have fewer bytes.
+SMALL_BYTES_MAX = 16 * 1024
 QUICK_SYNC_NS = 1_000_000  # after a slower sync the next group is the thread's
 JOIN_SECONDS_MAX = 30.0  # for a last sync on a slow disk
 
