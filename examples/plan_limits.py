@@ -1,7 +1,8 @@
-"""An API with plan limits: middleware for any ASGI application, which answers 429 once a customer's plan is used up.
+"""An API with four plans: middleware for any ASGI application, which answers 429 once a customer's plan is used up.
 
 Each request takes one call of the feature `api_calls`. Taking records the request and checks the limit in one step, so requests
-at the same time can't pass the limit together. The free plan is the feature's default; a paid plan is a grant.
+at the same time can't pass the limit together. The middleware is the same for all plans: the free plan is the feature's default, a
+plan with overage is a monthly grant with a soft limit, and prepaid calls are a grant that comes once. Seats are a feature of their own.
 
 If the meter doesn't answer in time, requests are served, and counted later: the middleware prefers that to refusing customers
 who pay. With `otherwise=False` it would refuse them.
@@ -30,7 +31,10 @@ Send = Callable[[Message], Awaitable[None]]
 Application = Callable[[Scope, Receive, Send], Coroutine[Any, Any, None]]
 
 CALLS = MetricSchema(code="api_calls", period_type=PeriodType.CALENDAR)
-PLAN = Feature(code="api_calls", draws=[Draw("api_calls")], default=Allowance(5, "month"))
+PLAN = Feature(
+    code="api_calls", draws=[Draw("api_calls")], default=Allowance(5, "month"), alert_at_percent=[100]
+)
+SEATS = Feature(code="api_seats", default=Allowance(1, None))
 
 
 class PlanLimits:
@@ -67,6 +71,8 @@ class PlanLimits:
         headers = []
         if answer.left is not None:  # None: unlimited, or the meter hasn't answered
             headers.append((b"ratelimit", b'"plan";r=%d' % answer.left))
+        if answer.over:  # a soft limit: the request is served, and billed
+            headers.append((b"x-overage", b"%d" % answer.over))
         if answer:
 
             async def with_headers(message: Message) -> None:
@@ -83,6 +89,12 @@ class PlanLimits:
         await send({"type": "http.response.body", "body": b"your plan has no calls left\n"})
 
 
+async def may_add_member(client: AsyncClient, account: str, members: int) -> bool:
+    """Say whether an account with so many members has a seat for another one. Ask in the transaction that adds the member."""
+    seats = (await client.entitlement(account, SEATS.code)).left
+    return seats is None or members < seats
+
+
 # ---------------------------------------------------------------- an application to try it with
 
 
@@ -95,14 +107,15 @@ async def hello(scope: Scope, receive: Receive, send: Send) -> None:
     await send({"type": "http.response.body", "body": b"hello\n"})
 
 
-async def run(address: str) -> dict[str, dict[int, int]]:
-    """Let a customer call too often, upgrade, and call again; return the statuses."""
+async def run(address: str) -> dict[str, Any]:
+    """Let a customer call too often under each plan; return the statuses, and the lines of its invoice."""
     customer = f"customer-{secrets.token_hex(4)}"  # another run has a new one
     async with AsyncClient([address]) as client:
         with suppress(AlreadyExistsError):
             await client.metrics.create(CALLS)
-        with suppress(AlreadyExistsError):
-            await client.features.create(PLAN)
+        for feature in (PLAN, SEATS):
+            with suppress(AlreadyExistsError):
+                await client.features.create(feature)
         # A demonstration waits for each answer, also on a slow machine.
         app = PlanLimits(hello, client, lambda scope: scope["account"], answer_seconds=30)
 
@@ -122,19 +135,31 @@ async def run(address: str) -> dict[str, dict[int, int]]:
         async def calls(count: int) -> dict[int, int]:
             return dict(Counter(await asyncio.gather(*(call() for _ in range(count)))))
 
-        found = {"free plan": await calls(20)}
-        await client.grant(customer, PLAN.code, 10, every="month", id="plan-pro")
-        found["after upgrading"] = await calls(20)
-    return found
+        statuses = {"free plan": await calls(20)}
+        await client.grant(customer, PLAN.code, 3, id="payment-1")
+        statuses["3 prepaid calls"] = await calls(20)
+        await client.accounts.set_billing(customer, day=17, time_zone="Pacific/Auckland")
+        await client.grant(customer, PLAN.code, 10, every="month", limit="soft", max_overage=4, id="plan-pro")
+        statuses["10 included, 4 more billed"] = await calls(20)
+        await client.grant(customer, SEATS.code, 2, id="plan-pro")  # beside the default seat
+        month = await client.entitlement(customer, PLAN.code, period="current")
+        return {
+            "statuses": statuses,
+            "invoice": {"used": month.used, "included": month.included, "over": month.over},
+            "alerts": [alert.threshold_code for alert in await client.list_alerts(customer)],
+            "seats": sum([await may_add_member(client, customer, members) for members in range(5)]),
+        }
 
 
-def main(address: str) -> dict[str, dict[int, int]]:
+def main(address: str) -> dict[str, Any]:
     """Run the example against the server at `address`; return the numbers that it prints."""
     found = asyncio.run(run(address))
-    for when, statuses in found.items():
+    for when, statuses in found["statuses"].items():
         print(
             f"{when}: {statuses.get(200, 0)} of 20 calls at once are served, {statuses.get(429, 0)} are refused"
         )
+    print("this month:", ", ".join(f"{amount} {name}" for name, amount in found["invoice"].items()))
+    print(f"alerts: {', '.join(found['alerts'])}; seats: {found['seats']}")
     return found
 
 

@@ -22,7 +22,16 @@ EXPECTED = {
         "after half an answer": 58,
         "refused with status": 402,
     },
-    "plan_limits": {"free plan": {200: 5, 429: 15}, "after upgrading": {200: 10, 429: 10}},
+    "plan_limits": {
+        "statuses": {
+            "free plan": {200: 5, 429: 15},
+            "3 prepaid calls": {200: 3, 429: 17},
+            "10 included, 4 more billed": {200: 14, 429: 6},
+        },
+        "invoice": {"used": 14, "included": 10, "over": 4},
+        "alerts": ["100%", "100%"],
+        "seats": 3,
+    },
     "stored_rows": {"free": 3, "paid": 5, "peak": 8},
     "request_metering": {
         ("/users/{id}", "2xx"): 700,

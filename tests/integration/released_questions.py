@@ -34,6 +34,8 @@ def questions(first: dt.datetime, hours: int) -> Iterator[tuple[Any, ...]]:
     if hasattr(AsyncClient, "list_voided"):
         yield "voided", 2, "seconds", 0, 0
         yield "loads", 0, "calls", 0, 0
+    if hasattr(AsyncClient, "refusals"):
+        yield "months", 3, "jobs", 0, 0
     yield "metrics", 0, "", 0, 0
 
 
@@ -60,6 +62,12 @@ async def ask(client: AsyncClient, kind: str, account: int, code: str, start: in
         left = await client.entitlement(account, code)
         grants = await client.grants(account, code)
         return [left.left, left.used, left.overage, [[str(g.id), g.amount, g.left, g.used] for g in grants]]
+    if kind == "months":
+        months = client.list_feature_usage(code, Period(0, 2**63 - 1))
+        return [
+            [one.account_id, one.period.start_ns, one.period.end_ns, one.included, one.over]
+            async for one in months
+        ]
     if kind == "voided":
         found_voided = client.list_voided(account, code)
         return sorted([[v.event.value, v.event.timestamp_ns, v.reason] async for v in found_voided])

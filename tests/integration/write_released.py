@@ -113,6 +113,18 @@ async def correct(client: AsyncClient) -> None:
     await client.loads.apply("calls", "counts")
 
 
+async def sell(client: AsyncClient) -> None:
+    """Sell a soft plan to an account with a billing day, and retire a threshold."""
+    from tallymark import Draw, Feature
+
+    cap = AlertThreshold(code="cap", value=1_000, retired=True)
+    await client.metrics.create(MetricSchema(code="jobs", agg_type=AggType.SUM, thresholds=[cap]))
+    await client.features.create(Feature("jobs", [Draw("jobs")], alert_at_percent=[100], alert_below=[5]))
+    await client.accounts.set_billing(3, day=17, time_zone="Pacific/Auckland", since="2026-01-17")
+    await client.grant(3, "jobs", 1_000, every="month", limit="soft", starts_at=FIRST, id="plan")
+    assert (await client.take(3, "jobs", 1_200)).over == 200
+
+
 class Server:
     """`tallymark dev` on a data directory."""
 
@@ -147,6 +159,10 @@ async def main(name: str) -> None:
                     assert receipt.ok, receipt
                 if how is signal.SIGTERM and hasattr(client, "loads"):
                     await correct(client)
+                if how is signal.SIGTERM and hasattr(client, "refusals"):
+                    await sell(client)
+                if how is signal.SIGKILL and hasattr(client, "refusals"):
+                    await client.take(3, "jobs", 7)
                 if how is signal.SIGKILL:
                     answers = [
                         [question, await ask(client, *question)] for question in questions(FIRST, HOURS)

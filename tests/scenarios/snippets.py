@@ -41,10 +41,11 @@ def run_curl(line: str, address: str, folder: Path = Path()) -> None:
     if "--data-binary" in options:
         body = (folder / options.pop("--data-binary").removeprefix("@")).read_bytes()
     headers = dict(text.split(": ", 1) for name, text in options.items() if name == "-H")
+    method = options.pop("-X", "GET" if body is None else "POST")
     assert set(options) <= {"-H"}, line
     path = words[1].removeprefix("http://").removeprefix("localhost:7080")
     connection = http.client.HTTPConnection(address, timeout=30)
-    connection.request("GET" if body is None else "POST", path, body, headers)
+    connection.request(method, path, body, headers)
     answer = connection.getresponse()
     text = answer.read().decode()
     connection.close()

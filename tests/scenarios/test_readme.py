@@ -27,6 +27,7 @@ SDK_BLOCKS = blocks_of(SDK)
 HTTP_BLOCKS = blocks_of((ROOT / "docs" / "http.md").read_text(encoding="utf-8"))
 SECURITY_BLOCKS = blocks_of((ROOT / "docs" / "security.md").read_text(encoding="utf-8"))
 CREDITS_BLOCKS = blocks_of((ROOT / "docs" / "limits-and-credits.md").read_text(encoding="utf-8"))
+PLANS_BLOCKS = blocks_of((ROOT / "docs" / "plans.md").read_text(encoding="utf-8"))
 CORRECTIONS_BLOCKS = blocks_of((ROOT / "docs" / "corrections.md").read_text(encoding="utf-8"))
 FILES_BLOCKS = blocks_of((ROOT / "docs" / "files.md").read_text(encoding="utf-8"))
 DEPLOY_BLOCKS = blocks_of((ROOT / "docs" / "deploy.md").read_text(encoding="utf-8"))
@@ -64,8 +65,17 @@ def test_links_lead_somewhere() -> None:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "blocks",
-    [BLOCKS, SDK_BLOCKS, HTTP_BLOCKS, SECURITY_BLOCKS, CREDITS_BLOCKS, FILES_BLOCKS, CORRECTIONS_BLOCKS],
-    ids=["readme", "sdk", "http", "security", "credits", "files", "corrections"],
+    [
+        BLOCKS,
+        SDK_BLOCKS,
+        HTTP_BLOCKS,
+        SECURITY_BLOCKS,
+        CREDITS_BLOCKS,
+        PLANS_BLOCKS,
+        FILES_BLOCKS,
+        CORRECTIONS_BLOCKS,
+    ],
+    ids=["readme", "sdk", "http", "security", "credits", "plans", "files", "corrections"],
 )
 async def test_every_snippet_runs_in_order(blocks: list[tuple[str, str]], tmp_path: Path) -> None:
     """All snippets of a page run from top to bottom against one server; snippets that start a server are left out."""
@@ -78,10 +88,10 @@ async def test_every_snippet_runs_in_order(blocks: list[tuple[str, str]], tmp_pa
             elif kind == "csv":
                 (tmp_path / "november.csv").write_text(text, encoding="utf-8")
             elif kind == "sh":
-                for line in text.splitlines():
+                for line in filter(None, text.splitlines()):
                     await asyncio.to_thread(run_curl, line, node.api_address, tmp_path)
             elif kind == "console":
-                for line in text.splitlines():
+                for line in filter(None, text.splitlines()):
                     command = line.removeprefix("$ ")
                     if command != "tallymark dev":
                         await run_command(command, node.address, tmp_path)

@@ -17,7 +17,9 @@ from tallymark import (
     AggType,
     AsyncClient,
     DimensionFilter,
+    Draw,
     Event,
+    Feature,
     MetricSchema,
     Period,
     PeriodType,
@@ -326,3 +328,47 @@ async def test_a_sender_says_what_it_has_not_reported(tmp_path):
         assert account.sums() == {("cus_1", hour_ns): 350, ("cus_2", hour_ns): 1_200_025}
         assert KEY not in await page.run("document.documentElement.outerHTML")
         assert page.errors == []
+
+
+async def test_an_accounts_plan_is_shown_by_its_own_month(node):
+    """Support sees overage, refusals and alerts; the customer's page goes from month to month of the account."""
+    async with AsyncClient(node.address, key=ADMIN) as client, browser() as page:
+        await client.metrics.create(MetricSchema(code="jobs", agg_type=AggType.SUM))
+        await client.features.create(Feature("batch", [Draw("jobs")], alert_at_percent=[80]))
+        month = (
+            await client.accounts.set_billing(
+                "kiwi", day=17, time_zone="Pacific/Auckland", since="2025-01-17"
+            )
+        ).period
+        await client.grant(
+            "kiwi",
+            "batch",
+            500,
+            every="month",
+            starts_at="2025-01-17T00:00:00Z",
+            limit="soft",
+            max_overage=200,
+        )
+        await client.ingest([Event("kiwi", "jobs", 623), Event("kiwi", "jobs", 41, month.start_ns - 1)])
+        assert not await client.take("kiwi", "jobs", 987)
+        await page.load(f"http://{node.api_address}/#/accounts/kiwi")
+        text = " ".join((await page.text_with("987")).split())
+        for words in (
+            "soft, up to 200 over",
+            "day 17, Pacific/Auckland",
+            "-16 623 500 123",
+            "-16 41 41 0",
+            "take 987 0 123",
+            "80%, 0 left",
+        ):
+            assert words in text
+        secret = (await client.keys.create("page", ["read"])).secret
+        async with AsyncClient(node.address, key=secret) as other:
+            await page.load(
+                f"http://{node.api_address}/customer#token={await other.keys.token('kiwi')}&metrics=jobs"
+            )
+        assert "-17 to " in await page.text_with("623")
+        await page.click("← earlier")
+        assert "later →" in await page.text_with("0 from")
+        await page.click("later →")
+        await page.text_with("623")

@@ -113,13 +113,16 @@ class Account:
         place = None if name is None else self.known.get((metric, name))
         return None if place is None else self.events[place]
 
-    def store(self, metric: str, value: int, name: str | None = None, reach: int | None = None) -> None:
-        """Store an event. It uses the grants up, whatever is left, but those that began after its time."""
+    def store(
+        self, metric: str, value: int, name: str | None = None, reach: int | None = None, kept: int = 0
+    ) -> None:
+        """Store an event. It uses the grants up, whatever is left, but those that began after its time; `kept` is used already."""
         if name is not None:
             self.known[metric, name] = len(self.events)
         cost = self.cost(metric, value)
         event = Stored(metric, value, cost, len(self.grants) if reach is None else reach)
         self.events.append(event)
+        cost -= kept
         for place, grant in enumerate(self.grants[: event.reach]):
             part = min(cost, grant.left)
             self.grants[place] = grant._replace(used=grant.used + part)
@@ -127,13 +130,14 @@ class Account:
         first = self.grants[0]
         self.grants[0] = first._replace(beyond=first.beyond + cost)
 
-    def void(self, place: int) -> None:
-        """Have an event count no more. Its account gets back what it has used: first what was beyond the grants."""
+    def void(self, place: int, kept: int = 0) -> None:
+        """Have an event count no more. Its account gets back what it has used, but for `kept`: first what was beyond the grants."""
         event = self.events[place]
         self.events[place] = event._replace(counts=False)
         first = self.grants[0]
-        left = event.cost - min(event.cost, first.beyond)
-        self.grants[0] = first._replace(beyond=first.beyond - (event.cost - left))
+        cost = event.cost - kept
+        left = cost - min(cost, first.beyond)
+        self.grants[0] = first._replace(beyond=first.beyond - (cost - left))
         for number in reversed(range(event.reach)):
             grant = self.grants[number]
             part = min(left, grant.used)
@@ -141,10 +145,11 @@ class Account:
             left -= part
 
     def amend(self, place: int, value: int) -> None:
-        """Void an event, and store one with another value in its place, at the same time."""
-        self.void(place)
+        """Void an event, and store one with another value in its place, at the same time. Only the difference is given back or used."""
+        kept = min(self.events[place].cost, self.cost(self.events[place].metric, value))
+        self.void(place, kept)
         self.events[place] = self.events[place]._replace(amended=len(self.events))
-        self.store(self.events[place].metric, value, reach=self.events[place].reach)
+        self.store(self.events[place].metric, value, reach=self.events[place].reach, kept=kept)
 
     def totals(self, metric: str) -> tuple[int, int]:
         """Return the number of events, and the sum of their values, which a COUNT metric ignores."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -13,9 +14,15 @@ from tallymark.events import ingesting
 from tallymark.events.unresolved import UnresolvedEvents
 from tallymark.history import explanations
 from tallymark.limits.unanswered_takes import UnansweredTakes
+from tallymark_core.library import core
 from tallymark_ingest import gateway, load_versions
 from tallymark_node.backup import cuts
 from tallymark_protocol.messages import PartitionFailure
+from tallymark_store.engine import bookkeeper
+from tallymark_store.partition.judged_state import JudgedState
+from tallymark_store.partition.ledger import Ledger, given_back
+from tallymark_store.partition.ledger.postings import Postings
+from tallymark_store.partition.ledger.tables import Tables
 from tallymark_store.partition.partition import Partition
 
 from .call_simulation import Options
@@ -92,7 +99,68 @@ def _mix_receipts_up() -> list[Patch]:
     return [(gateway.Gateway, "take_answers", take_answers)]
 
 
+def _post_again_after_takeover() -> list[Patch]:
+    """Have only the leader that writes a record of postings know that they are posted."""
+    original = JudgedState.take_logged, JudgedState.take_run
+
+    def forgetful(method: Any) -> Any:
+        def take(self: Any, *arguments: Any) -> None:
+            with mock.patch.object(Postings, "note_posted"):
+                method(self, *arguments)
+
+        return take
+
+    return [(JudgedState, method.__name__, forgetful(method)) for method in original]
+
+
+def _keep_lost_months() -> list[Patch]:
+    original = Tables.take_back
+
+    def take_back(self: Tables, applied: int) -> None:
+        kept = self.months.copy()
+        original(self, applied)
+        for field in ("included", "over"):
+            self.months[field] = kept[field][: len(self.months)]
+
+    return [(Tables, "take_back", take_back)]
+
+
+def _arm_by_voids() -> list[Patch]:
+    original = Ledger._review
+
+    def review(self: Ledger, *arguments: Any, **_: Any) -> None:
+        original(self, *arguments, arms=True)
+
+    return [(Ledger, "_review", review)]
+
+
+def _wait_for_an_event() -> list[Patch]:
+    return [(bookkeeper, "due_review", lambda *_: None)]
+
+
+def _bill_voided_overage() -> list[Patch]:
+    return [(given_back, "core", SimpleNamespace(find_month=core.find_month, post_overage=lambda *_: None))]
+
+
+_PLANS = Options(scripts=("events",), count=1, plans=True, backup=False, copies=False)
+_PLANS_WITH_FAILOVERS = replace(_PLANS, stores=3, kinds=("isolate", "end_lease", "cut_one_way"))
+
 ALL = [
+    Mutation(
+        "post_again_after_takeover",
+        "overage and alerts are stored once",
+        _PLANS_WITH_FAILOVERS,
+        _post_again_after_takeover,
+    ),
+    Mutation(
+        "keep_lost_months",
+        "a month has no usage of records that were never committed",
+        _PLANS_WITH_FAILOVERS,
+        _keep_lost_months,
+    ),
+    Mutation("arm_by_voids", "a void repeats no alert", _PLANS, _arm_by_voids),
+    Mutation("wait_for_an_event", "credits that expire raise their alert", _PLANS, _wait_for_an_event),
+    Mutation("bill_voided_overage", "voided overage leaves the invoice", _PLANS, _bill_voided_overage),
     Mutation("count_repeats_anew", "events that are passed again count once", Options(), _count_repeats_anew),
     Mutation(
         "take_silence_for_refusal",

@@ -24,6 +24,7 @@ from .faults import Faults
 from .loop import MILLISECOND, SECOND, SimulationError, World
 from .network import Network, Weather
 from .orders import UNANSWERED
+from .plans import SETTLING_NS, Plans
 from .process import Process
 from .role_faults import RoleFaults
 from .roles import Caller, simulated_clocks
@@ -39,6 +40,7 @@ STORE_FAULTS = (
 EARLY_SHARE = 0.2  # the share of seeds with faults from the first moment on
 BACKUPS_SHARE = 0.2  # the share of seeds with a backup
 COPIES_SHARE = 0.1  # and with a metric that gets the earlier events of another one
+PLANS_EVERY = 5  # one of so many seeds sells plans as well
 REST_NS = 40 * SECOND  # the longest time from healing to rest
 
 
@@ -57,6 +59,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     names: bool | None = (
         None  # whether accounts have names, whose numbers each client has to learn; None: in odd seeds
     )
+    plans: bool | None = None  # whether plans are sold meanwhile; None: in some seeds
     disturbed_ns: int = 3 * SECOND
 
 
@@ -167,6 +170,10 @@ class CallSimulation:
         ]
         client = cluster.auditor.client
         self._do(cluster, prepare(client, self.scripts))
+        plans = None
+        if self.seed % PLANS_EVERY == 0 if options.plans is None else options.plans:
+            plans = Plans(self, random.Random(f"plans {self.seed}"))
+            self._do(cluster, plans.prepare(client, options.disturbed_ns // 2))
         began_ns = world.now_ns
         end_ns = began_ns + options.disturbed_ns
         for script in self.scripts:
@@ -183,6 +190,8 @@ class CallSimulation:
         if rng.random() < COPIES_SHARE if options.copies is None else options.copies:
             copying = Copying(self, self._new_rng())
             copying.plan(began_ns, end_ns)
+        if plans is not None:
+            plans.plan(began_ns, end_ns)
         world.run(end_ns)
         self._raise_defect()
         self.faults.heal()
@@ -196,6 +205,10 @@ class CallSimulation:
                 )
         if copying is not None:
             self._do(cluster, copying.check(client, self.scripts))
+        if plans is not None:
+            world.run(world.now_ns + SETTLING_NS)
+            self._go(self._is_at_rest, "at rest")
+            self._do(cluster, plans.check(client))
         if self.operator is not None and self.operator.ended_ns:
             self._restore(self.operator)
 

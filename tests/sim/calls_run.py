@@ -42,6 +42,9 @@ def main() -> int:
     parser.add_argument(
         "--names", choices=("on", "off"), default=None, help="of accounts; odd seeds have them by default"
     )
+    parser.add_argument(
+        "--plans", choices=("on", "off"), default=None, help="some seeds sell them by default"
+    )
     parser.add_argument("--keep-going", action="store_true")
     parser.add_argument("--lines", type=int, default=300, help="lines of a failing seed's trace")
     args = parser.parse_args()
@@ -58,6 +61,7 @@ def main() -> int:
         has_one_moment=args.one_moment,
         copies=drawn[args.copies],
         names=drawn[args.names],
+        plans=drawn[args.plans],
     )
     logging.disable(logging.CRITICAL)
     sys.unraisablehook = lambda _: None  # killed processes leave unfinished coroutines

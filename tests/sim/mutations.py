@@ -28,9 +28,10 @@ from tallymark_store.fold.unit_files import SpilledFiles
 from tallymark_store.partition import judge
 from tallymark_store.partition.dedup import IdFile, WindowTimes
 from tallymark_store.partition.ledger import Ledger
+from tallymark_store.partition.ledger.reservations import Reservations
+from tallymark_store.partition.ledger.tables import Tables
 from tallymark_store.partition.outcomes import Outcomes
 from tallymark_store.partition.partition import Partition
-from tallymark_store.partition.reservations import Reservations
 from tallymark_store.replication import election, follower, leader
 from tallymark_store.replication.driver import Replicating
 from tallymark_store.replication.effects import Discarded, Role
@@ -572,17 +573,14 @@ def keep_lost_draws() -> list[Patch]:
     "a checkpoint has what uncommitted records have used up", "kill", "power", "checkpoint", recycle=True
 )
 def checkpoint_draws_ahead() -> list[Patch]:
-    def earlier(self: Ledger, _applied: int) -> Any:
-        return self._grants.array[: int(self._counters[0])].copy()
-
-    return [(Ledger, "_earlier", earlier)]
+    return [(Tables, "earlier_grants", lambda self, _applied: self.grants.copy())]
 
 
 @_mutation("refused events use grants up", "kill")
 def draw_for_refused_events() -> list[Patch]:
     whole = Ledger._draw
 
-    def draw(self: Ledger, data: Any, columns: Any, slots: Any, _verdicts: Any, *where: int) -> None:
+    def draw(self: Ledger, data: Any, columns: Any, slots: Any, _verdicts: Any, *where: Any) -> None:
         whole(self, data, columns, slots, None, *where)
 
     return [(Ledger, "_draw", draw)]

@@ -20,6 +20,7 @@
 #     answers/       what users read
 
 from tallymark import _former_paths
+from tallymark.answers.books import Billing, FeatureUsage, Refusal, Refusals
 from tallymark.answers.entitlements import Entitlement, GrantState, Taken
 from tallymark.answers.failures import IngestError
 from tallymark.answers.receipt import Original, Receipt, Rejection
@@ -127,6 +128,7 @@ __all__ = [
     "Backfilled",
     "Backlog",
     "BackpressureError",
+    "Billing",
     "BlockingAlertSubscription",
     "BlockingAlerts",
     "BlockingKeys",
@@ -143,6 +145,7 @@ __all__ = [
     "EventSource",
     "Explanation",
     "Feature",
+    "FeatureUsage",
     "Features",
     "GrantState",
     "IngestError",
@@ -168,6 +171,8 @@ __all__ = [
     "PropertySets",
     "Reason",
     "Receipt",
+    "Refusal",
+    "Refusals",
     "Refused",
     "Rejection",
     "Rows",

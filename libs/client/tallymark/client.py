@@ -82,7 +82,7 @@ class AsyncClient(AsyncLimitCalls, AsyncCorrectionCalls):
         self._readers = set()
         self._unanswered = UnansweredTakes(self)
         self._names = NameBook(self._call_until)
-        self.accounts = AsyncAccounts(self._call, self._names.numbers)
+        self.accounts = AsyncAccounts(self)
         self.metrics = AsyncMetrics(self)
         self._aggregations = Aggregations(self.metrics.list)
         self.features = AsyncFeatures(self)

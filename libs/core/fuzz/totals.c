@@ -15,20 +15,20 @@ static const tm_calendar TABLE = {CALENDAR_TABLE, 0, 4, 10000 * DAY_NS};
 
 tm_schemas fixed_schemas(void) {
     const tm_metric metrics[METRICS] = {
-        {AGGREGATION_COUNT, 0, 0, 2, -1, MONTHS, DAYS},
-        {AGGREGATION_SUM, 0, 2, 2, 0, TABLE, DAYS},
-        {AGGREGATION_MAX, 0, 1, 0, DAY_NS, DAYS, TABLE},
-        {AGGREGATION_LATEST, 0, 0, 1, 0, LIFETIME, DAYS},
-        {AGGREGATION_COUNT_UNIQUE, UNIQUE_UINT64, 0, 1, 0, MONTHS, DAYS},
-        {AGGREGATION_COUNT_UNIQUE, UNIQUE_STRING, 0, 0, -1, DAYS, DAYS},
+        {AGGREGATION_COUNT, 0, 0, 2, -1, ROLE_USAGE, MONTHS, DAYS},
+        {AGGREGATION_SUM, 0, 2, 2, 0, ROLE_USAGE, TABLE, DAYS},
+        {AGGREGATION_MAX, 0, 1, 0, DAY_NS, ROLE_USAGE, DAYS, TABLE},
+        {AGGREGATION_LATEST, 0, 0, 1, 0, ROLE_USAGE, LIFETIME, DAYS},
+        {AGGREGATION_COUNT_UNIQUE, UNIQUE_UINT64, 0, 1, 0, ROLE_USAGE, MONTHS, DAYS},
+        {AGGREGATION_COUNT_UNIQUE, UNIQUE_STRING, 0, 0, -1, ROLE_USAGE, DAYS, DAYS},
     };
     tm_metric *known = room(METRICS, sizeof *known);
     memcpy(known, metrics, sizeof metrics);
     uint64_t *uids = room(METRICS, sizeof *uids);
     for (int m = 0; m < METRICS; m++) uids[m] = 100 + (uint64_t)m;
-    tm_threshold *thresholds = room((int64_t)METRICS * THRESHOLDS_MAX, sizeof *thresholds);
-    for (int t = 0; t < METRICS * THRESHOLDS_MAX; t++)
-        thresholds[t] = (tm_threshold){{2 + (uint64_t)(t & 1), 0}, t & 1};
+    tm_threshold *thresholds = room((int64_t)METRICS * THRESHOLD_POSITIONS_MAX, sizeof *thresholds);
+    for (int t = 0; t < METRICS * THRESHOLD_POSITIONS_MAX; t++)
+        thresholds[t] = (tm_threshold){{2 + (uint64_t)(t & 1), 0}, t & 1, 0};
     int64_t *bounds = room(sizeof BOUNDS / sizeof *BOUNDS, sizeof *bounds);
     memcpy(bounds, BOUNDS, sizeof BOUNDS);
     return (tm_schemas){known, bounds, room(METRICS, sizeof(tm_last_intervals)), uids, thresholds, METRICS};

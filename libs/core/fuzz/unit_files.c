@@ -24,7 +24,7 @@ static opened open_file(const uint8_t *data, int64_t count, int64_t records) {
     tm_unit_file file = {blocks, records, count, index, filter, 1, {INT64_MIN, INT64_MIN}, {INT64_MAX, INT64_MAX}};
     totals_room rooms = {.cells = records,
         .members = MEMBERS_A_RECORD * records,
-        .rows = THRESHOLDS_MAX * records,
+        .rows = THRESHOLD_POSITIONS_MAX * records,
         .combinations = COMBINATIONS};
     return (opened){file, new_totals(rooms, 1)};
 }
@@ -49,7 +49,7 @@ static uint64_t copy(const opened *from, const tm_fold *fold) {
     tm_fold copied = *fold;
     copied.cells = room(from->file.records, sizeof *copied.cells);
     copied.members = room(MEMBERS_A_RECORD * from->file.records, sizeof *copied.members);
-    copied.rows = room(THRESHOLDS_MAX * from->file.records, sizeof *copied.rows);
+    copied.rows = room(THRESHOLD_POSITIONS_MAX * from->file.records, sizeof *copied.rows);
     copied.counters = room(1, sizeof *copied.counters);
     int64_t end =
         tm_copy_units(fold, &state->schemas, 0, 0, from->file.records, -1, INT64_MIN, INT64_MAX, COMBINATIONS, &copied);

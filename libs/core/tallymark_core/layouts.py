@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 _COMMENT = re.compile(r"/\*.*?\*/", re.DOTALL)
-_NUMBER = re.compile(r"#define (\w+) (\d+)$", re.MULTILINE)
+_NUMBER = re.compile(r"#define (\w+) (\d+) *$", re.MULTILINE)
 _ENUM = re.compile(r"enum \w*\s*\{([^}]*)\}")
 _STRUCT = re.compile(r"^typedef struct (\{.*?^\}) tm_(\w+);", re.MULTILINE | re.DOTALL)
 _TOKEN = re.compile(r"\w+|[{}*;\[]")

@@ -48,6 +48,7 @@ class Metric:
     DIMENSIONS: int
     THRESHOLDS: int
     GRACE_NS: int
+    ROLE: int
     PERIOD: int
     PERIOD_KIND: int
     PERIOD_FIRST: int
@@ -70,6 +71,7 @@ class Threshold:
     VALUE_LO: int
     VALUE_HI: int
     RECURRING: int
+    RETIRED: int
     WORDS: int
 
 class LastIntervals:
@@ -306,16 +308,35 @@ class Batch:
     SLOTS_END: int
     WORDS: int
 
-class Grant:
-    ACCOUNT: int
-    ID_LO: int
-    ID_HI: int
+class Use:
     USED: int
     USED_LO: int
     USED_HI: int
     BEYOND: int
     BEYOND_LO: int
     BEYOND_HI: int
+    WORDS: int
+
+class Book:
+    LEFT: int
+    PERIOD_START: int
+    LEFT_LOW: int
+    DUE_NS: int
+    PERCENT: int
+    MARKS: int
+    WORDS: int
+
+class Grant:
+    ACCOUNT: int
+    ID_LO: int
+    ID_HI: int
+    PRESENT: int
+    PRESENT_USED: int
+    PRESENT_USED_LO: int
+    PRESENT_USED_HI: int
+    PRESENT_BEYOND: int
+    PRESENT_BEYOND_LO: int
+    PRESENT_BEYOND_HI: int
     AMOUNT: int
     STARTS_NS: int
     EXPIRES_NS: int
@@ -326,27 +347,167 @@ class Grant:
     EVERY: int
     WORDS: int
 
+class Annex:
+    OVERAGE_MAX: int
+    PAST_NS: int
+    PAST_AMOUNT: int
+    PAST: int
+    PAST_USED: int
+    PAST_USED_LO: int
+    PAST_USED_HI: int
+    PAST_BEYOND: int
+    PAST_BEYOND_LO: int
+    PAST_BEYOND_HI: int
+    BOOK: int
+    BOOK_LEFT: int
+    BOOK_PERIOD_START: int
+    BOOK_LEFT_LOW: int
+    BOOK_DUE_NS: int
+    BOOK_PERCENT: int
+    BOOK_MARKS: int
+    WORDS: int
+
+class WholeGrant:
+    GRANT: int
+    GRANT_ACCOUNT: int
+    GRANT_ID_LO: int
+    GRANT_ID_HI: int
+    GRANT_PRESENT: int
+    GRANT_PRESENT_USED: int
+    GRANT_PRESENT_USED_LO: int
+    GRANT_PRESENT_USED_HI: int
+    GRANT_PRESENT_BEYOND: int
+    GRANT_PRESENT_BEYOND_LO: int
+    GRANT_PRESENT_BEYOND_HI: int
+    GRANT_AMOUNT: int
+    GRANT_STARTS_NS: int
+    GRANT_EXPIRES_NS: int
+    GRANT_WINDOW_START: int
+    GRANT_WINDOW_END: int
+    GRANT_OFFSET: int
+    GRANT_FEATURE: int
+    GRANT_EVERY: int
+    ANNEX: int
+    ANNEX_OVERAGE_MAX: int
+    ANNEX_PAST_NS: int
+    ANNEX_PAST_AMOUNT: int
+    ANNEX_PAST: int
+    ANNEX_PAST_USED: int
+    ANNEX_PAST_USED_LO: int
+    ANNEX_PAST_USED_HI: int
+    ANNEX_PAST_BEYOND: int
+    ANNEX_PAST_BEYOND_LO: int
+    ANNEX_PAST_BEYOND_HI: int
+    ANNEX_BOOK: int
+    ANNEX_BOOK_LEFT: int
+    ANNEX_BOOK_PERIOD_START: int
+    ANNEX_BOOK_LEFT_LOW: int
+    ANNEX_BOOK_DUE_NS: int
+    ANNEX_BOOK_PERCENT: int
+    ANNEX_BOOK_MARKS: int
+    WORDS: int
+
 class GrantChange:
     OFFSET: int
     ROW: int
     BEFORE: int
+    BEFORE_GRANT: int
+    BEFORE_GRANT_ACCOUNT: int
+    BEFORE_GRANT_ID_LO: int
+    BEFORE_GRANT_ID_HI: int
+    BEFORE_GRANT_PRESENT: int
+    BEFORE_GRANT_PRESENT_USED: int
+    BEFORE_GRANT_PRESENT_USED_LO: int
+    BEFORE_GRANT_PRESENT_USED_HI: int
+    BEFORE_GRANT_PRESENT_BEYOND: int
+    BEFORE_GRANT_PRESENT_BEYOND_LO: int
+    BEFORE_GRANT_PRESENT_BEYOND_HI: int
+    BEFORE_GRANT_AMOUNT: int
+    BEFORE_GRANT_STARTS_NS: int
+    BEFORE_GRANT_EXPIRES_NS: int
+    BEFORE_GRANT_WINDOW_START: int
+    BEFORE_GRANT_WINDOW_END: int
+    BEFORE_GRANT_OFFSET: int
+    BEFORE_GRANT_FEATURE: int
+    BEFORE_GRANT_EVERY: int
+    BEFORE_ANNEX: int
+    BEFORE_ANNEX_OVERAGE_MAX: int
+    BEFORE_ANNEX_PAST_NS: int
+    BEFORE_ANNEX_PAST_AMOUNT: int
+    BEFORE_ANNEX_PAST: int
+    BEFORE_ANNEX_PAST_USED: int
+    BEFORE_ANNEX_PAST_USED_LO: int
+    BEFORE_ANNEX_PAST_USED_HI: int
+    BEFORE_ANNEX_PAST_BEYOND: int
+    BEFORE_ANNEX_PAST_BEYOND_LO: int
+    BEFORE_ANNEX_PAST_BEYOND_HI: int
+    BEFORE_ANNEX_BOOK: int
+    BEFORE_ANNEX_BOOK_LEFT: int
+    BEFORE_ANNEX_BOOK_PERIOD_START: int
+    BEFORE_ANNEX_BOOK_LEFT_LOW: int
+    BEFORE_ANNEX_BOOK_DUE_NS: int
+    BEFORE_ANNEX_BOOK_PERCENT: int
+    BEFORE_ANNEX_BOOK_MARKS: int
+    WORDS: int
+
+class Month:
+    ACCOUNT: int
+    PERIOD: int
+    PERIOD_START: int
+    PERIOD_END: int
+    INCLUDED: int
+    INCLUDED_LO: int
+    INCLUDED_HI: int
+    OVER: int
+    OVER_LO: int
+    OVER_HI: int
+    PREPAID: int
+    BARE: int
+    BARE_START: int
+    BARE_END: int
+    FEATURE: int
+    WORDS: int
+
+class MonthChange:
+    OFFSET: int
+    ROW: int
+    BEFORE: int
     BEFORE_ACCOUNT: int
-    BEFORE_ID_LO: int
-    BEFORE_ID_HI: int
-    BEFORE_USED: int
-    BEFORE_USED_LO: int
-    BEFORE_USED_HI: int
-    BEFORE_BEYOND: int
-    BEFORE_BEYOND_LO: int
-    BEFORE_BEYOND_HI: int
-    BEFORE_AMOUNT: int
-    BEFORE_STARTS_NS: int
-    BEFORE_EXPIRES_NS: int
-    BEFORE_WINDOW_START: int
-    BEFORE_WINDOW_END: int
-    BEFORE_OFFSET: int
+    BEFORE_PERIOD: int
+    BEFORE_PERIOD_START: int
+    BEFORE_PERIOD_END: int
+    BEFORE_INCLUDED: int
+    BEFORE_INCLUDED_LO: int
+    BEFORE_INCLUDED_HI: int
+    BEFORE_OVER: int
+    BEFORE_OVER_LO: int
+    BEFORE_OVER_HI: int
+    BEFORE_PREPAID: int
+    BEFORE_BARE: int
+    BEFORE_BARE_START: int
+    BEFORE_BARE_END: int
     BEFORE_FEATURE: int
-    BEFORE_EVERY: int
+    WORDS: int
+
+class Posting:
+    OFFSET: int
+    ACCOUNT: int
+    TIME: int
+    VALUE: int
+    FEATURE: int
+    USED: int
+    INCLUDED: int
+    LEFT: int
+    PERIOD: int
+    PERIOD_START: int
+    PERIOD_END: int
+    WORDS: int
+
+class Billing:
+    ACCOUNT: int
+    OFFSET: int
+    FROM_NS: int
+    ZONE: int
     WORDS: int
 
 class Draw:
@@ -371,12 +532,27 @@ class Feature:
     WINDOW_START: int
     WINDOW_END: int
     UID: int
+    HAS_BOOKS: int
+    RULE: int
+    PAST_NS: int
+    OVERAGE_MAX: int
+    MONTH: int
+    MONTH_START: int
+    MONTH_END: int
+    MARKS: int
+    PERCENTS: int
+    BELOWS: int
     WORDS: int
 
 class LedgerCounters:
     GRANTS: int
     CHANGES: int
+    MONTHS: int
+    MONTH_CHANGES: int
+    POSTINGS: int
     NEED: int
+    NEED_NS: int
+    DUE_NS: int
     WORDS: int
 
 class Unit:

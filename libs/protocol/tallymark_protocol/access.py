@@ -18,6 +18,9 @@ from tallymark_protocol.messages import (
     AccountList,
     AccountNumbers,
     AlertsFetch,
+    BillingGet,
+    BillingMonths,
+    BillingSet,
     Call,
     ClusterDrain,
     ClusterEndRestore,
@@ -29,6 +32,8 @@ from tallymark_protocol.messages import (
     FeatureCreate,
     FeatureDelete,
     FeatureList,
+    FeatureMonths,
+    FeatureMonthsList,
     FeatureUpdate,
     GetTopology,
     KeyCreate,
@@ -54,6 +59,7 @@ from tallymark_protocol.messages import (
     QuerySums,
     QueryTop,
     QueryTotals,
+    RefusalList,
     SenderCreate,
     SenderCustomers,
     SenderDelete,
@@ -108,6 +114,12 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     FeatureDelete: frozenset({Right.MANAGE}),
     FeatureList: frozenset({Right.INGEST, Right.READ, Right.MANAGE}),
     Entitlement: frozenset({Right.READ}),
+    FeatureMonths: frozenset({Right.READ}),
+    FeatureMonthsList: frozenset({Right.READ}),
+    RefusalList: frozenset({Right.READ}),
+    BillingGet: frozenset({Right.READ, Right.CREDIT}),
+    BillingSet: frozenset({Right.CREDIT}),
+    BillingMonths: frozenset({Right.READ}),
     TakeWithdraw: frozenset({Right.INGEST}),  # and those to store its events
     QueryTotals: frozenset({Right.READ}),
     QueryRealtime: frozenset({Right.READ}),
@@ -149,7 +161,7 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     ClusterRecover: frozenset({Right.ADMIN}),
     ClusterEndRestore: frozenset({Right.ADMIN}),
 }
-_OF_CUSTOMERS: Final = (QueryTotals, QueryRealtime, AccountNumbers, Entitlement)
+_OF_CUSTOMERS: Final = (QueryTotals, QueryRealtime, AccountNumbers, Entitlement, FeatureMonths, BillingGet)
 _FOR_ALL: Final = (  # these calls concern all accounts and all metrics
     AccountList,
     AccountForget,
@@ -194,6 +206,8 @@ _FOR_ALL_ACCOUNTS: Final = (
     QueryTop,
     QuerySums,
     QueryAccounts,
+    BillingMonths,
+    FeatureMonthsList,
 )
 
 
@@ -210,6 +224,8 @@ def check(grants: Grants, call: Call) -> None:
         raise NotAllowedError("only nodes of the cluster may make this call")
     if isinstance(call, QueryTotals) and call.by_part:
         needed |= {Right.MANAGE}  # a correction looks where the event has counted
+    if isinstance(call, RefusalList) and call.metric_code:
+        needed |= {Right.MANAGE}  # an explanation has the refusals
     if isinstance(call, QueryAccounts | QueryTotals | QuerySums) and is_part(call.metric_code):
         needed |= {Right.MANAGE}  # whoever makes a load sees what it has
     check_right(grants, *needed)
@@ -224,7 +240,7 @@ def check(grants: Grants, call: Call) -> None:
             raise NotAllowedError("the key is bound to accounts, and this call concerns others as well")
         _check_accounts(grants, call)
     if grants.metrics is not None:
-        if isinstance(call, _FOR_ALL):
+        if isinstance(call, (*_FOR_ALL, BillingSet)):
             raise NotAllowedError("the key is bound to metrics, and this call concerns others as well")
         _check_metrics(grants, call)
 
@@ -307,6 +323,11 @@ def feature_metrics(feature: Feature) -> list[str]:
     return [grants_metric(feature.code), *(draw.metric for draw in feature.draws)]
 
 
+def covers_feature(grants: Grants, code: str) -> bool:
+    """Return whether a caller may know of a feature."""
+    return grants.metrics is None or grants_metric(code) in grants.metrics
+
+
 def check_metrics(grants: Grants, codes: Iterable[str]) -> None:
     """Refuse metrics that a caller's grants don't cover. Raises NotAllowedError."""
     if grants.metrics is not None:
@@ -363,6 +384,8 @@ def _check_accounts(grants: Grants, call: Call) -> None:
                 raise NotAllowedError("the key is bound to other accounts")
         case QueryTotals() | QueryRealtime() | QueryEvents() | Entitlement():
             check_accounts(grants, [call.account_id])
+        case FeatureMonths() | RefusalList() | BillingGet() | BillingSet():
+            check_accounts(grants, [call.account_id])
         case QueryAlerts():
             if call.account_id is None:
                 raise NotAllowedError("the key is bound to accounts: ask for the alerts of one of them")
@@ -385,9 +408,11 @@ def _check_metrics(grants: Grants, call: Call) -> None:
             check_metrics(grants, feature_metrics(call.feature))
         case FeatureDelete():
             check_metrics(grants, [grants_metric(call.code)])
-        case Entitlement():
+        case Entitlement() | FeatureMonths() | FeatureMonthsList():
             check_metrics(grants, [grants_metric(call.feature)])
-        case QueryTotals() | QueryRealtime() | QueryTop() | QuerySums() | QueryAccounts():
+        case RefusalList():
+            check_metrics(grants, [call.metric_code or grants_metric(call.feature)])
+        case QueryTotals() | QueryRealtime() | QueryTop() | QuerySums() | QueryAccounts() | BillingMonths():
             check_metrics(grants, [call.metric_code])
         case QueryEvents() | QueryAlerts():
             if call.metric_code is None:

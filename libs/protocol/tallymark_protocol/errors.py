@@ -303,6 +303,7 @@ class Reason(enum.IntEnum):
     LIMIT_REACHED = 36  # of events that take: their feature has too little left
     NO_FEATURE = 37  # of events that take: their metric draws on no feature
     REFUSED_TOGETHER = 38  # another event of its chunk is refused, and the chunk's events stand together
+    LEDGER_METRIC = 39  # its metric has the overage or the alerts of a feature
 
     @property
     def rejected(self) -> bool:
@@ -346,6 +347,7 @@ _SENTENCES: dict[int, str] = {
     Reason.LIMIT_REACHED: "the account has too little left for it",
     Reason.NO_FEATURE: "no feature says how much of its metric the account may use",
     Reason.REFUSED_TOGETHER: "it is stored together with other events or not at all, and one of these is refused",
+    Reason.LEDGER_METRIC: "its metric has the overage or the alerts of a feature, which only the service itself stores",
 }
 
 

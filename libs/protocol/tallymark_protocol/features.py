@@ -3,6 +3,10 @@
 A **feature** names the metrics whose events use it up. A **grant** lets an account use an amount of it, once or anew in each
 window of time. Grants are events: of the metric `GRANTS_PREFIX` + the feature's code, with the amount as value, the grant's id as
 event id, and the other terms as properties. So the log, the archive and backups have them as they have usage.
+
+A feature with **books** has two more metrics, whose events only leaders store: the overage of its accounts, and its alerts. The
+ledger also keeps what each account has used of such a feature in each month. Features get books from the first release that knows them on,
+when they are created or updated.
 """
 
 from __future__ import annotations
@@ -19,18 +23,26 @@ from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.instants import SECOND_NS, Instant, instant_of_argument, rfc3339, to_ns
 from tallymark_protocol.model import (
     AggType,
+    Allowance,
     DeliveryMode,
     Draw,
     Event,
     EventId,
     Every,
     Feature,
+    Limit,
     MetricSchema,
     PeriodType,
 )
 from tallymark_protocol.zones import TIME_END_NS, ZoneTable
 
 GRANTS_PREFIX: Final = "tallymark.grants."  # of the metrics whose events are grants
+OVERAGE_PREFIX: Final = "tallymark.overage."
+ALERTS_PREFIX: Final = "tallymark.alerts."
+BOOKS_PREFIXES: Final = (OVERAGE_PREFIX, ALERTS_PREFIX)
+BELOW_CODE: Final = (
+    "below"  # the `threshold_code` of an alert about what is left; that of a mark in percent is such as "80%"
+)
 UNLIMITED: Final = -1  # an amount
 
 EVERY: Final = get_args(Every)
@@ -53,6 +65,9 @@ class FeatureRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     metrics: list[int]  # the uids of the metrics that draw on it, in their order
     zone: ZoneTable  # the clock changes that the windows follow
     deleted: bool = False
+    books: tuple[int, int] | None = (
+        None  # the uids of the metrics of `books_schemas`; None: the feature has no books
+    )
 
 
 class Terms(NamedTuple):
@@ -64,6 +79,7 @@ class Terms(NamedTuple):
     expires_ns: int | None  # None: never; in a change: the expiry stays
     # The id of the grant that the event changes, in its typed form; empty: the event makes a grant.
     changes: bytes = b""
+    overage_max: int | None = None  # as `overage_max_of` returns it; None: the event names no limit
 
 
 # ---------------------------------------------------------------- features
@@ -83,6 +99,57 @@ def grants_schema(feature: Feature, decimals: int | None) -> MetricSchema:
         description=f"What accounts were granted of {feature.code}",
         decimals=decimals,
     )
+
+
+def overage_metric(feature: str) -> str:
+    """Return the code of the metric that has a feature's overage: what no grant has covered, at the time of its event."""
+    return OVERAGE_PREFIX + feature
+
+
+def alerts_metric(feature: str) -> str:
+    """Return the code of the metric under which a feature's alerts are raised."""
+    return ALERTS_PREFIX + feature
+
+
+def own_metrics(feature: str) -> tuple[str, str, str]:
+    """Return the codes of the metrics that come with a feature."""
+    return grants_metric(feature), overage_metric(feature), alerts_metric(feature)
+
+
+def books_schemas(feature: Feature, decimals: int | None) -> tuple[MetricSchema, MetricSchema]:
+    """Return the metrics of a feature's overage and of its alerts."""
+    overage = MetricSchema(
+        code=overage_metric(feature.code),
+        agg_type=AggType.SUM,
+        period_type=PeriodType.CALENDAR,
+        time_zone=feature.time_zone,
+        description=f"What accounts have used of {feature.code} beyond their grants",
+        decimals=decimals,
+    )
+    alerts = msgspec.structs.replace(
+        overage, code=alerts_metric(feature.code), description=f"The alerts of {feature.code}"
+    )
+    return overage, alerts
+
+
+def check_not_of_books(code: str, refused: str) -> None:
+    """Refuse to treat a metric of a feature's books as any other; `refused` says what can't be done. Raises InvalidRequestError."""
+    if code.startswith(BOOKS_PREFIXES):
+        raise _invalid(f"metrics such as {code!r:.80} have a feature's overage or alerts, and {refused}")
+
+
+def overage_max_of(limit: Limit, max_overage: int | None) -> int:
+    """Return up to which overage a limit lets events be taken: 0 for a hard one, or UNLIMITED. Raises InvalidRequestError."""
+    if limit not in get_args(Limit):
+        raise InvalidRequestError(f"limit must be 'hard' or 'soft', not {limit!r:.40}")
+    check_amount(max_overage)
+    if limit == "soft":
+        return UNLIMITED if max_overage is None else max_overage
+    if max_overage is not None:
+        raise InvalidRequestError(
+            "a hard limit has no overage: give max_overage together with the limit 'soft'"
+        )
+    return 0
 
 
 def check_feature(feature: Feature) -> None:
@@ -110,17 +177,30 @@ def check_feature(feature: Feature) -> None:
             raise _invalid(f"metric {draw.metric!r:.100} is given twice")
         if draw.metric.startswith(GRANTS_PREFIX):
             raise _invalid(f"{draw.metric!r:.100} holds grants, which draw on nothing")
+        check_not_of_books(draw.metric, "draw on nothing")
         _check_rates(draw)
     if sum(len(draw.rates) for draw in feature.draws) > limits.FEATURE_PRICES_MAX:
         raise _invalid(f"a feature has at most {limits.FEATURE_PRICES_MAX} rates by the values of dimensions")
     if feature.default is not None:
         check_amount(feature.default.amount)
+        overage_max_of(feature.default.limit, feature.default.max_overage)
+    _check_marks("alert_at_percent", feature.alert_at_percent, limits.FEATURE_PERCENT_MAX)
+    _check_marks("alert_below", feature.alert_below, limits.VALUE_MAX)
+    if feature.needs_books and not feature.draws:
+        raise _invalid("no metric draws on the feature, so it has no alerts and no soft limit")
     try:
         size = len(feature.description.encode())
     except UnicodeEncodeError:
         raise _invalid("the description has a lone surrogate, which UTF-8 can't encode") from None
     if size > limits.DESCRIPTION_BYTES_MAX:
         raise _invalid(f"the description has {size} bytes, more than {limits.DESCRIPTION_BYTES_MAX}")
+
+
+def _check_marks(name: str, marks: list[int], most: int) -> None:
+    if len(marks) > limits.FEATURE_MARKS_MAX or len(set(marks)) < len(marks):
+        raise _invalid(f"{name} has at most {limits.FEATURE_MARKS_MAX} marks, each of them once")
+    if not all(1 <= mark <= most for mark in marks):
+        raise _invalid(f"the marks of {name} must be 1 to {most}")
 
 
 def _check_types_of_rates(feature: Feature) -> None:
@@ -168,6 +248,12 @@ def without_prices(feature: Feature) -> Feature:
     """Return a feature as a release can read it that knows no rates by dimension: each draw has its rate `otherwise`."""
     draws = [Draw(draw.metric, max(draw.rate_of({}), 1)) for draw in feature.draws]
     return msgspec.structs.replace(feature, draws=draws)
+
+
+def without_books(feature: Feature) -> Feature:
+    """Return a feature as a release can read it that knows no books: without marks, and with a hard limit."""
+    default = feature.default and Allowance(feature.default.amount, feature.default.every)
+    return msgspec.structs.replace(feature, default=default, alert_at_percent=[], alert_below=[])
 
 
 def check_draws(feature: Feature, metrics: list[MetricSchema]) -> int | None:
@@ -244,6 +330,8 @@ def grant_event(
     every: Every | None = None,
     starts_at: Instant | None = None,
     expires_at: Instant | None = None,
+    limit: Limit = "hard",
+    max_overage: int | None = None,
     id: EventId,  # noqa: A002 - as in `Event`
 ) -> Event:
     """Return the event that makes a grant.
@@ -257,6 +345,8 @@ def grant_event(
     properties: dict[str, str] = {}
     if amount is None:
         properties["amount"] = "unlimited"
+    if overage_max := overage_max_of(limit, max_overage):
+        _add_overage(properties, overage_max)
     if every is not None:
         properties["every"] = every
     starts_ns = None if starts_at is None else instant_of_argument(starts_at)
@@ -277,6 +367,8 @@ def change_event(
     *,
     amount: int | msgspec.UnsetType | None = msgspec.UNSET,
     expires_at: Instant | msgspec.UnsetType | None = msgspec.UNSET,
+    limit: Limit | None = None,
+    max_overage: int | None = None,
     id: EventId,  # noqa: A002 - as in `Event`
 ) -> Event:
     """Return the event that changes a grant: what isn't given stays. Raises as `grant_event`."""
@@ -284,10 +376,18 @@ def change_event(
     if not isinstance(amount, msgspec.UnsetType):
         check_amount(amount)
         properties["amount"] = "unlimited" if amount is None else str(amount)
+    if limit is not None or max_overage is not None:
+        _add_overage(properties, overage_max_of("soft" if limit is None else limit, max_overage))
     if not isinstance(expires_at, msgspec.UnsetType):
         expires_ns = TIME_END_NS if expires_at is None else instant_of_argument(expires_at)
         properties["expires_at"] = rfc3339(expires_ns)
     return _event(account, feature, 0, properties, id)
+
+
+def _add_overage(properties: dict[str, str], overage_max: int) -> None:
+    """Write the highest overage behind the amount, as in `50000+1000`. Older releases refuse that, and would ignore a new property."""
+    text = "unlimited" if overage_max == UNLIMITED else str(overage_max)
+    properties["amount"] = f"{properties.get('amount', '')}+{text}"
 
 
 def reserve_event(
@@ -370,24 +470,31 @@ def _event(
 def terms_of(value: int, properties: Mapping[str, str]) -> Terms | None:
     """Return the terms that an event of a grants metric stands for; None where it stands for none."""
     every = properties.get("every")
-    amount = properties.get("amount", "")
+    amount_text, plus, overage_text = properties.get("amount", "").partition("+")
     if "holds" in properties or "ends" in properties:
         return None  # these are of reservations
     if value < 0 or (every is not None and every not in EVERY):
         return None
-    changed = int(amount) if amount.isascii() and amount.isdecimal() else None
-    if amount not in {"", "unlimited"} and (changed is None or changed > limits.VALUE_MAX):
-        return None
     try:
+        amount = _amount_of(amount_text) if amount_text else None
+        overage_max = _amount_of(overage_text) if plus else None
         changes = bytes.fromhex(properties.get("changes", ""))
         starts_ns = to_ns(properties["starts_at"]) if "starts_at" in properties else None
         expires_ns = to_ns(properties["expires_at"]) if "expires_at" in properties else None
     except (ValueError, InvalidRequestError):
         return None
     if changes:
-        return Terms(UNLIMITED if amount == "unlimited" else changed, None, None, expires_ns, changes)
+        return Terms(amount, None, None, expires_ns, changes, overage_max)
     if expires_ns is not None and expires_ns <= (starts_ns or 0):
         return None
-    return Terms(
-        UNLIMITED if amount == "unlimited" else value, cast("Every | None", every), starts_ns, expires_ns
-    )
+    amount = UNLIMITED if amount == UNLIMITED else value
+    return Terms(amount, cast("Every | None", every), starts_ns, expires_ns, overage_max=overage_max)
+
+
+def _amount_of(text: str) -> int:
+    """Return the amount in a property. Raises ValueError."""
+    if text == "unlimited":
+        return UNLIMITED
+    if not text.isascii() or not text.isdecimal() or int(text) > limits.VALUE_MAX:
+        raise ValueError(text)
+    return int(text)

@@ -66,12 +66,14 @@ class DimensionFilter(msgspec.Struct, frozen=True, kw_only=True):
 class AlertThreshold(msgspec.Struct, frozen=True, kw_only=True):
     """A threshold: an alert is raised when the metric's total first reaches `value` in a billing period.
 
-    A `recurring` threshold raises one again at every further multiple of `value`.
+    A `recurring` threshold raises one again at every further multiple of `value`. A `retired` threshold raises none any more, and
+    keeps its code and its position for ever.
     """
 
     code: str
     value: int
     recurring: bool = False
+    retired: bool = False
 
 
 class EventSource(msgspec.Struct, frozen=True, kw_only=True):
@@ -115,12 +117,19 @@ class MetricSchema(msgspec.Struct, frozen=True, kw_only=True):
         return aggregation_of(self.agg_type)
 
     @property
+    def has_retired_thresholds(self) -> bool:
+        """Whether a threshold is retired."""
+        return any(threshold.retired for threshold in self.thresholds)
+
+    @property
     def places(self) -> int | None:
         """The decimals with which totals, thresholds and values are written. COUNT counts events, whatever its `decimals`."""
         return self.decimals if self.aggregation.has_values else None
 
 
 Every = Literal["day", "month", "year"]
+Limit = Literal["hard", "soft"]
+"""What `take` does once nothing is left: a hard limit says no, a soft limit goes on as overage."""
 
 
 class Draw(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -145,11 +154,14 @@ class Draw(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
         )
 
 
-class Allowance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Allowance(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """What an account may use while no grant is in force."""
 
     amount: int | None  # None: as much as it likes
-    every: Every | None = "month"  # calendar days, months or years; None: once, and never anew
+    # Calendar days, months or years; None: once, and never anew. A factory's value is always encoded, as in `Draw`.
+    every: Every | None = msgspec.field(default_factory=lambda: "month")
+    limit: Limit = "hard"
+    max_overage: int | None = None  # of a soft limit, in each window; None: there is no highest overage
 
 
 class Feature(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -160,6 +172,18 @@ class Feature(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     default: Allowance | None = None  # None: nothing without a grant
     time_zone: str = "UTC"  # of the windows of grants
     description: str = ""
+    alert_at_percent: list[int] = []  # marks: an account has used so much of its recurring grants
+    alert_below: list[int] = []  # marks: an account has less than this left
+
+    @property
+    def has_marks(self) -> bool:
+        """Whether the feature raises alerts."""
+        return bool(self.alert_at_percent or self.alert_below)
+
+    @property
+    def needs_books(self) -> bool:
+        """Whether the feature has marks or a soft limit, which releases without books don't know."""
+        return self.has_marks or (self.default is not None and self.default.limit == "soft")
 
     @property
     def has_prices(self) -> bool:

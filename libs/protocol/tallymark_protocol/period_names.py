@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import datetime as dt
 import enum
+import re
 from typing import Final
 
 import msgspec
@@ -53,6 +54,21 @@ NEWER_KINDS: Final = frozenset(
     {PeriodKind.LOCAL_RANGE, PeriodKind.CURRENT_CYCLE, PeriodKind.LAST_CYCLE, PeriodKind.CURRENT_WINDOW}
 )
 """The kinds that servers of the first version refuse as malformed."""
+
+
+OWN_KINDS: Final = frozenset(
+    {PeriodKind.CURRENT_PERIOD, PeriodKind.CURRENT_BILLING_PERIOD, PeriodKind.LAST_BILLING_PERIOD}
+)
+"""The kinds that mean an account's own month, where the account has a billing day."""
+
+_MONTH: Final = re.compile(r"([0-9]{4})-([0-9]{2})")
+_NAMED: Final = {
+    "current": PeriodKind.CURRENT_BILLING_PERIOD,
+    "last": PeriodKind.LAST_BILLING_PERIOD,
+    "month": PeriodKind.CURRENT_MONTH,
+    "last-month": PeriodKind.LAST_MONTH,
+}
+PERIOD_NAMES: Final = tuple(_NAMED)
 
 
 class PeriodSpec(msgspec.Struct, frozen=True, tag="named", omit_defaults=True):
@@ -113,7 +129,7 @@ def current_billing_period(cycle_day: int | None = None) -> PeriodSpec:
     """
     if cycle_day is None:
         return PeriodSpec(PeriodKind.CURRENT_BILLING_PERIOD)
-    return PeriodSpec(PeriodKind.CURRENT_CYCLE, cycle_day=_checked_day(cycle_day))
+    return PeriodSpec(PeriodKind.CURRENT_CYCLE, cycle_day=check_billing_day(cycle_day))
 
 
 def last_billing_period(cycle_day: int | None = None) -> PeriodSpec:
@@ -124,7 +140,7 @@ def last_billing_period(cycle_day: int | None = None) -> PeriodSpec:
     """
     if cycle_day is None:
         return PeriodSpec(PeriodKind.LAST_BILLING_PERIOD)
-    return PeriodSpec(PeriodKind.LAST_CYCLE, cycle_day=_checked_day(cycle_day))
+    return PeriodSpec(PeriodKind.LAST_CYCLE, cycle_day=check_billing_day(cycle_day))
 
 
 def local_period(start: dt.date | str, end: dt.date | str) -> PeriodSpec:
@@ -147,6 +163,16 @@ def local_period(start: dt.date | str, end: dt.date | str) -> PeriodSpec:
     return PeriodSpec(PeriodKind.LOCAL_RANGE, start_clock_ns=start_ns, end_clock_ns=end_ns)
 
 
+def named_period(name: str) -> PeriodSpec | None:
+    """Return the period that people call current, last, month, last-month or 2026-11; None for other text."""
+    match = _MONTH.fullmatch(name)
+    if match is None or not 1 <= int(match[2]) <= 12 or not 1970 <= int(match[1]) <= 2261:
+        kind = _NAMED.get(name)
+        return None if kind is None else PeriodSpec(kind)
+    year, month = int(match[1]), int(match[2])
+    return local_period(dt.date(year, month, 1), dt.date(year + month // 12, month % 12 + 1, 1))
+
+
 def to_spec(period: Period | PeriodSpec) -> PeriodSpec:
     """Return a period as messages carry it: a `PeriodSpec`."""
     if isinstance(period, PeriodSpec):
@@ -154,7 +180,8 @@ def to_spec(period: Period | PeriodSpec) -> PeriodSpec:
     return PeriodSpec(PeriodKind.RANGE, period.start_ns, period.end_ns)
 
 
-def _checked_day(day: int) -> int:
+def check_billing_day(day: int) -> int:
+    """Return a billing day. Raises InvalidRequestError where it is none."""
     if type(day) is not int or not 1 <= day <= CYCLE_DAY_MAX:
         raise InvalidRequestError(
             f"a billing day must be a whole number from 1 to {CYCLE_DAY_MAX}, not {day!r:.40}"

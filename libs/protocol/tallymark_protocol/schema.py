@@ -150,7 +150,7 @@ def check_metric_code(code: str) -> None:
 
 
 def check_update(old: MetricSchema, new: MetricSchema) -> None:
-    """Check a change of a metric's schema: thresholds and dimension values may be added, and a grace time be set once.
+    """Check a change of a metric's schema: thresholds may be added or retired, dimension values added, and a grace time set once.
 
     Additions go to the end, because totals refer to positions. The description and `retain_raw_days` are free to
     change, because no total depends on them. `new` must have passed `validate`.
@@ -185,13 +185,18 @@ def check_update(old: MetricSchema, new: MetricSchema) -> None:
         raise _invalid("the dimensions of a metric can't change, nor their order")
     for before, after in zip(old.filters, new.filters, strict=True):
         _check_dimension_update(before.key, list(before.values), list(after.values))
-    by_code = {threshold.code: threshold for threshold in new.thresholds}
-    for threshold in old.thresholds:
+    check_thresholds_update(old.thresholds, new.thresholds)
+
+
+def check_thresholds_update(old: list[AlertThreshold], new: list[AlertThreshold]) -> None:
+    """Check that a metric's thresholds keep their positions and their terms, but for retiring. Raises InvalidRequestError."""
+    by_code = {threshold.code: threshold for threshold in new}
+    for threshold in old:
         if threshold.code not in by_code:
-            raise _invalid(f"threshold {threshold.code!r} can't be removed")
-        if by_code[threshold.code] != threshold:
+            raise _invalid(f"threshold {threshold.code!r} can't be removed: retire it")
+        if by_code[threshold.code] not in {threshold, msgspec.structs.replace(threshold, retired=True)}:
             raise _invalid(f"threshold {threshold.code!r} can't change: add one under another code")
-    if list(new.thresholds)[: len(old.thresholds)] != list(old.thresholds):
+    if [threshold.code for threshold in new[: len(old)]] != [threshold.code for threshold in old]:
         raise _invalid("thresholds keep their order: add new ones at the end")
 
 
@@ -268,8 +273,13 @@ def _check_dimensions(dimensions: list[DimensionFilter]) -> None:
 
 
 def _check_thresholds(thresholds: list[AlertThreshold]) -> None:
-    if len(thresholds) > limits.THRESHOLDS_MAX:
-        raise _invalid(f"thresholds has {len(thresholds)} entries, more than {limits.THRESHOLDS_MAX}")
+    active = sum(not threshold.retired for threshold in thresholds)
+    if active > limits.THRESHOLDS_MAX:
+        raise _invalid(f"thresholds has {active} entries, more than {limits.THRESHOLDS_MAX}: retire some")
+    if len(thresholds) > limits.THRESHOLD_POSITIONS_MAX:
+        raise _invalid(
+            f"thresholds has {len(thresholds)} entries with the retired ones, more than {limits.THRESHOLD_POSITIONS_MAX}"
+        )
     for index, threshold in enumerate(thresholds):
         name = f"thresholds[{index}]"
         _check_text(threshold.code, f"{name}.code", limits.THRESHOLD_CODE_BYTES_MAX)
@@ -331,10 +341,11 @@ def update_record(record: MetricRecord, schema: MetricSchema) -> MetricRecord:
 # Unknown fields are refused, because they say something about counting that this version can't do.
 
 
-class _WireThreshold(msgspec.Struct, forbid_unknown_fields=True):
+class _WireThreshold(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     code: str
     value: bytes  # 16 bytes, two's complement, least significant first
     recurring: bool
+    retired: bool = False
 
 
 class _WireDimension(msgspec.Struct, forbid_unknown_fields=True):
@@ -457,6 +468,7 @@ def _to_wire(schema: MetricSchema) -> _WireSchema:
                 code=item.code,
                 value=item.value.to_bytes(_VALUE_BYTES, "little", signed=True),
                 recurring=item.recurring,
+                retired=item.retired,
             )
             for item in schema.thresholds
         ],
@@ -482,6 +494,7 @@ def _from_wire(wire: _WireSchema) -> MetricSchema:
                 code=item.code,
                 value=int.from_bytes(item.value, "little", signed=True),
                 recurring=item.recurring,
+                retired=item.retired,
             )
             for item in wire.thresholds
         ],

@@ -320,6 +320,7 @@ async def register(
             knows_features=True,
             knows_loads=True,
             knows_prices=True,
+            knows_plans=True,
         )
         value = msgspec.msgpack.encode(node)
         await coordinator.put(node_key(role, node_id), value, lease=lease)

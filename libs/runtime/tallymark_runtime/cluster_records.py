@@ -75,6 +75,7 @@ class Node(msgspec.Struct, frozen=True):
     knows_loads: bool = False  # whether its release knows loads
     knows_sources_first: bool = False  # whether it reads the sources of metrics before it leads
     knows_prices: bool = False  # whether its release knows rates that depend on a dimension
+    knows_plans: bool = False  # whether its release knows books, billing days and retired thresholds
 
 
 class Units(msgspec.Struct, frozen=True):

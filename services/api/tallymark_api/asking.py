@@ -17,10 +17,6 @@ from tallymark import (
     NotFoundError,
     Period,
     Totals,
-    current_billing_period,
-    current_month,
-    last_billing_period,
-    last_month,
     local_period,
 )
 from tallymark.answers.results import PeriodLike
@@ -30,16 +26,9 @@ from tallymark_api.long_answers import with_rows
 from tallymark_api.routes import Answer, Call, Permit, Route, Surroundings
 from tallymark_protocol.access import Right
 from tallymark_protocol.instants import from_ns, rfc3339, to_ns
-from tallymark_protocol.period_names import PeriodKind, PeriodSpec
+from tallymark_protocol.period_names import PERIOD_NAMES, PeriodKind, PeriodSpec, named_period
 from tallymark_protocol.zones import TIME_END_NS
 
-_NAMED: Final = {
-    "current": current_billing_period,
-    "last": last_billing_period,
-    "month": current_month,
-    "last-month": last_month,
-}
-_MONTH: Final = re.compile(r"(\d{4})-(\d\d)")
 _FIRST_DATE: Final = dt.date(1970, 1, 1)
 _DATE: Final = re.compile(r"\d{4}-\d\d-\d\d")
 _AHEAD: Final = dt.timedelta(days=3)  # no event is timed so far ahead, by the clocks of any time zone
@@ -71,6 +60,9 @@ class UsageParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
         Literal["minute", "hour", "day", "month"] | None,
         Meta(description="A row for each minute, hour, day or month."),
     ] = None
+    time_zone: Annotated[
+        str | None, Meta(description="Whose clocks cut the rows of `by`. Default: the metric's.")
+    ] = None
     limit: Annotated[int, Meta(ge=0, le=limits.PAGE_MAX, description="Of accounts.")] = 100
     whole: values.Whole = "false"
 
@@ -82,9 +74,11 @@ async def usage(around: Surroundings, call: Call) -> Answer:
     has_open_series = is_open and params.by is not None
     latest = _latest(around.now_ns(), params.by) if has_open_series else None
     period = period_of(params.period, params.start, params.end, latest)
+    if params.time_zone is not None and params.by is None:
+        raise InvalidRequestError("time_zone cuts the rows of a series: give it together with by")
     filters = call.filters or None
     client = around.client
-    account = _account(call)
+    account = asked_account(call)
     named = msgspec.UNSET if params.account is None else params.account
     schema = None
     if params.whole == "true":
@@ -98,7 +92,13 @@ async def usage(around: Surroundings, call: Call) -> Answer:
     if params.group_by:
         keys = params.group_by.split(",")
         groups = await client.breakdown(
-            account, params.metric, period, group_by=keys, unit=params.by, filters=filters
+            account,
+            params.metric,
+            period,
+            group_by=keys,
+            unit=params.by,
+            time_zone=params.time_zone,
+            filters=filters,
         )
         rows = (
             _row(
@@ -111,7 +111,9 @@ async def usage(around: Surroundings, call: Call) -> Answer:
         )
         return Answer(200, await with_rows(Usage(metric=params.metric, account=named, rows=[]), "rows", rows))
     if params.by:
-        series = await client.series(account, params.metric, period, unit=params.by, filters=filters)
+        series = await client.series(
+            account, params.metric, period, unit=params.by, time_zone=params.time_zone, filters=filters
+        )
         used = [number for number, (_, item) in enumerate(series) if item.count or not has_open_series]
         found_series = series[used[0] : used[-1] + 1] if used else []
         rows = (_row(item, shown, period=interval(bounds)) for bounds, item in found_series)
@@ -141,7 +143,7 @@ async def usage(around: Surroundings, call: Call) -> Answer:
     )
 
 
-def _account(call: Call) -> int | str | None:
+def asked_account(call: Call) -> int | str | None:
     """Return the account that a question is about; None: all."""
     if call.params.account is not None:
         return values.account(call.params.account)
@@ -151,8 +153,9 @@ def _account(call: Call) -> int | str | None:
     return None
 
 
-def _accounts(call: Call) -> list[int | str] | None:
-    account = _account(call)
+def asked_accounts(call: Call) -> list[int | str] | None:
+    """Return the accounts that a question needs the right for; None: all."""
+    account = asked_account(call)
     return None if account is None else [account]
 
 
@@ -168,18 +171,14 @@ def period_of(
         if name is not None:
             raise InvalidRequestError("give a period, or from and to, not both")
         return _range(start, end, latest)
-    if name is None or name in _NAMED:
-        return _NAMED[name or "current"]()
     if name == "all":
         return _range(None, None, latest)
-    match = _MONTH.fullmatch(name)
-    if match is None or not 1 <= int(match[2]) <= 12 or not 1970 <= int(match[1]) <= 2261:
+    named = named_period("current" if name is None else name)
+    if named is None:
         raise InvalidRequestError(
-            f"period {name!r:.40} must be one of {', '.join((*_NAMED, 'all'))}, or a month such as 2026-11"
+            f"period {name!r:.40} must be one of {', '.join((*PERIOD_NAMES, 'all'))}, or a month such as 2026-11"
         )
-    year, month = int(match[1]), int(match[2])
-    following = dt.date(year + month // 12, month % 12 + 1, 1)
-    return local_period(dt.date(year, month, 1), following)
+    return named
 
 
 def _latest(now_ns: int, unit: str | None) -> dt.date:
@@ -227,7 +226,7 @@ ROUTES = [
         "Read usage",
         usage,
         {200: Usage},
-        Permit((Right.READ,), _accounts, lambda call: [call.params.metric], for_customers=True),
+        Permit((Right.READ,), asked_accounts, lambda call: [call.params.metric], for_customers=True),
         params=UsageParams,
         is_short=lambda call: not call.params.by and not call.params.group_by,
         has_filters=True,

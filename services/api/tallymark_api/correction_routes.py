@@ -10,10 +10,11 @@ from msgspec import Meta
 from tallymark import Explanation, InvalidRequestError, MetricSchema, Voided
 from tallymark_api import limits, values
 from tallymark_api.asking import interval, period_of
+from tallymark_api.books_routes import RefusalDocuments, refusal_documents
 from tallymark_api.documents import EventOut, Interval
 from tallymark_api.reading import event_out
 from tallymark_api.routes import Answer, Call, Permit, Route, Surroundings
-from tallymark_protocol.access import Right
+from tallymark_protocol.access import Right, covers_feature
 from tallymark_protocol.errors import ErrorCode, NotFoundError
 from tallymark_protocol.instants import rfc3339, to_ns
 
@@ -79,6 +80,10 @@ class ExplanationOut(msgspec.Struct, frozen=True, kw_only=True):
     refused_since: Annotated[
         str | None, Meta(description="Refused events up to then aren't known any more; null: all are.")
     ]
+    refusals: (
+        Annotated[RefusalDocuments, Meta(description="Of the feature that the metric draws on.")]
+        | msgspec.UnsetType
+    ) = msgspec.UNSET
 
 
 async def void_event(around: Surroundings, call: Call) -> Answer:
@@ -120,7 +125,10 @@ async def explain(around: Surroundings, call: Call) -> Answer:
     account = values.account(params.account)
     period = period_of(params.period, params.start, params.end)
     found = await around.client.explain(account, params.metric, period, timeout=limits.CALL_SECONDS)
-    return Answer(200, _explained(found, params.account))
+    document = _explained(found, params.account)
+    if found.refusals is not None and covers_feature(call.grants, found.refusals.feature):
+        document = msgspec.structs.replace(document, refusals=await refusal_documents(around, found.refusals))
+    return Answer(200, document)
 
 
 async def statement(around: Surroundings, call: Call) -> Answer:

@@ -61,7 +61,12 @@ def schema_of(metric: Metric) -> MetricSchema:
         agg_type=AggType[metric.aggregation.upper()],
         filters=[DimensionFilter(key=item.key, values=item.values) for item in metric.dimensions],
         thresholds=[
-            AlertThreshold(code=item.code, value=_threshold(item.value, places), recurring=item.recurring)
+            AlertThreshold(
+                code=item.code,
+                value=_threshold(item.value, places),
+                recurring=item.recurring,
+                retired=item.retired is True,
+            )
             for item in metric.thresholds
         ],
         period_type=_PERIODS[metric.period],
@@ -97,7 +102,12 @@ def document_of(schema: MetricSchema) -> Metric:
         decimals=schema.decimals,
         dimensions=[Dimension(item.key, list(item.values)) for item in schema.filters],
         thresholds=[
-            Threshold(item.code, values.shown(item.value, schema.places), item.recurring)
+            Threshold(
+                item.code,
+                values.shown(item.value, schema.places),
+                item.recurring,
+                item.retired or msgspec.UNSET,
+            )
             for item in schema.thresholds
         ],
         period=_PERIOD_NAMES[schema.period_type],

@@ -64,6 +64,9 @@ class Threshold(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     code: str
     value: _UNIT_VALUE
     recurring: bool = False
+    retired: Annotated[bool, Meta(description="True: it raises no alert any more.")] | msgspec.UnsetType = (
+        msgspec.UNSET
+    )
 
 
 PeriodName = Literal["30-days", "calendar", "day", "year", "lifetime"]
@@ -198,7 +201,7 @@ class Events(msgspec.Struct, frozen=True):
 
 
 class AlertOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A total that has reached a threshold."""
+    """A total that has reached a threshold, or an account that has reached a mark of a feature."""
 
     id: str
     account: str
@@ -208,6 +211,13 @@ class AlertOut(msgspec.Struct, frozen=True, kw_only=True):
     value: str  # the total after the event that crossed the threshold
     period: Interval
     triggered_at: str
+    feature: (
+        Annotated[str, Meta(description="Of a feature's alert, which has the next fields, too.")]
+        | msgspec.UnsetType
+    ) = msgspec.UNSET
+    used: str | msgspec.UnsetType = msgspec.UNSET
+    included: str | msgspec.UnsetType | None = msgspec.UNSET
+    left: str | msgspec.UnsetType | None = msgspec.UNSET
 
 
 class Alerts(msgspec.Struct, frozen=True):

@@ -7,19 +7,33 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from tallymark import Allowance, AlreadyExistsError, Draw, Feature, GrantState, InvalidRequestError
+from tallymark import (
+    Allowance,
+    AlreadyExistsError,
+    Draw,
+    Feature,
+    GrantState,
+    InvalidRequestError,
+)
 from tallymark_api import limits, values
 from tallymark_api.documents import Account
 from tallymark_api.routes import Answer, Call, Permit, Route, Surroundings, always, covered_metrics, nothing
-from tallymark_protocol.access import Right
+from tallymark_protocol.access import Right, covers_feature
 from tallymark_protocol.errors import NotFoundError
 from tallymark_protocol.features import grants_metric
 from tallymark_protocol.instants import rfc3339, to_ns
-from tallymark_protocol.model import Every
+from tallymark_protocol.model import Every, Limit
 
 _AMOUNT = Meta(
     description="In units. Null: as much as the account likes.",
     extra_json_schema={"type": ["number", "string", "null"]},
+)
+_LIMIT = Meta(
+    description="Once nothing is left, a hard limit (the default) says no, and a soft one goes on as overage."
+)
+_MAX_OVERAGE = Meta(
+    description="Of a soft limit, in each window, in units. Null: there is none.",
+    extra_json_schema=_AMOUNT.extra_json_schema,
 )
 
 
@@ -45,6 +59,8 @@ class AllowanceDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
 
     amount: Annotated[Any, _AMOUNT]
     every: Every | None = "month"
+    limit: Annotated[Limit, _LIMIT] | UnsetType = UNSET
+    max_overage: Annotated[Any, _MAX_OVERAGE] | UnsetType = UNSET
 
 
 class FeatureDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -55,6 +71,13 @@ class FeatureDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, k
     default: AllowanceDocument | None = None
     time_zone: str = "UTC"
     description: str = ""
+    alert_at_percent: (
+        Annotated[list[int], Meta(description="Of an account's recurring grants.")] | UnsetType
+    ) = UNSET
+    alert_below: (
+        Annotated[list[Annotated[Any, _AMOUNT]], Meta(description="Amounts that an account has left.")]
+        | UnsetType
+    ) = UNSET
 
 
 class FeatureDocuments(msgspec.Struct, frozen=True):
@@ -73,6 +96,8 @@ class NewGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
     every: Every | None = None
     starts_at: Annotated[str, Meta(description="RFC 3339. Default: now.")] | None = None
     expires_at: Annotated[str, Meta(description="RFC 3339. Default: never.")] | None = None
+    limit: Annotated[Limit, _LIMIT] = "hard"
+    max_overage: Annotated[Any, _MAX_OVERAGE] = None
 
 
 class ChangedGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -83,6 +108,8 @@ class ChangedGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     id: str
     amount: Annotated[Any, _AMOUNT] | UnsetType = UNSET
     expires_at: Annotated[str | None, Meta(description="RFC 3339. Null: never.")] | UnsetType = UNSET
+    limit: Annotated[Limit, _LIMIT] | None = None
+    max_overage: Annotated[Any, _MAX_OVERAGE] = None
 
 
 class GrantMade(msgspec.Struct, frozen=True):
@@ -103,6 +130,8 @@ class GrantDocument(msgspec.Struct, frozen=True, kw_only=True):
     starts_at: str
     expires_at: str | None
     resets_at: str | None
+    limit: Limit
+    max_overage: str | None
 
 
 class GrantDocuments(msgspec.Struct, frozen=True):
@@ -123,10 +152,12 @@ class EntitlementDocument(msgspec.Struct, frozen=True, kw_only=True):
     overage: Annotated[str, Meta(description="Usage for which no grant had anything left.")]
     resets_at: Annotated[str | None, Meta(description="When some amount is there anew; null: never.")]
     as_of: str
+    limit: Limit
+    max_overage: str | None
 
 
 class EntitlementParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The query parameters of `/v1/entitlements` and `/v1/grants`."""
+    """The query parameters of `/v1/entitlements`, `/v1/grants` and `/v1/refusals`."""
 
     account: str
     feature: str
@@ -149,7 +180,6 @@ async def create_feature(around: Surroundings, call: Call) -> Answer:
 
 async def list_features(around: Surroundings, call: Call) -> Answer:
     """Return the features that the caller's key covers."""
-    covered = call.grants.metrics
     found = await around.client.features.list(timeout=limits.CALL_SECONDS)
     return Answer(
         200,
@@ -157,7 +187,7 @@ async def list_features(around: Surroundings, call: Call) -> Answer:
             [
                 await _document_of(around, feature)
                 for feature in found
-                if covered is None or grants_metric(feature.code) in covered
+                if covers_feature(call.grants, feature.code)
             ]
         ),
     )
@@ -193,28 +223,38 @@ def _as(kind: type[D], draw: Draw | DrawDocument) -> D:
 
 
 async def _feature_of(around: Surroundings, document: FeatureDocument) -> Feature:
-    default = document.default
-    decimals = None if default is None else await _decimals_of_draws(around, document)
+    default, allowance = document.default, None
+    decimals = await _decimals_of_draws(around, document)
+    if default is not None:
+        most = None if default.max_overage is UNSET else _amount(default.max_overage, decimals)
+        allowance = Allowance(_amount(default.amount, decimals), default.every, default.limit or "hard", most)
     return Feature(
         code=document.code,
         draws=[_as(Draw, draw) for draw in document.draws],
-        default=None if default is None else Allowance(_amount(default.amount, decimals), default.every),
+        default=allowance,
         time_zone=document.time_zone,
         description=document.description,
+        alert_at_percent=document.alert_at_percent or [],
+        alert_below=[_amount(mark, decimals) or 0 for mark in document.alert_below or []],
     )
 
 
 async def _document_of(around: Surroundings, feature: Feature) -> FeatureDocument:
-    default = feature.default
-    decimals = None if default is None else await _decimals_of_draws(around, feature)
+    default, allowance = feature.default, None
+    decimals = await _decimals_of_draws(around, feature)
+    if default is not None:
+        allowance = AllowanceDocument(values.shown_amount(default.amount, decimals), default.every)
+        if default.limit == "soft":
+            most = values.shown_amount(default.max_overage, decimals)
+            allowance = msgspec.structs.replace(allowance, limit="soft", max_overage=most)
     return FeatureDocument(
         code=feature.code,
         draws=[_as(DrawDocument, draw) for draw in feature.draws],
-        default=None
-        if default is None
-        else AllowanceDocument(values.shown_amount(default.amount, decimals), default.every),
+        default=allowance,
         time_zone=feature.time_zone,
         description=feature.description,
+        alert_at_percent=feature.alert_at_percent or UNSET,
+        alert_below=[values.shown(mark, decimals) for mark in feature.alert_below] or UNSET,
     )
 
 
@@ -242,6 +282,8 @@ async def create_grant(around: Surroundings, call: Call) -> Answer:
         id=wanted.id,
         every=wanted.every,
         starts_at=wanted.starts_at,
+        limit=wanted.limit,
+        max_overage=_amount(wanted.max_overage, decimals),
         expires_at=wanted.expires_at,
         timeout=limits.CALL_SECONDS,
     )
@@ -259,6 +301,8 @@ async def change_grant(around: Surroundings, call: Call) -> Answer:
         wanted.feature,
         wanted.id,
         amount=amount,
+        limit=wanted.limit,
+        max_overage=_amount(wanted.max_overage, decimals),
         expires_at=wanted.expires_at,
         timeout=limits.CALL_SECONDS,
     )
@@ -285,6 +329,8 @@ def _grant_document(grant: GrantState, decimals: int | None) -> GrantDocument:
         starts_at=rfc3339(to_ns(grant.starts_at)),
         expires_at=values.shown_instant(grant.expires_at),
         resets_at=values.shown_instant(grant.resets_at),
+        limit=grant.limit,
+        max_overage=values.shown_amount(grant.max_overage, decimals),
     )
 
 
@@ -306,6 +352,8 @@ async def get_entitlement(around: Surroundings, call: Call) -> Answer:
             overage=values.shown(found.overage, decimals),
             resets_at=values.shown_instant(found.resets_at),
             as_of=rfc3339(to_ns(found.as_of)),
+            limit=found.limit,
+            max_overage=values.shown_amount(found.max_overage, decimals),
         ),
     )
 
@@ -345,6 +393,8 @@ def _feature(call: Call) -> list[str]:
 
 _USERS = (Right.INGEST, Right.READ, Right.MANAGE)
 _DEFINING = Permit((Right.MANAGE,), metrics=_feature)
+CUSTOMERS_READING = Permit((Right.READ,), _account, _grants, for_customers=True)
+READING = Permit((Right.READ,), _account, _grants)
 _CREDITING = Permit((Right.CREDIT,), _account, _grants)
 ROUTES = [
     Route(
@@ -397,7 +447,7 @@ ROUTES = [
         "List an account's grants",
         list_grants,
         {200: GrantDocuments},
-        Permit((Right.READ,), _account, _grants),
+        READING,
         EntitlementParams,
         is_short=always,
     ),
@@ -429,7 +479,7 @@ ROUTES = [
         "Read what an account may use",
         get_entitlement,
         {200: EntitlementDocument},
-        Permit((Right.READ,), _account, _grants, for_customers=True),
+        CUSTOMERS_READING,
         EntitlementParams,
         is_short=always,
     ),

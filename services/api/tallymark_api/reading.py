@@ -115,6 +115,12 @@ async def list_alerts(around: Surroundings, call: Call) -> Answer:
 def alert_out(alert: Alert, decimals: dict[str, int | None]) -> AlertOut:
     """Return an alert as documents have it."""
     places = decimals.get(alert.metric_code)
+    of_feature: dict[str, Any] = {}
+    if alert.feature is not None:
+        amounts = {"used": alert.used, "included": alert.included, "left": alert.left}
+        of_feature = {"feature": alert.feature} | {
+            name: values.shown_amount(amount, places) for name, amount in amounts.items()
+        }
     return AlertOut(
         id=alert.id,
         account=alert.account,
@@ -124,6 +130,7 @@ def alert_out(alert: Alert, decimals: dict[str, int | None]) -> AlertOut:
         value=values.shown(alert.value_at_cross, places),
         period=interval(alert.period),
         triggered_at=rfc3339(to_ns(alert.triggered_at)),
+        **of_feature,
     )
 
 

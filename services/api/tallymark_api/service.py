@@ -26,6 +26,7 @@ from aiohttp import web
 from tallymark import AsyncClient
 from tallymark_api import (
     asking,
+    books_routes,
     cluster_routes,
     correction_routes,
     defining,
@@ -79,6 +80,7 @@ ROUTES: Final[list[Route]] = [
     *load_routes.ROUTES,
     *correction_routes.ROUTES,
     *entitling.ROUTES,
+    *books_routes.ROUTES,
     *taking.ROUTES,
     *webhook_routes.ROUTES,
     *sender_routes.ROUTES,

@@ -43,6 +43,7 @@ class TakeAnswer(msgspec.Struct, frozen=True, kw_only=True):
     reason: Annotated[
         str | None, Meta(description="`limit_reached`, or `no_feature`: the metric draws on none.")
     ]
+    over: Annotated[str, Meta(description="The account's overage in the present window, after this request.")]
 
 
 class NewReservation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -94,6 +95,7 @@ async def take(around: Surroundings, call: Call) -> Answer:
             left=values.shown_amount(found.left, decimals),
             resets_at=values.shown_instant(found.resets_at),
             reason=None if found.reason is None else found.reason.name.lower(),
+            over=values.shown(found.over, decimals),
         ),
     )
 

@@ -31,6 +31,7 @@ REQUESTS = [
         "/v1/features/plan",
         {"code": "plan", "draws": [{"metric": "gb"}], "description": "A"},
     ),
+    ("PUT /v1/billing", "", {"account": "globex", "day": 17, "time_zone": "UTC", "since": "2026-01-17"}),
     ("POST /v1/grants", "", {"account": "acme", "feature": "plan", "id": "trial", "amount": 1000}),
     ("PUT /v1/grants", "", {"account": "acme", "feature": "plan", "id": "trial", "amount": 900}),
     ("POST /v1/events", "", [{"account": "acme", "metric": "gb", "value": 3, "id": one} for one in "abc"]),

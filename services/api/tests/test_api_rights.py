@@ -146,6 +146,20 @@ RULES = {
     "GET /v1/entitlements": Rule(
         "r", "amc", "?account=acme&feature=plan", None, lambda c: c.entitlement("acme", "plan")
     ),
+    "GET /v1/feature-usage": Rule(
+        "r", "amc", "?account=acme&feature=plan", None, lambda c: c.feature_usage("acme", "plan", "current")
+    ),
+    "GET /v1/refusals": Rule(
+        "r", "am", "?account=acme&feature=plan", None, lambda c: c.refusals("acme", "plan")
+    ),
+    "GET /v1/billing": Rule("rc", "amMc", "?account=acme", None, lambda c: c.accounts.billing("acme")),
+    "PUT /v1/billing": Rule(
+        "c",
+        "a",
+        "",
+        {"account": "acme", "day": 1, "time_zone": "Nowhere"},
+        lambda c: c.accounts.set_billing("acme", day=1, time_zone="Nowhere"),
+    ),
     "POST /v1/take": Rule("i", "am", "", {"account": "acme", "metric": "gb"}, lambda c: c.take("acme", "gb")),
     "POST /v1/reservations": Rule(
         "i", "am", "", OF_PLAN | {"amount": 1}, lambda c: c.hold("acme", "plan", 1, id="1")

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from tallymark_framing.identity import identity_of
 from tallymark_ingest.account_names import ACCOUNT_CALLS, AccountNames
+from tallymark_ingest.books_calls import BooksCalls
 from tallymark_ingest.cluster_admin import ClusterAdmin
 from tallymark_ingest.feature_admin import FEATURE_CALLS, FeatureAdmin
 from tallymark_ingest.gateway import Gateway
@@ -18,16 +19,16 @@ from tallymark_ingest.key_admin import KEY_CALLS, KeyAdmin
 from tallymark_ingest.load_admin import LOAD_CALLS, LoadAdmin
 from tallymark_ingest.metrics_admin import MetricsAdmin
 from tallymark_ingest.withdrawing import withdraw
-from tallymark_protocol.access import EVERYTHING, Grants, hide_others
+from tallymark_protocol.access import EVERYTHING, Grants, covers_feature, hide_others
 from tallymark_protocol.errors import (
     InvalidRequestError,
     TallymarkError,
     UnavailableError,
 )
-from tallymark_protocol.features import grants_metric
 from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import (
     BeginsResult,
+    BooksCall,
     Call,
     ClusterDrain,
     ClusterEndRestore,
@@ -55,6 +56,7 @@ from tallymark_protocol.messages import (
     QuerySums,
     QueryTop,
     QueryTotals,
+    RefusalsResult,
     SourcesKnown,
     StoreEntitlement,
     StoreMetric,
@@ -104,6 +106,7 @@ class GatewayCalls:
         self._features = FeatureAdmin(coordinator)
         self._loads = LoadAdmin(coordinator, clock, rng)
         self._accounts = AccountNames(config.partition_count, self._ask_leader)
+        self._books = BooksCalls(coordinator, clock, config.partition_count, self._ask_leader)
         self._access = guard.access
         self._keys = KeyAdmin(
             coordinator,
@@ -163,6 +166,12 @@ class GatewayCalls:
             partition = partition_of(call.account_id, self._partition_count)
             question = StoreEntitlement(partition, call.account_id, call.feature)
             return await self._ask_leader(partition, question, EntitlementResult)
+        if isinstance(call, BooksCall):
+            found = await self._books.answer(call)
+            is_hidden = isinstance(found, RefusalsResult) and not covers_feature(
+                self._grants(connection), found.feature
+            )
+            return RefusalsResult() if is_hidden else found
         if isinstance(call, KEY_CALLS):
             caller = connection.caller or ANYBODY
             issuer = call.issuer if isinstance(call, KeyToken) and caller.is_node else caller.digest
@@ -253,12 +262,10 @@ class GatewayCalls:
 
     def _shown_features(self, connection: ServerConnection, result: FeaturesResult) -> FeaturesResult:
         """Return of an answer the features that the caller's key covers."""
-        covered = self._grants(connection).metrics
-        if covered is None:
-            return result
+        grants = self._grants(connection)
         return FeaturesResult(
-            [feature for feature in result.features if grants_metric(feature.code) in covered],
-            {code: found for code, found in result.found.items() if grants_metric(code) in covered},
+            [feature for feature in result.features if covers_feature(grants, feature.code)],
+            {code: found for code, found in result.found.items() if covers_feature(grants, code)},
         )
 
     async def _ask_leader(self, partition: int, question: Call, kind: type[T]) -> T:

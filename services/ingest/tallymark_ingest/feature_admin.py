@@ -1,6 +1,7 @@
 """Creating, changing, listing and deleting features: transactions on the coordinator's keys `features/<code>`.
 
-A feature comes with the metric whose events are its grants. One transaction creates both, so they have one uid.
+A feature comes with the metric whose events are its grants. One transaction creates both, so they have one uid. The
+metrics of its books need uids of their own, so each is created beforehand.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from tallymark_ingest.node_releases import check_nodes
+from tallymark_ingest.node_releases import ALL_ROLES, OlderReleaseError, check_nodes
 from tallymark_protocol import limits
 from tallymark_protocol.errors import (
     AlreadyExistsError,
@@ -21,11 +22,14 @@ from tallymark_protocol.errors import (
 )
 from tallymark_protocol.features import (
     FeatureRecord,
+    books_schemas,
     check_draws,
     check_feature,
     encode_feature,
     grants_metric,
     grants_schema,
+    own_metrics,
+    without_books,
     without_prices,
 )
 from tallymark_protocol.messages import (
@@ -52,6 +56,7 @@ from tallymark_runtime.cluster_records import (
     units_key,
 )
 from tallymark_runtime.coordinator.port import (
+    Compare,
     Coordinator,
     Delete,
     Get,
@@ -86,9 +91,7 @@ class FeatureAdmin:
             case FeatureCreate():
                 return FeaturesResult([await self.create(call.feature)])
             case FeatureUpdate():
-                return FeaturesResult(
-                    [await self.update(call.feature, call.found, knows_prices=call.knows_prices)]
-                )
+                return FeaturesResult([await self.update(call.feature, call.found, call)])
             case FeatureDelete():
                 return FeaturesResult([_readable(await self.delete(call.code, call.found), call)])
             case FeatureList():
@@ -122,16 +125,19 @@ class FeatureAdmin:
                 )
             await check_nodes(self._coordinator, lambda node: node.knows_features, "doesn't know features")
             metrics, decimals = await self._metrics(feature)
+            books = await self._books(feature, decimals, absent(key))
+            if books is None:
+                continue
             read = await read_base(self._coordinator)
             schema = grants_schema(feature, decimals)
-            record = FeatureRecord(read.base, 1, feature, [metric_of(item).uid for item in metrics], zone)
+            record = FeatureRecord(read.base, 1, feature, _uids(metrics), zone, books=_pair(books))
             change: list[Operation] = [
                 Put(key, encode_feature(record)),
                 Put(holder, encode_record(make_record(read.base, schema))),
             ]
             if decimals is not None:
                 change.append(Put(units_key(schema.code), msgspec.msgpack.encode(Units(decimals))))
-            conditions = [absent(key), absent(holder), read.condition, *map(unchanged, metrics)]
+            conditions = [absent(key), absent(holder), read.condition, *map(unchanged, [*metrics, *books])]
             result = await self._coordinator.txn(conditions, change, [Get(holder)])
             if result.succeeded:
                 self.revision = result.revision
@@ -144,9 +150,11 @@ class FeatureAdmin:
         raise _contended(feature.code)
 
     async def update(
-        self, feature: Feature, found: Found | None = None, *, knows_prices: bool = True
+        self, feature: Feature, found: Found | None = None, caller: FeatureUpdate | None = None
     ) -> Feature:
         """Change a feature. Events from then on use it up by the new rates, and the default allowance changes at once.
+
+        A feature without books gets them, even if nothing else changes. `caller` says what the client's release knows.
 
         Raises as `create`, NotFoundError where there is no feature with this code, and UnavailableError (CHANGED) where it has another
         version than `found`.
@@ -155,12 +163,12 @@ class FeatureAdmin:
         for _ in range(_ATTEMPTS_MAX):
             item = await self._find(feature.code)
             old = feature_of(item)
-            if old.feature == feature:
+            if old.feature == feature and (old.books is not None or not await self._can_have_books(feature)):
                 return feature
             check_found(found, old.uid, old.version, f"the feature {feature.code!r}")
-            if old.feature.has_prices and not knows_prices:
+            if caller is not None and _readable(old.feature, caller) != old.feature:
                 raise InvalidRequestError(
-                    f"the feature {feature.code!r} has rates by a dimension, which this client's release would drop: update the client",
+                    f"the feature {feature.code!r} has rates by a dimension, alerts or a soft limit, which this client's release would drop: update the client",
                     code=ErrorCode.INVALID_SCHEMA,
                 )
             if old.feature.time_zone != feature.time_zone:
@@ -183,15 +191,15 @@ class FeatureAdmin:
                     "the metrics have other decimals than the grants that accounts have",
                     code=ErrorCode.INVALID_SCHEMA,
                 )
+            books = () if old.books else await self._books(feature, decimals, unchanged(item))
+            if books is None:
+                continue
+            base = old.uid - item.create_revision
             record = FeatureRecord(
-                old.uid - item.create_revision,
-                old.version + 1,
-                feature,
-                [metric_of(metric).uid for metric in metrics],
-                old.zone,
+                base, old.version + 1, feature, _uids(metrics), old.zone, books=old.books or _pair(books)
             )
             result = await self._coordinator.txn(
-                [unchanged(item), *map(unchanged, metrics)], [Put(item.key, encode_feature(record))]
+                [*map(unchanged, [item, *metrics, *books])], [Put(item.key, encode_feature(record))]
             )
             if result.succeeded:
                 self.revision = result.revision
@@ -199,7 +207,7 @@ class FeatureAdmin:
         raise _contended(feature.code)
 
     async def delete(self, code: str, found: Found | None = None) -> Feature:
-        """Delete a feature with its grants, and return it as it was; with `found`, only the one with this uid.
+        """Delete a feature with its grants and its books, and return it as it was; with `found`, only the one with this uid.
 
         The events that made the grants stay.
         """
@@ -207,14 +215,61 @@ class FeatureAdmin:
             item = await self._find(code)
             if found is not None and found.uid != feature_of(item).uid:
                 raise created_anew(f"the feature {code!r}")
-            holder = grants_metric(code)
-            result = await self._coordinator.txn(
-                [unchanged(item)], [Delete(item.key), Delete(metric_key(holder)), Delete(units_key(holder))]
-            )
+            own = [key_of(metric) for metric in own_metrics(code) for key_of in (metric_key, units_key)]
+            result = await self._coordinator.txn([unchanged(item)], [*map(Delete, [item.key, *own])])
             if result.succeeded:
                 self.revision = result.revision
                 return feature_of(item).feature
         raise _contended(code)
+
+    async def _can_have_books(self, feature: Feature) -> bool:
+        """Return whether a feature gets books.
+
+        Raises:
+            UnavailableError: the feature needs books, and some node doesn't know them.
+        """
+        try:
+            await check_nodes(
+                self._coordinator,
+                lambda node: node.knows_plans,
+                "knows no soft limits and no alerts of features",
+                ALL_ROLES,
+            )
+        except OlderReleaseError:
+            if feature.needs_books:
+                raise
+            return False
+        return bool(feature.draws)
+
+    async def _books(
+        self, feature: Feature, decimals: int | None, condition: Compare
+    ) -> Sequence[KeyValue] | None:
+        """Create the metrics of a feature's books, if it can have some, and return them; None: another change has interfered.
+
+        An attempt that was cut off may have left such a metric, which has no event. `condition` holds while the feature has no books.
+        """
+        if not await self._can_have_books(feature):
+            return ()
+        found = []
+        for schema in books_schemas(feature, decimals):
+            key, units = metric_key(schema.code), units_key(schema.code)
+            left = await self._coordinator.get(key)
+            if left is not None and metric_of(left).schema.time_zone != schema.time_zone:
+                await self._coordinator.txn([condition, unchanged(left)], [Delete(key)])
+                return None
+            read = await read_base(self._coordinator)
+            change: list[Operation] = [
+                Put(key, encode_record(make_record(read.base, schema)) if left is None else left.value),
+                Delete(units) if decimals is None else Put(units, msgspec.msgpack.encode(Units(decimals))),
+            ]
+            result = await self._coordinator.txn(
+                [condition, read.condition, absent(key) if left is None else unchanged(left)], change
+            )
+            made = await self._coordinator.get(key)
+            if not result.succeeded or made is None or made.mod_revision != result.revision:
+                return None
+            found.append(made)
+        return found
 
     async def _find(self, code: str) -> KeyValue:
         item = await self._coordinator.get(feature_key(code))
@@ -266,11 +321,11 @@ async def check_not_drawn(coordinator: Coordinator, code: str) -> None:
     """Refuse to delete a metric that a feature needs, or to change what its events use up.
 
     Raises:
-        InvalidRequestError: it draws on a feature, or has a feature's grants.
+        InvalidRequestError: it draws on a feature, or has a feature's grants or books.
     """
     for item in (await coordinator.range(FEATURES)).items:
         feature = feature_of(item).feature
-        if code == grants_metric(feature.code) or any(draw.metric == code for draw in feature.draws):
+        if code in own_metrics(feature.code) or any(draw.metric == code for draw in feature.draws):
             raise InvalidRequestError(
                 f"the feature {feature.code!r} needs the metric {code!r}: change or delete the feature first",
                 code=ErrorCode.INVALID_SCHEMA,
@@ -278,7 +333,17 @@ async def check_not_drawn(coordinator: Coordinator, code: str) -> None:
             )
 
 
-def _readable(feature: Feature, call: FeatureList | FeatureDelete) -> Feature:
+def _uids(metrics: Sequence[KeyValue]) -> list[int]:
+    return [metric_of(item).uid for item in metrics]
+
+
+def _pair(books: Sequence[KeyValue]) -> tuple[int, int] | None:
+    return (metric_of(books[0]).uid, metric_of(books[1]).uid) if books else None
+
+
+def _readable(feature: Feature, call: FeatureList | FeatureUpdate | FeatureDelete) -> Feature:
+    """Return a feature as the caller's release can read it."""
+    feature = feature if call.knows_books else without_books(feature)
     return feature if call.knows_prices else without_prices(feature)
 
 

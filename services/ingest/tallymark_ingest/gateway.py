@@ -280,7 +280,7 @@ class Gateway(AppendSender):
                 self._done(append, now_ns)
                 return
         if append.kind == _TAKE:
-            self._take_rooms(append, appended.rooms)
+            self._take_rooms(append, appended)
         base = appended.base_offset
         for number, request in enumerate(append.requests):
             count = append.counts[number]
@@ -393,14 +393,16 @@ class Gateway(AppendSender):
         for position, reason, offset in outcome.exceptions:
             request.outcomes.append(EventOutcome(int(indexes[position]), reason, partition, offset))
 
-    def _take_rooms(self, append: Append, rooms: list[tuple[int, int]]) -> None:
+    def _take_rooms(self, append: Append, appended: Appended) -> None:
         """Add what each event has left to the receipts of its request."""
         start = 0
         for number, (request, count) in enumerate(zip(append.requests, append.counts, strict=True)):
             if append.partition in request.left:
                 indexes = append.positions(number).tolist()
-                found = zip(indexes, rooms[start : start + count], strict=False)
-                request.rooms += [Room(index, left, resets_ns) for index, (left, resets_ns) in found]
+                found = enumerate(zip(indexes, appended.rooms[start : start + count], strict=False), start)
+                request.rooms += [
+                    Room(index, *room, appended.overs.get(at, 0)) for at, (index, room) in found
+                ]
             start += count
 
     def _fail_all(self, append: Append, error: WireError, *, not_stored: bool) -> None:

@@ -31,6 +31,7 @@ from tallymark_protocol.errors import (
     NotFoundError,
     UnavailableError,
 )
+from tallymark_protocol.features import OVERAGE_PREFIX, check_not_of_books
 from tallymark_protocol.loads import is_part
 from tallymark_protocol.messages import (
     Found,
@@ -119,6 +120,13 @@ def _whole(item: KeyValue, extras: Mapping[bytes, KeyValue]) -> rules.MetricReco
     return msgspec.structs.replace(record, schema=schema)
 
 
+def _check_update_of_books(old: MetricSchema, new: MetricSchema) -> None:
+    """Refuse to change a metric of a feature's books, but for its description and the thresholds of overage."""
+    thresholds = new.thresholds if new.code.startswith(OVERAGE_PREFIX) else old.thresholds
+    if msgspec.structs.replace(old, description=new.description, thresholds=thresholds) != new:
+        check_not_of_books(new.code, "can't change, but for the description and for thresholds of overage")
+
+
 def _is_same(one: MetricSchema, other: MetricSchema) -> bool:
     return (
         one.decimals == other.decimals
@@ -178,6 +186,8 @@ class MetricsAdmin:
         """
         schema = _without_empty_source(schema)
         record = rules.make_record(0, schema)
+        check_not_of_books(schema.code, "are created with the feature")
+        await self._check_retiring(schema)
         if covered is not None and await self._coordinator.get(metric_key(schema.code)) is None:
             check_source(covered, schema.source, None)
         version = data_version()
@@ -245,6 +255,8 @@ class MetricsAdmin:
             check_found(found, old.uid, old.version, f"the metric {schema.code!r}")
             check_source(covered, schema.source, old.schema.source)
             record = rules.update_record(old, schema)
+            _check_update_of_books(old.schema, schema)
+            await self._check_retiring(schema)
             counted = await self._counted(schema)
             stored = _stored(record, old.uid - item.create_revision)
             change = [Put(key, stored), *_extras(schema), *_touch(counted)]
@@ -273,6 +285,13 @@ class MetricsAdmin:
                 self._changed(result.revision, is_source=old.schema.source != schema.source)
                 return record
         raise _contended(schema.code)
+
+    async def _check_retiring(self, schema: MetricSchema) -> None:
+        """Refuse retired thresholds while some node couldn't read them. Raises UnavailableError."""
+        if schema.has_retired_thresholds:
+            await check_nodes(
+                self._coordinator, lambda node: node.knows_plans, "retires no threshold", ALL_ROLES
+            )
 
     async def _seal_parts(self, schema: MetricSchema) -> list[Operation]:
         """Return the changes with which a metric's loads are sealed like the metric, which has got a grace time.
@@ -375,6 +394,7 @@ class MetricsAdmin:
         if schema.source is None or not schema.source.metric:
             return ()
         code = schema.source.metric
+        check_not_of_books(code, "count for no other metric")
         item = await self._find(code)
         beside = await self._coordinator.txn([], [Get(units_key(code)), Get(sources_key(code))])
         counted = _whole(item, _by_key(*beside.results)).schema

@@ -12,6 +12,10 @@ from tallymark_runtime.coordinator.port import Coordinator
 ALL_ROLES: Final = ("ingest", "store", "query", "alerts")
 
 
+class OlderReleaseError(UnavailableError):
+    """A node runs a release that lacks something."""
+
+
 async def check_nodes(
     coordinator: Coordinator,
     knows: Callable[[Node], bool],
@@ -21,12 +25,12 @@ async def check_nodes(
     """Check that every node of some roles knows something.
 
     Raises:
-        UnavailableError: a node doesn't; `otherwise` says what its release does.
+        OlderReleaseError: a node doesn't; `otherwise` says what its release does.
     """
     for role in roles:
         for registered in (await coordinator.range(node_key(role, ""))).items:
             node = decode_value(Node, registered)
             if not knows(node):
-                raise UnavailableError(
+                raise OlderReleaseError(
                     f"the node {node.node_id!r} runs a release that {otherwise}: go on with the upgrade"
                 )

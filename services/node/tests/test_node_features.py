@@ -351,7 +351,7 @@ def test_all_of_it_over_http(client, api):
         assert (status, found["allowed"], found["left"]) == (200, True, "7.75")
     found = api("POST", "/v1/take", event | {"id": "r2", "value": 8})[1]
     assert found.pop("resets_at")
-    assert found == {"allowed": False, "left": "7.75", "reason": "limit_reached"}
+    assert found == {"allowed": False, "left": "7.75", "reason": "limit_reached", "over": "0"}
     hold = {"account": "web", "feature": "budget", "id": "job", "amount": 5}
     found = api("POST", "/v1/reservations", hold)[1]
     assert (found["allowed"], found["left"]) == (True, "2.75")

@@ -43,6 +43,7 @@ from tallymark_protocol.messages import (
     StoreTotals,
     TotalsResult,
 )
+from tallymark_protocol.period_names import OWN_KINDS
 from tallymark_protocol.periods import Period, PeriodSpec, buckets, resolve
 from tallymark_protocol.schema import MetricRecord
 from tallymark_protocol.zones import TIME_END_NS, transitions
@@ -76,7 +77,17 @@ def totals(
     """Return the one store request for an account's usage, breakdown or series, and the bounds it covers."""
     partition = partition_of(request.account_id, partition_count)
     question, period = _question(request, request.account_id, partition, record, now_ns)
-    return msgspec.structs.replace(question, by_part=request.by_part), period
+    named = (
+        request.period
+        if isinstance(request.period, PeriodSpec) and request.period.kind in OWN_KINDS
+        else None
+    )
+    return msgspec.structs.replace(question, by_part=request.by_part, named=named), period
+
+
+def in_own_period(request: QueryTotals, start_ns: int, end_ns: int, zone: str) -> QueryTotals:
+    """Return a question for a billing period as one for the account's own month, with the days of the account's zone."""
+    return msgspec.structs.replace(request, period=Period(start_ns, end_ns), zone=request.zone or zone)
 
 
 def _question(

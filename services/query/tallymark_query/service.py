@@ -212,6 +212,7 @@ class QueryService(HandlerBase):
                         return plan.realtime_result(asked.partition, record, realtime)
                     call = _at_leader(call)
             case QueryTotals():
+                zone = call.zone
                 while True:
                     record = await self._metric(call.metric_code)
                     question, period = plan.totals(call, record, self._clock.now_ns(), count)
@@ -220,9 +221,12 @@ class QueryService(HandlerBase):
                             question, period, record, TotalsResult([], 0, question.partition)
                         )
                     answer = await self._asking.ask(question.partition, question, TotalsResult)
-                    if await self._is_same_metric(record, [answer]):
-                        return _cut_by(call.zone, plan.totals_result(question, period, record, answer))
-                    call = _at_leader(call)
+                    if not await self._is_same_metric(record, [answer]):
+                        call = _at_leader(call)
+                    elif answer.own_period is not None:
+                        call = plan.in_own_period(call, *answer.own_period)
+                    else:
+                        return _cut_by(zone, plan.totals_result(question, period, record, answer))
             case QueryTop():
                 while True:
                     record = await self._metric(call.metric_code)

@@ -127,6 +127,7 @@ def compose(
             knows_features=True,
             knows_sources_first=True,
             knows_prices=True,
+            knows_plans=True,
         ),
         sources=definitions.sources,
         lease=lease,

@@ -21,7 +21,7 @@ from tallymark_protocol.errors import (
 from tallymark_protocol.features import EVERY, EVERY_DEFAULT, UNLIMITED
 from tallymark_protocol.instants import from_ns
 from tallymark_protocol.messages import EntitlementResult, GrantBalance
-from tallymark_protocol.model import EventId, Every
+from tallymark_protocol.model import EventId, Every, Limit
 from tallymark_protocol.zones import TIME_END_NS
 
 NO_ROOM = frozenset({Reason.LIMIT_REACHED, Reason.NO_FEATURE})
@@ -40,6 +40,8 @@ class Entitlement(msgspec.Struct, frozen=True, kw_only=True):
     overage: int  # usage in these windows for which no grant had anything left
     resets_at: dt.datetime | None  # when some amount is there anew; None: never
     as_of: dt.datetime
+    limit: Limit = "hard"  # soft if some grant in force is
+    max_overage: int | None = None  # of a soft limit, in these windows; None: there is no highest overage
 
     def __bool__(self) -> bool:
         return self.allowed
@@ -57,6 +59,7 @@ class Taken(msgspec.Struct, frozen=True, kw_only=True):
     reason: Reason | None  # why the event was refused
     message: str = ""  # the same for people
     is_certain: bool = True  # False: there was no answer, and `allowed` is what the caller chose for that
+    over: int = 0  # the account's overage in the present window, after the event
 
     def __bool__(self) -> bool:
         return self.allowed
@@ -74,6 +77,8 @@ class GrantState(msgspec.Struct, frozen=True, kw_only=True):
     starts_at: dt.datetime
     expires_at: dt.datetime | None
     resets_at: dt.datetime | None
+    limit: Limit = "hard"
+    max_overage: int | None = None
 
     @classmethod
     def of(cls, balance: GrantBalance, now_ns: int, event: StoredEvent | None) -> GrantState:
@@ -90,6 +95,8 @@ class GrantState(msgspec.Struct, frozen=True, kw_only=True):
             resets_at=_instant(balance.window_end_ns)
             if balance.every and balance.window_end_ns < balance.expires_ns
             else None,
+            limit="soft" if balance.overage_max else "hard",
+            max_overage=balance.overage_max if balance.overage_max > 0 else None,
         )
 
 
@@ -100,19 +107,25 @@ def entitlement_of(found: EntitlementResult) -> Entitlement:
     parts = [_left(one) for one in in_force]
     left = None if None in parts else max(sum(filter(None, parts)) - found.held, 0)
     ends = [one.window_end_ns for one in in_force if one.every and one.window_end_ns < one.expires_ns]
+    overage = sum(int128.from_bytes(one.beyond) for one in in_force)
+    maxima = [one.overage_max for one in in_force]
+    most = None if UNLIMITED in maxima else sum(maxima)
+    has_room = left is None or most is None or sum(filter(None, parts)) + max(most - overage, 0) > found.held
     return Entitlement(
-        allowed=bool(in_force) and left != 0,
+        allowed=bool(in_force) and has_room,
         left=left,
         used=sum(int128.from_bytes(one.used) for one in in_force),
         held=found.held,
-        overage=sum(int128.from_bytes(one.beyond) for one in in_force),
+        overage=overage,
         resets_at=from_ns(min(ends)) if ends else None,
         as_of=from_ns(found.now_ns),
+        limit="soft" if any(maxima) else "hard",
+        max_overage=most or None,
     )
 
 
-def granted(receipt: Receipt, feature: str) -> bool:
-    """Return whether the event of a grant was stored now; False: it was before.
+def granted(receipt: Receipt, feature: str, *, names_limit: bool = False) -> bool:
+    """Return whether the event of a grant was stored now; False: it was before. `names_limit`: the event says whether the limit is soft.
 
     Raises:
         NotFoundError: there is no such feature, or no such grant to change.
@@ -134,6 +147,11 @@ def granted(receipt: Receipt, feature: str) -> bool:
         raise unknown_feature(feature)
     if reason is Reason.UNKNOWN_GRANT:
         raise NotFoundError(message)
+    if reason is Reason.INVALID_GRANT and names_limit:
+        message = (
+            f"the grant has ended before it begins, or the feature {feature!r} can't have soft limits: no metric draws on it, or an "
+            "older release has created it, so that it has to be updated once"
+        )
     raise InvalidRequestError(message)
 
 
@@ -155,6 +173,7 @@ def taken_of(receipt: Receipt) -> list[Taken]:
                 resets_at=None if room is None else _instant(room.resets_ns),
                 reason=None if reason is None else Reason(reason),
                 message=message,
+                over=0 if room is None else room.over,
             )
         )
     return found

@@ -7,13 +7,14 @@ import enum
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
-from typing import Final, Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 import msgspec
 
 from tallymark_framing.turns import listed
 from tallymark_protocol.aggregations import aggregation_of
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, Reason, RemoteProtocolError
+from tallymark_protocol.features import ALERTS_PREFIX, UNLIMITED
 from tallymark_protocol.identifiers import decode_event_id
 from tallymark_protocol.instants import coarse_unit, instant_of_argument, period_of_ns
 from tallymark_protocol.messages import (
@@ -28,7 +29,7 @@ from tallymark_protocol.messages import (
     Stats,
 )
 from tallymark_protocol.model import AggType, OperationType
-from tallymark_protocol.period_names import NEWER_KINDS
+from tallymark_protocol.period_names import NEWER_KINDS, PERIOD_NAMES, named_period
 from tallymark_protocol.periods import Period, PeriodSpec, from_ns, to_spec
 from tallymark_protocol.scale import in_units
 
@@ -172,6 +173,7 @@ class AccountTotal(msgspec.Struct, frozen=True, kw_only=True):
     account: str  # the name, or the number as text for an account without a name
     value: Totals
     group: dict[str, str | Other | None] = {}  # of `list_totals`, as in `BreakdownRow`
+    period: Period | None = None  # of `list_billed`: the account's month
 
 
 class Refused(msgspec.Struct, frozen=True, kw_only=True):
@@ -223,7 +225,7 @@ class StoredEvents(list[StoredEvent]):
 
 
 class Alert(msgspec.Struct, frozen=True, kw_only=True):
-    """A threshold crossing.
+    """A threshold crossing, or a mark of a feature that an account has reached.
 
     `id` is the same at every read: keep it to notice repeats. It is made of the partition, the event's offset, the
     threshold's place in the metric's list and the metric's uid.
@@ -243,6 +245,11 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     event_offset: int
     partition: int
     position: int  # in the partition's sequence of alerts
+    # The other fields are those of a feature's alert. Its `threshold_code` is such as "80%", or "below" with the mark as `threshold_value`.
+    feature: str | None = None
+    used: int | None = None  # of the recurring grants in force, with their overage
+    included: int | None = None  # by these grants; None: as much as the account likes
+    left: int | None = None  # of all grants in force
 
 
 class Alerts(list[Alert]):
@@ -406,6 +413,16 @@ def stored_event_of(record: EventRecord) -> StoredEvent:
 
 def alert_of(record: AlertRecord) -> Alert:
     """Read an alert from a message."""
+    of_feature: dict[str, Any] = {}
+    if record.standing is not None:
+        included, left = (None if amount == UNLIMITED else amount for amount in record.standing)
+        feature = record.metric_code.removeprefix(ALERTS_PREFIX)
+        of_feature = {
+            "feature": feature,
+            "used": wide(record.value_at_cross),
+            "included": included,
+            "left": left,
+        }
     return Alert(
         id=record.id,
         account_id=record.account_id,
@@ -421,6 +438,7 @@ def alert_of(record: AlertRecord) -> Alert:
         event_offset=record.event_offset,
         partition=record.partition,
         position=record.position,
+        **of_feature,
     )
 
 
@@ -465,6 +483,16 @@ def check_period_known(period: PeriodSpec | Period, refusal: InvalidRequestError
             "the time between two instants, each with its offset from UTC",
             code=ErrorCode.UNSUPPORTED_VERSION,
         ) from refusal
+
+
+def months_of_argument(period: PeriodLike | str) -> PeriodSpec:
+    """Return a period that stands for months of accounts; it may have a name, such as "last" or "2026-11"."""
+    named = named_period(period) if isinstance(period, str) else period_of_argument(period)
+    if named is None:
+        raise InvalidRequestError(
+            f"period {period!r:.40} must be one of {', '.join(PERIOD_NAMES)}, or a month such as 2026-11"
+        )
+    return named
 
 
 def period_of_argument(period: PeriodLike) -> PeriodSpec:

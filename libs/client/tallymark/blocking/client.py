@@ -12,11 +12,13 @@ import threading
 import weakref
 from collections.abc import Coroutine, Iterable, Iterator, Sequence
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
-from tallymark.answers.entitlements import Taken
+from tallymark.answers.books import FeatureUsage
+from tallymark.answers.entitlements import Entitlement, Taken
 from tallymark.answers.failures import IngestError
 from tallymark.answers.receipt import Receipt
+from tallymark.answers.results import PeriodLike
 from tallymark.blocking.alerts import BlockingAlerts
 from tallymark.blocking.deriving import BlockingCalls, blocking, iterating, like
 from tallymark.blocking.parts import (
@@ -30,6 +32,7 @@ from tallymark.blocking.parts import (
 )
 from tallymark.blocking.thread import LoopThread
 from tallymark.client import CLOSE_SECONDS, TIMEOUT_SECONDS, AsyncClient
+from tallymark.connections.account_numbers import Account
 from tallymark.connections.calling import closed
 from tallymark.connections.credentials import Tls
 from tallymark.history.corrections import Voided
@@ -183,7 +186,24 @@ class Client(BlockingCalls):
     grant = blocking(AsyncClient.grant)
     change_grant = blocking(AsyncClient.change_grant)
     grants = blocking(AsyncClient.grants)
-    entitlement = blocking(AsyncClient.entitlement)
+    if TYPE_CHECKING:  # a derived method keeps only one of several signatures
+
+        @overload
+        def entitlement(
+            self, account: Account, feature: str, *, period: None = None, timeout: float | None = None
+        ) -> Entitlement: ...
+        @overload
+        def entitlement(
+            self, account: Account, feature: str, *, period: PeriodLike | str, timeout: float | None = None
+        ) -> FeatureUsage: ...
+        def entitlement(self, *arguments: Any, **named: Any) -> Any:
+            """See `AsyncClient.entitlement`."""
+    else:
+        entitlement = blocking(AsyncClient.entitlement)
+    feature_usage = blocking(AsyncClient.feature_usage)
+    list_feature_usage = iterating(AsyncClient.list_feature_usage)
+    refusals = blocking(AsyncClient.refusals)
+    list_billed = iterating(AsyncClient.list_billed)
     take = blocking(AsyncClient.take)
     hold = blocking(AsyncClient.hold)
     settle = blocking(AsyncClient.settle)

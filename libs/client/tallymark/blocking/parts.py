@@ -59,6 +59,8 @@ class Accounts(Part):
     list = iterating(AsyncAccounts.list)
     page = blocking(AsyncAccounts.page)
     forget = blocking(AsyncAccounts.forget)
+    set_billing = blocking(AsyncAccounts.set_billing)
+    billing = blocking(AsyncAccounts.billing)
 
 
 class BlockingLoads(Part):

@@ -1,15 +1,28 @@
-"""The accounts of a cluster that have names: list them, and forget names."""
+"""The accounts of a cluster: their names, and their billing days."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+import datetime as dt
+from collections.abc import AsyncIterator, Sequence
 from typing import Any, Final
 
 import msgspec
 
-from tallymark.connections.account_numbers import explained
+from tallymark.answers.books import Billing, billing_of
+from tallymark.connections.account_numbers import Account, explained
+from tallymark.connections.calling import AsyncCalls
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
-from tallymark_protocol.messages import AccountForget, AccountList, AccountsResult, Message
+from tallymark_protocol.instants import Instant, instant_of_argument
+from tallymark_protocol.messages import (
+    AccountForget,
+    AccountList,
+    AccountsResult,
+    BillingGet,
+    BillingResult,
+    BillingSet,
+    Message,
+)
+from tallymark_protocol.period_names import check_billing_day, local_period
 
 _PAGE: Final = 1_000
 
@@ -22,16 +35,59 @@ class NamedAccount(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AsyncAccounts:
-    """The accounts with names: `client.accounts`. An account is there from its first event on.
+    """The accounts: `client.accounts`. An account with a name is listed from its first event on.
 
     Every call takes `timeout`, in seconds, and raises `UnavailableError` if the service couldn't answer within it.
     """
 
-    def __init__(
-        self, call: Callable[[Message, type[Any], float | None], Awaitable[Any]], numbers: dict[str, int]
-    ) -> None:
-        self._call = call
-        self._numbers = numbers  # of the names that the client knows
+    def __init__(self, client: AsyncCalls) -> None:
+        self._client = client
+        self._call = client._call
+        self._numbers = client._names.numbers  # of the names that the client knows
+
+    async def set_billing(
+        self,
+        account: Account,
+        *,
+        day: int,
+        time_zone: str,
+        since: dt.date | str | None = None,
+        timeout: float | None = None,
+    ) -> Billing:
+        """Give an account months of its own, which limits, the current and the last period, and exports go by.
+
+        An account's first billing day holds at once: its first month ends on that day. A change holds from the end of the running
+        month on. The same call again changes nothing.
+
+        Args:
+            account: its number or its name.
+            day: on which its months begin at 00:00, 1 to 31; in a shorter month the last day.
+            time_zone: an IANA name.
+            since: a date in that zone from which on the first billing day holds, in place of now. This moves months that are over,
+                so it is refused once the account has used a feature in them.
+            timeout: seconds, retries included.
+
+        Raises:
+            InvalidRequestError: there is no such day or zone, or the billing day can't hold from `since` on.
+        """
+        if not isinstance(time_zone, str):
+            raise InvalidRequestError(
+                f"time_zone is an IANA name such as 'Pacific/Auckland', not {time_zone!r:.40}"
+            )
+        terms = check_billing_day(day), time_zone, None if since is None else local_period(since, since)
+        number = await self._client.account_number(account, timeout=timeout, registers=True)
+        return billing_of(await self._call(BillingSet(number, *terms), BillingResult, timeout))
+
+    async def billing(
+        self, account: Account, *, at: Instant | None = None, timeout: float | None = None
+    ) -> Billing | None:
+        """Return an account's billing day and zone with its running month, or with the month of an instant; None where it has none."""
+        asked = BillingGet(
+            await self._client.account_number(account, timeout=timeout),
+            None if at is None else instant_of_argument(at),
+        )
+        found: BillingResult = await self._call(asked, BillingResult, timeout)
+        return billing_of(found) if found.day else None
 
     async def list(self, *, prefix: str = "", timeout: float | None = None) -> AsyncIterator[NamedAccount]:
         """Iterate over the accounts whose names begin with `prefix`, in the order of their names' bytes."""

@@ -47,7 +47,7 @@ class AsyncFeatures:
             raise
 
     async def update(self, feature: Feature, *, timeout: float | None = None) -> Feature:
-        """Change which metrics draw on a feature, their rates, the default allowance or the description.
+        """Change which metrics draw on a feature, their rates, the default allowance, the alerts or the description.
 
         A call that its caller has given up undoes no later one.
 
@@ -59,7 +59,9 @@ class AsyncFeatures:
 
         async def attempt(ask: Ask) -> Feature:
             found = await _found(ask, feature.code)
-            return _single(await ask(FeatureUpdate(feature, found, knows_prices=True), FeaturesResult))
+            return _single(
+                await ask(FeatureUpdate(feature, found, knows_prices=True, knows_books=True), FeaturesResult)
+            )
 
         return await change(self._client, attempt, timeout)
 
@@ -72,21 +74,27 @@ class AsyncFeatures:
 
     async def list(self, *, timeout: float | None = None) -> list[Feature]:
         """Return all features, by code."""
-        found: FeaturesResult = await self._call(FeatureList(knows_prices=True), FeaturesResult, timeout)
+        found: FeaturesResult = await self._call(
+            FeatureList(knows_prices=True, knows_books=True), FeaturesResult, timeout
+        )
         return sorted(found.features, key=lambda feature: feature.code)
 
     async def delete(self, code: str, *, timeout: float | None = None) -> None:
-        """Delete a feature, and all its grants. Raises NotFoundError."""
+        """Delete a feature, with its grants, its overage and its accounts' months. Raises NotFoundError."""
 
         async def attempt(ask: Ask) -> None:
-            await delete(ask, FeatureDelete(code, await _found(ask, code), knows_prices=True), FeaturesResult)
+            await delete(
+                ask,
+                FeatureDelete(code, await _found(ask, code), knows_prices=True, knows_books=True),
+                FeaturesResult,
+            )
 
         await change(self._client, attempt, timeout)
 
 
 async def _found(ask: Ask, code: str) -> Found | None:
     """Return which version a feature has; None where the server's release doesn't say so."""
-    result: FeaturesResult = await ask(FeatureList(knows_prices=True), FeaturesResult)
+    result: FeaturesResult = await ask(FeatureList(knows_prices=True, knows_books=True), FeaturesResult)
     if result.features and not result.found:
         return None
     return result.found.get(code, Found())

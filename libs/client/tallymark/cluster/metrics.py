@@ -59,7 +59,7 @@ class AsyncMetrics:
         return _single(result, schema)
 
     async def update(self, schema: MetricSchema, *, timeout: float | None = None) -> MetricSchema:
-        """Change a metric: add thresholds, add values to a dimension, or change the description.
+        """Change a metric: add or retire thresholds, add values to a dimension, or change the description.
 
         The metric gets this whole schema. To change some of it, whatever others change at the same time, use `edit`. A call that its
         caller has given up undoes no later one.
@@ -182,4 +182,6 @@ def _single(result: MetricsResult, sent: MetricSchema) -> MetricSchema:
                 f"the server's release doesn't know a metric's {field}: the metric was stored without",
                 retriable=False,
             )
+    if sent.has_retired_thresholds and not made.has_retired_thresholds:
+        raise UnavailableError("the server's release retires no threshold: they stay active", retriable=False)
     return made

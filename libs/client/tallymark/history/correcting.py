@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any
 
 from tallymark.answers.results import (
+    AccountTotal,
     PeriodLike,
 )
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.cluster.metrics import Backfilled
 from tallymark.connections.account_numbers import Account
-from tallymark.history import backfilling, corrections, explanations, statements
+from tallymark.history import backfilling, corrections, explanations, invoices, statements
 from tallymark.history.corrections import Voided
 from tallymark.history.explanations import Explanation
 from tallymark.history.statements import Statement
@@ -94,6 +95,22 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
     ) -> AsyncIterator[Voided]:
         """Return an account's voided events timed in `[start, end)`, with the reasons."""
         return corrections.voided(self, account_id, metric_code, start, end, timeout=timeout)
+
+    def list_billed(
+        self,
+        metric_code: str,
+        period: PeriodLike | str,
+        *,
+        group_by: Sequence[str] | str = (),
+        timeout: float | None = None,
+    ) -> AsyncIterator[AccountTotal]:
+        """Iterate over what `list_totals` has, but by each account's own month, which a total has as `period`.
+
+        An account with a billing day has the totals of its months that the period stands for, as in `entitlement`: for "2026-11",
+        those whose last instant lies in November. Successive months have neither gap nor overlap. Raises as `list_totals`.
+        """
+        keys = [group_by] if isinstance(group_by, str) else list(group_by)
+        return invoices.list_billed(self, metric_code, period, keys, timeout)
 
     async def explain(
         self,

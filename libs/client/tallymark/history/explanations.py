@@ -6,6 +6,7 @@ from typing import Final
 
 import msgspec
 
+from tallymark.answers.books import Refusals, is_unknown_call, refusals_of
 from tallymark.answers.results import (
     PeriodLike,
     Refused,
@@ -15,7 +16,16 @@ from tallymark.answers.results import (
 )
 from tallymark.connections.account_numbers import Account
 from tallymark.reading.querying import AsyncQueryCalls
-from tallymark_protocol.messages import EventsPage, QueryEvents, QueryResult, QueryTotals, Row
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.messages import (
+    EventsPage,
+    QueryEvents,
+    QueryResult,
+    QueryTotals,
+    RefusalList,
+    RefusalsResult,
+    Row,
+)
 from tallymark_protocol.part_sums import sum_of_parts
 from tallymark_protocol.periods import Period
 from tallymark_protocol.zones import TIME_END_NS
@@ -40,6 +50,9 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     value: Totals
     lines: list[Line]
     refused: Refused  # events that are not in the total
+    refusals: Refusals | None = (
+        None  # of the feature that the metric draws on, whatever the period; None: there is no such feature
+    )
 
 
 async def explain(
@@ -64,7 +77,22 @@ async def explain(
         value=total_of(result),
         lines=lines_of(result),
         refused=refused_of(page, client._server_ns()),
+        refusals=await _refusals(client, asked.account_id, metric_code, timeout),
     )
+
+
+async def _refusals(
+    client: AsyncQueryCalls, account: int, metric_code: str, timeout: float | None
+) -> Refusals | None:
+    try:
+        found: RefusalsResult = await client._call(
+            RefusalList(account, metric_code=metric_code), RefusalsResult, timeout
+        )
+    except InvalidRequestError as error:
+        if is_unknown_call(error):
+            return None
+        raise
+    return refusals_of(found) if found.feature else None
 
 
 async def by_part(

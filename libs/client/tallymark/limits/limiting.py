@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import datetime as dt
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from functools import partial
+from typing import overload
 
 from msgspec import UNSET, UnsetType
 
+from tallymark.answers.books import FeatureUsage, Refusals, feature_usage_of, refusals_of
 from tallymark.answers.entitlements import (
     Entitlement,
     GrantState,
@@ -18,6 +20,7 @@ from tallymark.answers.entitlements import (
     granted,
 )
 from tallymark.answers.failures import IngestError
+from tallymark.answers.results import PeriodLike, months_of_argument
 from tallymark.connections.account_numbers import Account
 from tallymark.events.sender import Flight, hold_chunks
 from tallymark.limits.reservations import SECONDS as RESERVED_SECONDS
@@ -47,12 +50,17 @@ from tallymark_protocol.features import (
     reserve_event,
     settlement_event,
 )
-from tallymark_protocol.instants import Instant
+from tallymark_protocol.instants import Instant, rfc3339
 from tallymark_protocol.messages import Entitlement as EntitlementCall
 from tallymark_protocol.messages import (
     EntitlementResult,
+    FeatureMonths,
+    FeatureMonthsList,
+    MonthsPage,
+    RefusalList,
+    RefusalsResult,
 )
-from tallymark_protocol.model import DeliveryMode, Event, EventId, Every
+from tallymark_protocol.model import DeliveryMode, Event, EventId, Every, Limit
 from tallymark_protocol.zones import TIME_END_NS
 
 
@@ -72,6 +80,8 @@ class AsyncLimitCalls(AsyncQueryCalls):
         every: Every | None = None,
         starts_at: Instant | None = None,
         expires_at: Instant | None = None,
+        limit: Limit = "hard",
+        max_overage: int | None = None,
         timeout: float | None = None,
     ) -> bool:
         """Let an account use an amount of a feature. Return False if an earlier call has made this very grant.
@@ -83,9 +93,12 @@ class AsyncLimitCalls(AsyncQueryCalls):
                 as the account likes.
             id: a grant with this id is made once, however often and however late the call is repeated. None: each call
                 makes a grant.
-            every: "day", "month" or "year": the amount is there anew in each, counted from the grant's start. None: once.
+            every: "day", "month" or "year": the amount is there anew in each, counted from the grant's start, or
+                by the account's billing day. None: once.
             starts_at: None: now.
             expires_at: None: never.
+            limit: "soft": once nothing is left, `take` goes on as overage.
+            max_overage: up to which a soft limit does so in each window; None: without an end.
             timeout: seconds, retries included.
 
         Raises:
@@ -100,9 +113,11 @@ class AsyncLimitCalls(AsyncQueryCalls):
             every=every,
             starts_at=starts_at,
             expires_at=expires_at,
+            limit=limit,
+            max_overage=max_overage,
             id=self._rng.getrandbits(128) if id is None else id,
         )
-        return granted(await self.ingest(event, timeout=timeout), feature)
+        return granted(await self.ingest(event, timeout=timeout), feature, names_limit=limit == "soft")
 
     async def change_grant(
         self,
@@ -112,19 +127,34 @@ class AsyncLimitCalls(AsyncQueryCalls):
         *,
         amount: int | UnsetType | None = UNSET,
         expires_at: Instant | UnsetType | None = UNSET,
+        limit: Limit | None = None,
+        max_overage: int | None = None,
         timeout: float | None = None,
     ) -> None:
         """Change a grant from now on. A term that isn't given stays as it is, and usage in the present window stays granted.
+
+        `limit` and `max_overage` are one term, as in `grant`; `max_overage` alone means a soft limit.
 
         Raises:
             NotFoundError: there is no such feature, or the account has no grant with this id.
             UnavailableError, OutcomeUnknownError: as `ingest`; call again.
         """
         event = change_event(
-            account, feature, id, amount=amount, expires_at=expires_at, id=self._rng.getrandbits(128)
+            account,
+            feature,
+            id,
+            amount=amount,
+            expires_at=expires_at,
+            limit=limit,
+            max_overage=max_overage,
+            id=self._rng.getrandbits(128),
         )
         # An unanswered change that came later would undo one that was made meanwhile.
-        granted(await self._store_together([event], timeout, is_brief=True), feature)
+        granted(
+            await self._store_together([event], timeout, is_brief=True),
+            feature,
+            names_limit=(limit, max_overage) != (None, None),
+        )
 
     async def take(
         self,
@@ -141,6 +171,7 @@ class AsyncLimitCalls(AsyncQueryCalls):
         """Store an event if its account has enough left of the feature that the metric draws on.
 
         The answer is true where the event is stored. Of calls at the same time no more are told yes than there is room for.
+        Under a soft limit the room goes on as overage, which the answer has as `over`.
 
         Args:
             account: its number or its name.
@@ -307,16 +338,71 @@ class AsyncLimitCalls(AsyncQueryCalls):
         event = end_event(account, feature, f"{name}/held", id=self._rng.getrandbits(128))
         granted(await self.ingest(event, timeout=timeout), feature)
 
+    @overload
     async def entitlement(
-        self, account: Account, feature: str, *, timeout: float | None = None
-    ) -> Entitlement:
-        """Return whether an account may use a feature now, and how much is left.
+        self, account: Account, feature: str, *, period: None = None, timeout: float | None = None
+    ) -> Entitlement: ...
+    @overload
+    async def entitlement(
+        self, account: Account, feature: str, *, period: PeriodLike | str, timeout: float | None = None
+    ) -> FeatureUsage: ...
+    async def entitlement(
+        self,
+        account: Account,
+        feature: str,
+        *,
+        period: PeriodLike | str | None = None,
+        timeout: float | None = None,
+    ) -> Entitlement | FeatureUsage:
+        """Return whether an account may use a feature now, and how much is left; with a period, what it has used in one month.
+
+        Args:
+            account: its number or its name.
+            feature: the feature's code.
+            period: "current" or "last": the account's running month, or the one before. A month such as "2026-11", or any period
+                of `query`, stands for the account's month whose last instant lies in it.
+            timeout: seconds, retries included.
 
         Raises:
             NotFoundError: there is no such feature.
+            InvalidRequestError: no month of the account ends in the period, or several do: `feature_usage` returns all of them.
             UnavailableError: no answer within the timeout; call again.
         """
-        return entitlement_of(await self._balances(account, feature, timeout))
+        if period is None:
+            return entitlement_of(await self._balances(account, feature, timeout))
+        months = await self.feature_usage(account, feature, period, timeout=timeout)
+        if len(months) != 1:
+            ends = ", ".join(rfc3339(month.period.end_ns) for month in months[:3])
+            raise InvalidRequestError(
+                f"{len(months)} months of the account end in the period{f' ({ends})' if ends else ''}, not one: feature_usage returns all of them"
+            )
+        return months[0]
+
+    async def feature_usage(
+        self, account: Account, feature: str, period: PeriodLike | str, *, timeout: float | None = None
+    ) -> list[FeatureUsage]:
+        """Return what an account has used of a feature in each of its months that a period stands for, as in `entitlement`."""
+        asked = FeatureMonths(await self._number_of(account, timeout), feature, months_of_argument(period))
+        page: MonthsPage = await self._call(asked, MonthsPage, timeout)
+        return [feature_usage_of(row, feature) for row in page.rows]
+
+    async def list_feature_usage(
+        self, feature: str, period: PeriodLike | str, *, timeout: float | None = None
+    ) -> AsyncIterator[FeatureUsage]:
+        """Iterate over what `feature_usage` returns for every account, without months in which nothing was used, for invoices."""
+        spec = months_of_argument(period)
+        async for row in self._month_rows(
+            lambda partition, cursor: FeatureMonthsList(partition, feature, spec, cursor), timeout
+        ):
+            yield feature_usage_of(row, feature)
+
+    async def refusals(self, account: Account, feature: str, *, timeout: float | None = None) -> Refusals:
+        """Return an account's last takes and reservations for which too little was left, and the count of all.
+
+        The partition's leader has them in memory, so they reach back to `since`. Raises as `entitlement`.
+        """
+        asked = RefusalList(await self._number_of(account, timeout), feature)
+        return refusals_of(await self._call(asked, RefusalsResult, timeout))
 
     async def grants(
         self, account: Account, feature: str, *, timeout: float | None = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any
 
 from tallymark.answers.results import (
@@ -47,6 +47,8 @@ from tallymark_protocol.messages import (
     AlertsPage,
     EventsPage,
     Message,
+    MonthRow,
+    MonthsPage,
     QueryAccounts,
     QueryAlerts,
     QueryEvents,
@@ -149,6 +151,8 @@ class AsyncQueryCalls(AsyncIngestCalls):
         timeout: float | None = None,
     ) -> Usage:
         """Return an account's running total in the metric's current billing period. This is the cheapest query.
+
+        For an account with a billing day, the period of a metric with months or with 30 days is the account's own month.
 
         The answer has the attributes `count`, `sum`, `min`, `max`, `last_value`, `last_event_at`, `unique`, and
         `alert_flags`, whose bit i says that threshold i was crossed. Raises as `query` does.
@@ -263,10 +267,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
             metric_code, period, group_by, filters, consistency, timeout
         ):
             if counting and counted not in {0, counting}:
-                raise UnavailableError(
-                    f"a load of {metric_code!r} was applied or reverted while its accounts were listed: begin again",
-                    code=ErrorCode.CHANGED,
-                )
+                raise loads_changed(metric_code)
             counting = counting or counted
             for row in page:
                 yield row
@@ -302,6 +303,21 @@ class AsyncQueryCalls(AsyncIngestCalls):
                     break
                 after = page[-1].account_id
             partition += 1
+            topology = self._gateways.topology
+            assert topology is not None, "the cluster has answered"
+            if partition >= topology.partition_count:
+                return
+
+    async def _month_rows(
+        self, question: Callable[[int, int], Message], timeout: float | None
+    ) -> AsyncIterator[MonthRow]:
+        """Iterate over the months of accounts in all partitions; `question` asks for a page by a partition and a cursor."""
+        partition = cursor = 0
+        while True:
+            page: MonthsPage = await self._call(question(partition, cursor), MonthsPage, timeout)
+            for row in page.rows:
+                yield row
+            partition, cursor = (partition + 1, 0) if page.cursor < 0 else (partition, page.cursor)
             topology = self._gateways.topology
             assert topology is not None, "the cluster has answered"
             if partition >= topology.partition_count:
@@ -437,6 +453,14 @@ class AsyncQueryCalls(AsyncIngestCalls):
             end_ns,
         )
         return alerts_of(await self._query(message, AlertsPage, timeout))
+
+
+def loads_changed(metric_code: str) -> UnavailableError:
+    """Return the error for a list of accounts of which some would have a load, and others not."""
+    return UnavailableError(
+        f"a load of {metric_code!r} was applied or reverted while its accounts were listed: begin again",
+        code=ErrorCode.CHANGED,
+    )
 
 
 def check_page_size(page_size: int) -> None:

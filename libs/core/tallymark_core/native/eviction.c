@@ -68,7 +68,7 @@ static tm_cell named_record(const tm_cell *cell, uint32_t combination) {
 static tm_cell *copy_period(const tm_fold *fold, const tm_cell *cell, const measured *unit, tm_cell *records) {
     tm_cell *past = records + unit->length;
     *records = *cell;
-    records++->links = cell->links & 0xFFFF;
+    records++->links = cell->links & 0xFFFFFFFF;
     for (int64_t part = 0; part < unit->threshold_records; part++) {
         tm_cell *record = records++;
         *record = named_record(cell, THRESHOLDS_RECORD);
@@ -165,7 +165,7 @@ static void evict_cell(const tm_fold *fold, int64_t row) {
 static bool evict_period(const tm_fold *fold, const tm_schemas *schemas, int64_t row, const tm_unit *unit,
     const tm_cell *record, const int64_t *entry_rows) {
     const tm_cell *cell = &fold->cells[row];
-    bool is_unchanged = cell->count == record->count && (cell->links & 0xFFFF) == record->links;
+    bool is_unchanged = cell->count == record->count && (cell->links & 0xFFFFFFFF) == record->links;
     if (!is_unchanged && !HAS_DEFECT(DEFECT_EVICT_CHANGED)) return false;
     if (schemas->metrics[cell->metric].aggregation == AGGREGATION_COUNT_UNIQUE) {
         if (unit->found != unit->entries) return false;

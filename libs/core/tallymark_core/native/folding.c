@@ -333,12 +333,18 @@ static inline void update_cells(const pass *p, int64_t i, const planned *event) 
         add_value(cell, value, event->time, offset, p->order);
         if (day) add_value(day, value, event->time, offset, p->order);
     }
-    int64_t count = p->schemas->metrics[event->metric].thresholds;
-    if (count == 0) return;
+    const tm_metric *metric = &p->schemas->metrics[event->metric];
+    int64_t count = metric->thresholds;
+    if ((count | metric->role) == 0) return;
+    if (metric->role == ROLE_ALERTS)
+        record_feature_alert(
+            fold, cell, p->data, p->columns, i, (crossing){.offset = offset, .append_ns = p->append_ns});
+    if (metric->role == ROLE_ALERTS || count == 0) return;
     wide aggregate = total_of_cell(cell, event->aggregation);
     if (is_below_thresholds(fold, cell, count, aggregate)) return;
     crossing found = {event->period, offset, p->append_ns};
-    check_thresholds(fold, cell, &p->schemas->thresholds[event->metric * THRESHOLDS_MAX], count, aggregate, found);
+    check_thresholds(
+        fold, cell, &p->schemas->thresholds[event->metric * THRESHOLD_POSITIONS_MAX], count, aggregate, found);
 }
 
 static int64_t fold_payload(const pass *p, int64_t first) {
@@ -449,7 +455,7 @@ int64_t tm_reindex_members(const tm_fold *fold, int64_t row) {
 }
 
 static bool has_sound_thresholds(const tm_fold *fold, const tm_cell *cell) {
-    if (cell->thresholds > THRESHOLDS_MAX || (cell->thresholds > 0 && cell->threshold_row == 0)) return false;
+    if (cell->thresholds > THRESHOLD_POSITIONS_MAX || (cell->thresholds > 0 && cell->threshold_row == 0)) return false;
     return (int64_t)cell->threshold_row - 1 + cell->thresholds <= fold->counters->rows;
 }
 

@@ -19,6 +19,7 @@ static int event_reason(const uint8_t *data, const tm_columns *columns, int64_t 
     int64_t slot = slots[metric_of(data, columns, event)];
     if (slot < 0) return UNKNOWN_METRIC;
     const tm_metric *metric = &schemas->metrics[slot];
+    if (metric->role != ROLE_USAGE) return LEDGER_METRIC;
     int64_t operation = operation_of(data, columns, event);
     if (operation > OPERATION_REMOVE) return BAD_OPERATION;
     if (operation != OPERATION_NONE && metric->aggregation != AGGREGATION_COUNT_UNIQUE) return BAD_OPERATION;

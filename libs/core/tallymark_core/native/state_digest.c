@@ -41,7 +41,7 @@ static uint64_t digest_cell(
     for (size_t word = offsetof(tm_cell, count) / 8; word < offsetof(tm_cell, links) / 8; word++)
         hash = join(hash, words[word]);
     if (cell->combination == PERIOD) {
-        hash = join(hash, cell->fired);
+        hash = join(hash, cell->fired | (uint64_t)cell->fired_later << 8);
         for (int64_t t = 0; t < cell->thresholds; t++) {
             tm_total next = fold->rows[(int64_t)cell->threshold_row - 1 + t];
             total += join(join(join(identity ^ KIND_THRESHOLD, (uint64_t)t), next.lo), (uint64_t)next.hi);

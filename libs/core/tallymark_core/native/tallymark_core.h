@@ -41,7 +41,7 @@
 #define VALUE_TEXT_BYTES_MAX 1024
 #define DIMENSIONS_MAX 8
 #define DIMENSION_COMBINATIONS_MAX 10000
-#define THRESHOLDS_MAX 8
+#define THRESHOLD_POSITIONS_MAX 24 /* of a metric, with the retired ones */
 #define TIME_FUTURE_NS_MAX (3600ll * 1000000000)
 #define CHUNK_RETRY_NS_MAX (15ll * 60 * 1000000000)
 #define PRODUCER_RETENTION_NS (20ll * 60 * 1000000000)
@@ -87,6 +87,7 @@ enum {
     INVALID_GRANT = 32,
     GRANTED_BEFORE = 33,
     GRANT_CONFLICT = 34,
+    LEDGER_METRIC = 39,
 };
 enum tm_aggregation {
     AGGREGATION_COUNT = 0,
@@ -203,12 +204,16 @@ typedef struct {
     int64_t step;  /* TABLE: the average length, to guess by */
 } tm_calendar;
 
+/* Whose events a metric has. Only the leader of a partition stores those of a feature's overage and alerts. */
+enum { ROLE_USAGE, ROLE_OVERAGE, ROLE_ALERTS };
+
 typedef struct {
     int64_t aggregation;
     int64_t unique_type;
     int64_t dimensions; /* how many */
     int64_t thresholds;
     int64_t grace_ns; /* -1: a period is never sealed */
+    int64_t role;
     tm_calendar period;
     tm_calendar day;
 } tm_metric;
@@ -222,6 +227,7 @@ typedef struct {
 typedef struct {
     tm_total value;
     int64_t recurring;
+    int64_t retired;
 } tm_threshold;
 
 /* The intervals that a metric was asked for last. */
@@ -236,7 +242,7 @@ typedef struct {
     const int64_t *bounds; /* tables of boundaries */
     tm_last_intervals *cache;
     const uint64_t *uids;
-    const tm_threshold *thresholds; /* THRESHOLDS_MAX for each metric */
+    const tm_threshold *thresholds; /* THRESHOLD_POSITIONS_MAX for each metric */
     int64_t count;
 } tm_schemas;
 
@@ -492,10 +498,10 @@ typedef struct {
             uint32_t next; /* one plus the next row of the chain, 0 at its end */
             uint32_t aux;
         };
-        struct {                /* of a period */
-            uint8_t fired;      /* a bit for each threshold that has fired */
-            uint8_t thresholds; /* how many its rows know */
-            uint16_t unused;
+        struct {                    /* of a period */
+            uint8_t fired;          /* a bit for each of the first eight thresholds that has fired */
+            uint8_t thresholds;     /* how many its rows know */
+            uint16_t fired_later;   /* the same for the other thresholds */
             uint32_t threshold_row; /* one plus the first one, 0 if there is none */
         };
     };
@@ -529,10 +535,10 @@ typedef struct {
     int64_t members;
     int64_t rows;
     int64_t alerts;
-    int64_t free_cells;                /* how many cells are freed */
-    int64_t free_cell;                 /* one plus the first freed row, 0 if there is none, as in the next fields */
-    int64_t free_rows[THRESHOLDS_MAX]; /* runs of one threshold row, of two, ... */
-    int64_t spilled;                   /* cells that only files have */
+    int64_t free_cells; /* how many cells are freed */
+    int64_t free_cell;  /* one plus the first freed row, 0 if there is none, as in the next fields */
+    int64_t free_rows[THRESHOLD_POSITIONS_MAX]; /* runs of one threshold row, of two, ... */
+    int64_t spilled;                            /* cells that only files have */
     int64_t free_members;
     int64_t free_member;
     int64_t spilled_members;
@@ -708,7 +714,7 @@ TM_LONG int64_t tm_check_references(const tm_fold *fold, int64_t metrics, int64_
 /* Write a shard anew from its old entries. */
 TM_LONG void tm_fill_index_shard(uint64_t *entries, int64_t capacity, const uint64_t *old, int64_t old_capacity);
 
-/* ---------------------------------------------------------------- what accounts may use: ledger.c */
+/* ---------------------------------------------------------------- what accounts may use: ledger.c, drawing.c, books.c */
 
 #define UNLIMITED (-1ll) /* an amount */
 #define NOTHING (-2ll)
@@ -718,14 +724,33 @@ enum {
     EVERY_ADDED = 5    /* never anew, and beside the default allowance; any other grant takes its place */
 };
 
-/* A grant. All times are of appending. */
+#define FEATURE_MARKS_MAX 8 /* of each kind, of a feature */
+
+/* What was used of a grant in one of its windows. */
+typedef struct {
+    tm_total used;
+    tm_total beyond; /* usage for which no grant had anything left */
+} tm_use;
+
+/* What the ledger knows of an account and a feature as a whole. The first grant of their chain has it. */
+typedef struct {
+    int64_t left;          /* at the last review, as in the next field */
+    int64_t period_start;  /* of the recurring grant whose window began last */
+    int64_t left_low;      /* marks of what is left are armed up to this amount */
+    int64_t due_ns;        /* when time alone may reach a mark; 0: never */
+    uint32_t percent;      /* of the recurring grants that was used at the last review */
+    uint32_t percent_high; /* marks in percent are armed above this */
+    uint32_t marks;        /* as the feature had them at the last review; 0: there was no review */
+    uint32_t month;        /* the row of the newest month, plus one */
+} tm_book;
+
+/* A grant. */
 typedef struct {
     uint64_t account;
     uint64_t id_lo; /* the key of its id; 0 of a default allowance */
     uint64_t id_hi;
-    tm_total used;   /* in the window */
-    tm_total beyond; /* usage in the window for which no grant had anything left */
-    int64_t amount;  /* for each window */
+    tm_use present; /* in the window */
+    int64_t amount; /* for each window */
     int64_t starts_ns;
     int64_t expires_ns;
     int64_t window_start;
@@ -734,15 +759,79 @@ typedef struct {
     uint32_t feature; /* its place among the partition's features */
     uint32_t next;    /* the row of the account's next grant of the feature, plus one */
     uint32_t every;
-    uint32_t terms; /* a hash of the terms as they were first given */
+    uint32_t terms; /* a hash of the terms as they were first given; of a default allowance the feature's `rule` */
 } tm_grant;
+
+/* What a grant has besides if its feature has books. These rows lie apart, and take no memory while they are 0. */
+typedef struct {
+    int64_t overage_max; /* up to which events are taken beyond the amount; 0: the limit is hard */
+    int64_t past_ns;     /* the length of the window before, as far as it is remembered */
+    int64_t past_amount;
+    tm_use past;
+    tm_book book;
+} tm_annex;
+
+typedef struct {
+    tm_grant grant;
+    tm_annex annex;
+} tm_whole_grant;
 
 /* A grant before a record changed it. */
 typedef struct {
     int64_t offset; /* of the record */
-    int64_t row;    /* ~row: the record added the last one */
-    tm_grant before;
+    int64_t row;    /* ~row: the record added this row, and the rows up to the next change */
+    tm_whole_grant before;
 } tm_grant_change;
+
+/* What an account has used of a feature in one of its billing months. */
+typedef struct {
+    uint64_t account;
+    tm_interval period;
+    tm_total included; /* usage that grants have covered */
+    tm_total over;     /* all other usage */
+    int64_t prepaid;   /* the part of `included` that grants have covered which come once */
+    tm_interval bare;  /* the offsets between which events lie that came while no grant was in force */
+    uint32_t feature;
+    uint32_t next; /* the row of another month of the account and the feature, plus one */
+} tm_month;
+
+/* A month before a record changed it, as in `tm_grant_change`. */
+typedef struct {
+    int64_t offset;
+    int64_t row;
+    tm_month before;
+} tm_month_change;
+
+enum { POSTING_OVERAGE, POSTING_PERCENT, POSTING_BELOW };
+
+/* An event that the leader has to store: overage, or an alert. */
+typedef struct {
+    int64_t offset; /* of the record that has caused it */
+    uint64_t account;
+    int64_t time;
+    int64_t value; /* the overage, or the mark */
+    uint32_t feature;
+    uint32_t kind;
+    int64_t used; /* of an alert, as in the next fields */
+    int64_t included;
+    int64_t left;
+    tm_interval period; /* empty: no grant in force recurs */
+} tm_posting;
+
+/* A billing day and a time zone of an account, from an instant on. */
+typedef struct {
+    uint64_t account;
+    int64_t offset; /* of the record that has set them */
+    int64_t from_ns;
+    uint32_t zone; /* its place among the partition's zones */
+    uint32_t day;
+} tm_billing;
+
+typedef struct {
+    const tm_billing *rows;
+    tm_index index;
+    uint64_t seed;
+} tm_billings;
 
 /* What an event of a metric uses; by the metric's slot. */
 typedef struct {
@@ -767,20 +856,41 @@ typedef struct {
     int64_t amount;     /* NOTHING: there is none */
     tm_interval window; /* that has the append time */
     uint64_t uid;
+    int64_t has_books; /* if not, the other fields are 0 */
+    int64_t rule;      /* stands for the way in which the allowance's windows follow each other; above 0 */
+    int64_t past_ns;   /* the length of the window before */
+    int64_t overage_max;
+    tm_interval month;                   /* of accounts without a billing day, that has the append time */
+    int64_t marks;                       /* stands for the marks and the allowance; 0: there is no mark */
+    int64_t percents[FEATURE_MARKS_MAX]; /* rising, and 0 behind the last one */
+    int64_t belows[FEATURE_MARKS_MAX];   /* falling */
 } tm_feature;
 
 typedef struct {
     int64_t grants;  /* rows in use, as in the next fields */
     int64_t changes; /* by records that aren't committed */
-    int64_t need;    /* the grant that needs its next window; -1: none */
+    int64_t months;
+    int64_t month_changes;
+    int64_t postings;
+    int64_t need; /* the grant that needs its next window, or the first grant of a chain that needs a month; -1: none */
+    int64_t need_ns; /* an instant of that month; -1: a window is needed */
+    int64_t due_ns;  /* no book is due earlier */
 } tm_ledger_counters;
 
 typedef struct {
     tm_grant *grants;
     int64_t grants_room;
+    tm_annex *annexes; /* by the row of the grant */
     tm_index index;
     tm_grant_change *changes;
     int64_t changes_room;
+    tm_month *months;
+    int64_t months_room;
+    tm_month_change *month_changes;
+    int64_t month_changes_room;
+    tm_posting *postings;
+    int64_t postings_room;
+    const tm_billings *billings; /* NULL: no account has a billing day */
     const tm_draw *draws;
     const tm_price *prices;
     const uint8_t *texts;
@@ -790,30 +900,56 @@ typedef struct {
 } tm_ledger;
 
 /* Let the accepted events [first, last) of a payload use grants up. Return the event to go on with: less than `last` if a window
- * has to be renewed first (`counters->need`), or if there may be no room. */
+ * or a month has to be made first (`counters->need`), or if there may be no room. `kept` has by event the part of its
+ * cost that the event has used already which it amends; NULL: no event has. */
 TM_LONG int64_t tm_draw_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, int64_t first,
-    int64_t last, int64_t base_offset, int64_t append_ns, const int64_t *slots, const tm_ledger *ledger);
-/* Write what an account has left of a feature (UNLIMITED; NOTHING without a grant or a default allowance in force), and when
- * some amount is there anew. A grant whose window is over counts as renewed, and `now` stands for its unknown end. */
+    int64_t last, int64_t base_offset, int64_t append_ns, const int64_t *slots, const int64_t *kept,
+    const tm_ledger *ledger);
+/* Compare what the accounts [first, last) have of a feature with its marks, and post an alert for each mark that is reached.
+ * Without `arms`, no mark is armed again. Return the account to go on with, as `tm_draw_events` does. */
+TM_LONG int64_t tm_review_books(const tm_ledger *ledger, const uint64_t *accounts, int64_t first, int64_t last,
+    int64_t feature, int64_t offset, int64_t append_ns, bool arms);
+/* Write four numbers: what an account has left of a feature (UNLIMITED; NOTHING without a grant or a default allowance in
+ * force), when some amount is there anew, the overage, and the highest overage (UNLIMITED). Where the second number is `now`, a
+ * window is over and the other numbers say nothing. */
 TM_QUICK void tm_left(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now, int64_t *room);
+/* Do the same for each of some accounts with its feature; for a feature below 0 nothing is written. */
+TM_LONG void tm_lefts(const tm_ledger *ledger, const uint64_t *accounts, const int64_t *features, int64_t count,
+    int64_t now, int64_t *rooms);
 /* Return the row of an account's first grant of a feature, -1 if it has none. */
 TM_QUICK int64_t tm_first_grant(const tm_ledger *ledger, uint64_t account, int64_t feature);
 /* Judge `count` accepted events that make grants. The grant of the event at `events[i]` is `patterns[pattern_of[i]]`, with the
  * event's account, id and value. */
 TM_LONG void tm_judge_grants(const uint8_t *data, const tm_columns *columns, const int64_t *events,
-    const int64_t *pattern_of, int64_t count, const tm_grant *patterns, const tm_ledger *ledger, uint8_t *verdicts);
+    const int64_t *pattern_of, int64_t count, const tm_whole_grant *patterns, const tm_ledger *ledger,
+    uint8_t *verdicts);
 /* Make the grants of such events of a record, from the event `done` on. Return the event to go on with once there is room. */
 TM_LONG int64_t tm_make_grants(const uint8_t *data, const tm_columns *columns, const int64_t *events,
-    const int64_t *pattern_of, int64_t done, int64_t count, const tm_grant *patterns, int64_t base_offset,
+    const int64_t *pattern_of, int64_t done, int64_t count, const tm_whole_grant *patterns, int64_t base_offset,
     const tm_ledger *ledger);
 /* Remember a grant as it is before the record at an offset changes it. There is room for a change. */
 TM_QUICK void tm_keep_grant(const tm_ledger *ledger, int64_t offset, int64_t row);
+/* Remember a month as `tm_keep_grant` does a grant. */
+TM_QUICK void tm_keep_month(const tm_ledger *ledger, int64_t offset, int64_t row);
+/* Return the row of the month that has an instant, of the chain that a grant begins; -1 if there is none. */
+TM_QUICK int64_t tm_find_month(const tm_ledger *ledger, int64_t first, int64_t time);
+/* Add a month to the chain that a grant begins, and return its row. There is room for it, and for two changes of each kind. */
+TM_QUICK int64_t tm_add_month(const tm_ledger *ledger, int64_t offset, int64_t first, int64_t start, int64_t end);
+/* Post overage, which may be below 0. There is room for a posting. */
+TM_QUICK void tm_post_overage(const tm_ledger *ledger, int64_t offset, int64_t month, int64_t time, int64_t value);
+/* Write the rows of an account's billing days, in no order, as far as there is room. Return how many the account has. */
+TM_QUICK int64_t tm_find_billings(const tm_billings *billings, uint64_t account, int64_t *rows, int64_t room);
+/* Index the billing days [row, end), as `tm_reindex_values` does. */
+TM_LONG int64_t tm_index_billings(const tm_billings *billings, int64_t row, int64_t end);
+TM_LONG void tm_unindex_billings(const tm_billings *billings, int64_t row, int64_t end);
 /* Chain and index the grants from `row` on, as `tm_reindex_values` does. */
 TM_LONG int64_t tm_index_grants(const tm_ledger *ledger, int64_t row);
 /* Take back what records from an offset on have changed. */
 TM_LONG void tm_take_back_grants(const tm_ledger *ledger, int64_t offset);
 /* Do the same in a copy of all grants only. Return how many of them there were. */
 TM_LONG int64_t tm_earlier_grants(const tm_ledger *ledger, int64_t offset, tm_grant *copy);
+/* Do the same in the months, or in a copy of them. */
+TM_LONG int64_t tm_earlier_months(const tm_ledger *ledger, int64_t offset, tm_month *months);
 /* Return a digest that depends on no order. */
 TM_LONG uint64_t tm_digest_grants(const tm_grant *grants, int64_t count);
 

@@ -13,7 +13,6 @@ static void renew_rows(const tm_fold *fold, tm_cell *cell, const tm_threshold *t
     if (had > 0) free_threshold_rows(fold, old, had);
     cell->threshold_row = (uint32_t)(first + 1);
     cell->thresholds = (uint8_t)count;
-    cell->unused = 0;
 }
 
 void check_thresholds(
@@ -23,6 +22,10 @@ void check_thresholds(
     for (int64_t t = 0; t < count; t++) {
         wide reached = to_wide(rows[t]);
         if (aggregate < reached) continue;
+        if (thresholds[t].retired) {
+            rows[t] = NEVER_FIRES;
+            continue;
+        }
         wide first = 1, last = 1;
         if (!HAS_DEFECT(DEFECT_FIRE_AGAIN)) rows[t] = NEVER_FIRES;
         if (thresholds[t].recurring) {
@@ -33,6 +36,7 @@ void check_thresholds(
             if (next >> 127 == 0) rows[t] = to_total((wide)next);
         }
         cell->fired |= (uint8_t)(1u << t);
+        cell->fired_later |= (uint16_t)(1u << t >> 8);
         fold->alerts[fold->counters->alerts++] = (tm_alert){
             .account = cell->account,
             .metric = cell->metric,
@@ -45,4 +49,37 @@ void check_thresholds(
             .append_ns = event.append_ns,
         };
     }
+}
+
+/* Return the whole number that a property set has under a key; 0 if it has none. */
+static int64_t number_under(const uint8_t *data, span set, const char *key) {
+    int64_t length = (int64_t)strlen(key);
+    for (int64_t position = set.start; position < set.end;) {
+        property found = property_at(data, position);
+        position = found.value.end;
+        if (found.key.end - found.key.start != length || memcmp(data + found.key.start, key, (size_t)length) != 0)
+            continue;
+        uint64_t number = 0;
+        for (int64_t at = found.value.start; at < found.value.end; at++)
+            number = 10 * number + (uint64_t)(data[at] & 0xF);
+        return (int64_t)number;
+    }
+    return 0;
+}
+
+void record_feature_alert(const tm_fold *fold, const tm_cell *cell, const uint8_t *data, const tm_columns *columns,
+    int64_t event, crossing at) {
+    span set = property_set_of(data, columns, properties_of(data, columns, event));
+    int64_t percent = number_under(data, set, "percent");
+    fold->alerts[fold->counters->alerts++] = (tm_alert){
+        .account = cell->account,
+        .metric = cell->metric,
+        .threshold = percent ? POSTING_PERCENT : POSTING_BELOW,
+        .period = {number_under(data, set, "from_ns"), number_under(data, set, "to_ns")},
+        .value = to_total(number_under(data, set, "used")),
+        .first_multiple = to_total(percent ? percent : number_under(data, set, "below")),
+        .last_multiple = {(uint64_t)number_under(data, set, "included"), number_under(data, set, "left")},
+        .offset = at.offset,
+        .append_ns = at.append_ns,
+    };
 }

@@ -10,6 +10,7 @@
 
 #include "aggregations.h"
 #include "cells.h"
+#include "columns.h"
 
 /* Return the total of a cell, with which thresholds are compared. A set's cell has its members in place of a sum. */
 static inline wide total_of_cell(const tm_cell *cell, int64_t aggregation) {
@@ -54,5 +55,10 @@ typedef struct {
 /* Compare a period cell's aggregate with its metric's thresholds, and write an alert record for each one it reaches. */
 void check_thresholds(
     const tm_fold *fold, tm_cell *cell, const tm_threshold *thresholds, int64_t count, wide aggregate, crossing event);
+
+/* Write the alert record that an event of a feature's alerts stands for. The record's `threshold` is the posting's kind, `value` is
+ * what was used, `first_multiple` the mark, and `last_multiple` has what is included in `lo` and what is left in `hi`. */
+void record_feature_alert(const tm_fold *fold, const tm_cell *cell, const uint8_t *data, const tm_columns *columns,
+    int64_t event, crossing at);
 
 #endif

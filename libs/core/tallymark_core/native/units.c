@@ -124,13 +124,13 @@ static void load_members(const tm_fold *fold, const tm_cell *record, bool is_ind
 /* Return false if the record isn't valid in its place, the `j`-th of its unit. */
 static bool load_cell(const tm_fold *fold, const tm_cell *record, int64_t j, bool is_indexed) {
     bool is_period = record->combination == PERIOD;
-    if (is_period && (record->thresholds > THRESHOLDS_MAX || j > 0)) return false;
+    if (is_period && (record->thresholds > THRESHOLD_POSITIONS_MAX || j > 0)) return false;
     int64_t row = new_cell_row(fold);
     tm_cell *cell = &fold->cells[row];
     *cell = *record;
     if (j == 0) fold->counters->loaded = row;
     if (is_period) {
-        cell->links = record->links & 0xFFFF;
+        cell->links = record->links & 0xFFFFFFFF;
         if (cell->thresholds > 0) cell->threshold_row = (uint32_t)(new_threshold_rows(fold, cell->thresholds) + 1);
     } else if (j == 0) {
         cell->next = 0;

@@ -25,6 +25,7 @@ Each topic has a module; this package has the names of all.
 from tallymark_protocol.messages.accounts import *
 from tallymark_protocol.messages.alerts import *
 from tallymark_protocol.messages.base import *
+from tallymark_protocol.messages.books import *
 from tallymark_protocol.messages.calls import *
 from tallymark_protocol.messages.cluster import *
 from tallymark_protocol.messages.events import *

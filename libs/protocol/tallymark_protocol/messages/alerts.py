@@ -43,6 +43,8 @@ class AlertRecord(Message, frozen=True):
     partition: int
     position: int  # rises by 1 per alert record, and by more where an earlier log was restored
     account: str = ""  # the account's name, if it has one
+    # Of a feature's alert, whose `value_at_cross` is what was used: what recurring grants include (-1: no limit), and what is left.
+    standing: tuple[int, int] | None = None
 
 
 class AlertsResult(Message, frozen=True):

@@ -3,6 +3,7 @@
 from tallymark_protocol.messages import (
     accounts,
     alerts,
+    books,
     cluster,
     events,
     features,
@@ -67,6 +68,8 @@ Call = (
     | features.FeatureDelete
     | features.FeatureList
     | features.Entitlement
+    | books.StoreBooks
+    | books.BooksCall
     | keys.KeyCreate
     | keys.KeyList
     | keys.KeyRevoke

@@ -38,6 +38,7 @@ class Room(Message, frozen=True):
     index: int  # of the event in the chunk
     left: int  # -1: as much as the account likes
     resets_ns: int  # when some amount is there anew; 2^63-1: never
+    over: int = 0  # the overage in the present window
 
 
 class Receipt(Message, frozen=True):
@@ -75,9 +76,9 @@ class Appended(Message, frozen=True):
     # None: all chunks new and all events stored, from base_offset on.
     chunks: list[ChunkOutcome] | None = None
     base_offset: int = -1
-    rooms: list[
-        tuple[int, int]
-    ] = []  # for each event of APPEND_TAKES, as in Room: what is left, and when it resets
+    # For each event of APPEND_TAKES, as in Room: what is left, and when it resets.
+    rooms: list[tuple[int, int]] = []
+    overs: dict[int, int] = {}  # by the position of such an event its overage, unless that is 0
 
 
 class StoreEvents(Message, frozen=True, tag="store_events"):

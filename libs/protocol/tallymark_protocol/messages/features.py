@@ -27,6 +27,7 @@ class GrantBalance(Message, frozen=True):
     window_end_ns: int
     every: int  # 0: once; 1 to 3: anew each day, month, year; 4: the default allowance
     offset: int  # of the event that made the grant; -1 of a default allowance
+    overage_max: int = 0  # 0: the limit is hard; -1: it is soft, without a highest overage
 
 
 class EntitlementResult(Message, frozen=True):
@@ -50,6 +51,7 @@ class FeatureUpdate(Message, frozen=True, tag="feature_update"):
     feature: Feature
     found: Found | None = None  # as in MetricUpdate
     knows_prices: bool = False  # as in FeatureList
+    knows_books: bool = False
 
 
 class FeatureDelete(Message, frozen=True, tag="feature_delete"):
@@ -58,12 +60,14 @@ class FeatureDelete(Message, frozen=True, tag="feature_delete"):
     code: str
     found: Found | None = None  # as in MetricDelete
     knows_prices: bool = False  # as in FeatureList
+    knows_books: bool = False
 
 
 class FeatureList(Message, frozen=True, tag="feature_list"):
     """All features."""
 
     knows_prices: bool = False  # whether the caller can read rates that depend on a dimension
+    knows_books: bool = False  # whether the caller can read marks and soft limits
 
 
 class FeaturesResult(Message, frozen=True):

@@ -79,6 +79,8 @@ class StoreTotals(Message, frozen=True, tag="store_totals"):
     # lowest one on), with all their groups. Older stores don't know it, so `TotalsResult.is_listed` says that it was heeded.
     after: int | None = None
     by_part: bool = False  # rows of their own for the metric's own events, each load and the voided events; needs an account
+    # The billing period that the buckets cover. If the account has another one, the answer has only `own_period`.
+    named: PeriodSpec | None = None
 
 
 class TotalsResult(Message, frozen=True):
@@ -99,6 +101,9 @@ class TotalsResult(Message, frozen=True):
     log_ns: int = 0
     # For all accounts: stands for the loads that count, and differs where others do. 0: the partition has no event, or doesn't say it.
     counting: int = 0
+    own_period: tuple[int, int, str] | None = (
+        None  # start, end, and time zone ("": the metric's); see `StoreTotals.named`
+    )
 
 
 class StoreRealtime(Message, frozen=True, tag="store_realtime"):

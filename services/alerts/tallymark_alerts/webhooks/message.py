@@ -16,6 +16,7 @@ import msgspec
 import standardwebhooks
 
 from tallymark_protocol import int128
+from tallymark_protocol.features import ALERTS_PREFIX, UNLIMITED
 from tallymark_protocol.messages import AlertRecord
 
 ALERT_RAISED: Final = "alert.raised"
@@ -41,6 +42,15 @@ class AlertData(msgspec.Struct, frozen=True):
     event_offset: int
     partition: int
     position: int
+
+
+class FeatureAlertData(AlertData, frozen=True):
+    """An alert of a feature."""
+
+    feature: str
+    used: str
+    included: str | None  # None: as much as the account likes
+    left: str | None
 
 
 class AlertMessage(msgspec.Struct, frozen=True):
@@ -71,6 +81,16 @@ def body_of(alert: AlertRecord) -> bytes:
         partition=alert.partition,
         position=alert.position,
     )
+    if alert.standing is not None:
+        included, left = (None if amount == UNLIMITED else str(amount) for amount in alert.standing)
+        feature = alert.metric_code.removeprefix(ALERTS_PREFIX)
+        data = FeatureAlertData(
+            **msgspec.structs.asdict(data),
+            feature=feature,
+            used=data.value_at_cross,
+            included=included,
+            left=left,
+        )
     return msgspec.json.encode(AlertMessage(ALERT_RAISED, raised, data))
 
 

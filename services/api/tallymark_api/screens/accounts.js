@@ -3,14 +3,14 @@
 import { latestAlerts } from "./alerts.js";
 import { allMetrics, ask, key, metricOf } from "./api.js";
 import { explanation, statement } from "./corrections.js";
-import { h, link, table } from "./elements.js";
+import { h, link, moment, table } from "./elements.js";
 import { eventList } from "./events.js";
-import { change, difference, time } from "./format.js";
+import { change, difference, number, time } from "./format.js";
 import { act, each, live } from "./parts.js";
-import { asked, before, chosen, later, spanLinks, spanOf } from "./spans.js";
+import { asked, before, chosen, days, later, spanLinks, spanOf } from "./spans.js";
 import { breakdowns, totals } from "./usage.js";
 
-const NAMES = 20;
+const [NAMES, MONTHS_DAYS] = [20, 366];
 
 /** Returns an account's metrics in a range, beside the range before: as many days of it while the range goes on, and all of it. */
 async function usage(account, settings) {
@@ -39,13 +39,40 @@ async function similar(name) {
   return names.length > 0 && h("p", { class: "row" }, "Similar names: ", names.slice(0, NAMES).map((one) => link(["accounts", one], one)));
 }
 
-async function allowances(account) {
-  const { features } = await ask("/v1/features");
+const limitOf = ({ limit, max_overage: most }) => (limit === "hard" ? "hard" : `soft${most === null ? "" : `, up to ${number(most)} over`}`);
+
+/** Returns what an account may still use of some features, with its billing day if it has one. */
+async function allowances(account, features, billing) {
   const rows = await each(features, async ({ code, time_zone: zone }) => {
     const found = await ask("/v1/entitlements", { account, feature: code });
-    return [code, found.left ?? "as much as it likes", found.used, found.resets_at ? time(found.resets_at, zone) : "never"];
+    return [code, found.left ?? "as much as it likes", found.used, found.overage, limitOf(found), found.resets_at ? time(found.resets_at, billing.time_zone ?? zone) : "never"];
   });
-  return [table([["feature", false], ["left", true], ["used", true], ["anew at", false]], rows, "No feature limits what accounts may use.")];
+  const columns = [["feature", false], ["left", true], ["used of it", true], ["over", true], ["limit", false], ["anew at", false]];
+  const isChanged = billing.next_day !== billing.day || billing.next_time_zone !== billing.time_zone;
+  return [table(columns, rows, "No feature limits what accounts may use."),
+    billing.day && h("p", { class: "soft" }, `Times are those of its own zone. Its months begin on day ${billing.day}, ${billing.time_zone}${isChanged ? `; after this month on day ${billing.next_day}, ${billing.next_time_zone}` : ""}.`)];
+}
+
+/** Returns what an account has used of some features in its last months, the newest first. */
+async function months(account, features, billing) {
+  const [from, to] = [-MONTHS_DAYS, 40].map((count) => new Date(Date.now() + count * 86_400_000).toISOString());
+  const rows = await each(features, async ({ code, time_zone: own }) => {
+    // A feature from a release that kept no months has none.
+    const found = await ask("/v1/feature-usage", { account, feature: code, from, to }).catch((error) => (error.status === 400 ? { months: [] } : Promise.reject(error)));
+    const zone = billing.time_zone ?? own;
+    return found.months.filter((one) => Number(one.used)).reverse().map((one) => [code, days(one.period, zone), one.used, one.included, one.over]);
+  });
+  return [table([["feature", false], ["month", false], ["used", true], ["included", true], ["over", true]], rows.flat(), "Nothing was used of a feature in the last year.", `${account} months`)];
+}
+
+/** Returns why an account was told no. */
+async function refusals(account, features, billing) {
+  const found = await each(features, ({ code }) => ask("/v1/refusals", { account, feature: code }));
+  const zone = billing.time_zone ?? "UTC";
+  const rows = found.flatMap(({ feature, last }) => last.map((one) => [moment(one.at, time(one.at, zone)), feature, one.is_reservation ? "reservation" : "take", one.amount, one.left, one.over]));
+  const since = found.map((one) => one.since).sort().at(-1);
+  return [table([["time", false], ["feature", false], ["call", false], ["asked for", true], ["left", true], ["over", true]], rows, `Nothing was refused since ${time(since, zone)}.`),
+    found.filter((one) => one.count).map((one) => h("p", { class: "soft" }, `${one.feature}: ${number(String(one.count))} in all since ${time(one.since, zone)}.`))];
 }
 
 /** Returns a section that makes a link to the customer's own page. Only a key can issue its token. */
@@ -61,11 +88,17 @@ function ownPage(name) {
 
 /** An account with all its metrics. */
 export async function account([name], settings) {
+  const features = async () => (await ask("/v1/features")).features;
+  const drawn = async () => (await features()).filter((one) => one.draws.length);
+  const billing = () => ask("/v1/billing", { account: name });
+  const hasDrawn = (await drawn().catch(() => [])).length > 0;
   return [name,
     h("h1", {}, name, h("small", {}, "Account — ", link(["events"], "its events", { account: name }))),
     spanLinks(chosen(settings, "UTC"), "UTC", ["accounts", name]),
     live("Usage", () => usage(name, settings), { class: "wide" }),
-    live("What it may still use", () => allowances(name)),
+    live("What it may still use", async () => allowances(name, await features(), await billing())),
+    hasDrawn && live("Its months", async () => months(name, await drawn(), await billing())),
+    hasDrawn && live("Refusals", async () => refusals(name, await drawn(), await billing())),
     live("Alerts", () => latestAlerts({ account: name })),
     key.get() && ownPage(name)];
 }

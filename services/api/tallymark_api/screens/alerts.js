@@ -1,17 +1,27 @@
-// Totals that have reached thresholds.
+// Totals that have reached thresholds, and accounts that have reached marks of features.
 
 import { ask, metricOf } from "./api.js";
 import { h, link, moment, table } from "./elements.js";
-import { day, time } from "./format.js";
+import { number, time } from "./format.js";
 import { live } from "./parts.js";
-import { daysLater } from "./spans.js";
+import { days } from "./spans.js";
 
 const DAYS = 30;
 
-/** Returns the days of the billing period that an alert is about. */
-async function periodOf({ metric, period }) {
-  const zone = (await metricOf(metric)).time_zone;
-  return period.end ? `${day(period.start, zone)} to ${daysLater(day(period.end, zone), -1)}` : "its lifetime";
+/** Returns the cells that say what an alert is about, from its metric or feature on. */
+function cells(alert, zone) {
+  const period = alert.period.end ? days(alert.period, zone) : "its lifetime";
+  if (!alert.feature) return [link(["accounts", alert.account, alert.metric], alert.metric), alert.threshold, alert.threshold_value, alert.value, period];
+  const left = alert.left === null ? "" : `, ${number(alert.left)} left`;
+  return [link(["accounts", alert.account], alert.feature), `${alert.threshold}${left}`, alert.threshold_value, alert.used, period];
+}
+
+/** Returns the zone of an alert's days. A feature's alert is about the account's own month, if it has one. `known` keeps answers. */
+async function zoneOf({ account, feature, metric }, known) {
+  if (!feature) return (await metricOf(metric)).time_zone;
+  const once = (path, parameters) => (known[JSON.stringify([path, parameters])] ??= ask(path, parameters));
+  const [billing, { features }] = await Promise.all([once("/v1/billing", { account }), once("/v1/features")]);
+  return billing.time_zone ?? features.find((one) => one.code === feature)?.time_zone ?? "UTC";
 }
 
 /** Returns a table of the alerts of the last days, the newest first. */
@@ -25,12 +35,11 @@ export async function latestAlerts({ account, metric, limit = 200 } = {}) {
     cursor = page.more ? page.cursor : "";
   } while (cursor && found.length < 10_000);
   found.sort((one, other) => (one.triggered_at < other.triggered_at ? 1 : -1));
-  const rows = await Promise.all(found.slice(0, limit).map(async (alert) => [
-    moment(alert.triggered_at, time(alert.triggered_at, (await metricOf(alert.metric)).time_zone)),
-    ...(account ? [] : [link(["accounts", alert.account], alert.account)]),
-    link(["accounts", alert.account, alert.metric], alert.metric),
-    alert.threshold, alert.threshold_value, alert.value, await periodOf(alert),
-  ]));
+  const known = {};
+  const rows = await Promise.all(found.slice(0, limit).map(async (alert) => {
+    const zone = await zoneOf(alert, known);
+    return [moment(alert.triggered_at, time(alert.triggered_at, zone)), ...(account ? [] : [link(["accounts", alert.account], alert.account)]), ...cells(alert, zone)];
+  }));
   return [table([["time", false], ...(account ? [] : [["account", false]]), ["metric", false], ["threshold", false], ["at", true], ["total then", true], ["in", false]], rows, `No alert in the last ${DAYS} days.`, "alerts")];
 }
 

@@ -49,7 +49,7 @@ export async function metric([code], settings) {
   const found = await metricOf(code);
   const span = chosen(settings, found.time_zone);
   const screen = ["metrics", code];
-  const thresholds = found.thresholds.map((one) => `${one.code} at ${number(one.value)}`);
+  const thresholds = found.thresholds.filter((one) => !one.retired).map((one) => `${one.code} at ${number(one.value)}`);
   const facts = [found.description, `${unitOf(found, true)}, days of ${found.time_zone}`, thresholds.length ? `alerts: ${thresholds.join(", ")}` : ""];
   return [code,
     h("h1", {}, code, h("small", {}, facts.filter(Boolean).join(" — "))),

@@ -32,8 +32,8 @@ export const thisMonth = (zone) => day(Date.now(), zone).slice(0, 7);
 
 /** Returns the range [from, to), what it is called, and the settings of a screen's address that stand for it. */
 function range(from, to, name, settings, filters = {}) {
-  const days = daysBetween(from, to);
-  return { from, to, name, settings: { ...settings, ...filters }, filters, days, by: days <= HOURLY_DAYS ? "hour" : days <= DAILY_DAYS ? "day" : "month" };
+  const count = daysBetween(from, to);
+  return { from, to, name, settings: { ...settings, ...filters }, filters, days: count, by: count <= HOURLY_DAYS ? "hour" : count <= DAILY_DAYS ? "day" : "month" };
 }
 
 /** Returns the range of a period such as 2026, 2026-11 or 2026-11-30. */
@@ -50,6 +50,9 @@ export function chosen(settings, zone) {
 }
 
 const dates = (from, to) => `${from} to ${daysLater(to, -1)}`;
+
+/** Returns the first and the last day of a period between two instants, by the clocks of a zone. */
+export const days = ({ start, end }, zone) => `${day(start, zone)} to ${day(Date.parse(end) - 1, zone)}`;
 
 /** Returns a date a month earlier; a shorter month ends sooner. */
 function monthEarlier(date) {

@@ -1,17 +1,17 @@
-"""`tallymark accounts`: the accounts that have names."""
+"""`tallymark accounts`: the names of accounts, and their billing days."""
 
 from __future__ import annotations
 
 import click
 
-from tallymark_node.cli.common import Options, client_command, connected
+from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected
 
 LIMIT = 100  # accounts in a table
 
 
 @click.group()
 def accounts() -> None:
-    """List the names of accounts, and forget names."""
+    """List and forget names of accounts; set billing days."""
 
 
 @accounts.command("list")
@@ -63,3 +63,46 @@ async def forget(options: Options, name: str) -> None:
         output.document({"account": found.account, **output.exact(account_id=found.account_id)})
     else:
         output.line(f"forgot {output.printable(name)}; its usage lies under {found.account_id}")
+
+
+@accounts.command(short_help="Show or set an account's billing day and zone.")
+@click.argument("account", type=ACCOUNT)
+@click.option(
+    "--day", type=click.IntRange(1, 31), help="On which its months begin; in a shorter month the last day."
+)
+@click.option("--zone", help="Its IANA time zone.")
+@click.option("--since", metavar="DATE", help="From which on its first billing day holds. [default: now]")
+@client_command
+async def billing(
+    options: Options, account: int | str, day: int | None, zone: str | None, since: str | None
+) -> None:
+    """Show ACCOUNT's own month, or give it one with --day and --zone. A change holds from the end of the running month on."""
+    import msgspec
+
+    from tallymark_node import output
+    from tallymark_protocol.zones import transitions
+
+    if (day is None or zone is None) and (day, zone, since) != (None, None, None):
+        raise click.UsageError("give both --day and --zone")
+    async with connected(options) as client:
+        if day is not None and zone is not None:
+            await client.accounts.set_billing(account, day=day, time_zone=zone, since=since)
+        found = await client.accounts.billing(account)
+    if options.as_json:
+        output.document(
+            found
+            and msgspec.structs.asdict(found)
+            | {"period": output.period_json(found.period.start_ns, found.period.end_ns)}
+        )
+    elif found is None:
+        output.line("the account has no billing day: its periods are those of each metric")
+    else:
+        present, later = f"{found.day}, {found.time_zone}", f"{found.next_day}, {found.next_time_zone}"
+        month = output.span(found.period.start_ns, found.period.end_ns, transitions(found.time_zone))
+        output.facts(
+            [
+                ("billing day", present),
+                ("this month", month),
+                *([("from then on", later)] if later != present else []),
+            ]
+        )

@@ -329,6 +329,8 @@ def alert_row(alert: Alert, zones: dict[str, ZoneTable], units: Units) -> tuple[
         threshold = f"{alert.threshold_code} ({reached}, every {value})"
     else:
         threshold = f"{alert.threshold_code} ({value})"
+    if alert.left is not None:
+        threshold += f", {output.number(alert.left, decimals)} left"
     zone = zones.get(alert.metric_code)
     return (
         alert.account,
@@ -338,6 +340,19 @@ def alert_row(alert: Alert, zones: dict[str, ZoneTable], units: Units) -> tuple[
         output.number(alert.value_at_cross, decimals),
         f"{alert.triggered_at:%Y-%m-%d %H:%M:%S}",
     )
+
+
+def _of_feature(alert: Alert, units: Units) -> dict[str, Any]:
+    """Return what a feature's alert says besides; nothing for another alert."""
+    from tallymark_node import output
+
+    if alert.feature is None:
+        return {}
+    amounts = {"used": alert.used, "included": alert.included, "left": alert.left}
+    shown = {
+        name: amount and output.plain(amount, units.of(alert.metric_code)) for name, amount in amounts.items()
+    }
+    return {"feature": alert.feature, **output.exact(**shown)}
 
 
 def alert_json(alert: Alert, units: Units) -> dict[str, Any]:
@@ -358,6 +373,7 @@ def alert_json(alert: Alert, units: Units) -> dict[str, Any]:
             last_multiple=alert.last_multiple,
         ),
         "triggered_at": alert.triggered_at.isoformat().replace("+00:00", "Z"),
+        **_of_feature(alert, units),
         "partition": alert.partition,
         "position": alert.position,
         "event_offset": alert.event_offset,

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from tallymark_node.cli.books import refusals_json, show_refusals
 from tallymark_node.cli.common import (
     ACCOUNT,
     INSTANT,
@@ -76,6 +77,7 @@ async def explain(
                 ],
                 "duplicates": refused.duplicates,
                 "rejected": rejected,
+                **refusals_json(found.refusals),
             }
         )
         return
@@ -97,6 +99,7 @@ async def explain(
         output.line(f"{refused.duplicates:,} events came again, and count once")
     for name, count in rejected.items():
         output.line(f"{count:,} events were refused: {name.replace('_', ' ')}")
+    show_refusals(found.refusals, schema.places or 0)
 
 
 @click.command(short_help="List ACCOUNT's voided events of METRIC.")

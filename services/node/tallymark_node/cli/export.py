@@ -6,10 +6,11 @@ import contextlib
 import shutil
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from decimal import Decimal
+from functools import lru_cache, partial
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Final
+from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
@@ -17,8 +18,14 @@ from tallymark_node.cli.common import Options, client_command, connected, metric
 from tallymark_protocol.errors import ErrorCode, UnavailableError
 
 if TYPE_CHECKING:
-    from tallymark import AccountTotal, AsyncClient, MetricSchema
+    from tallymark import AccountTotal, AsyncClient, MetricSchema, Period
 
+    Lines = AsyncIterator[
+        tuple[list[str], Period, list[str]]
+    ]  # each with the cells before its period, and those behind it
+
+_METRIC_COLUMNS: Final = ("account", "account_id", "metric", "from", "to", "total", "events")
+_FEATURE_COLUMNS: Final = ("account", "account_id", "feature", "from", "to", "used", "included", "over")
 _ROWS: Final = 10_000  # written at once
 _ATTEMPTS_MAX: Final = 5  # where loads are applied meanwhile
 _FORMULAS: Final = ("=", "+", "-", "@", "\t", "\r")
@@ -34,6 +41,14 @@ _FORMULAS: Final = ("=", "+", "-", "@", "\t", "\r")
     metavar="METRIC",
     help="Only this metric; repeatable. [default: all]",
 )
+@click.option(
+    "--feature",
+    "-f",
+    "features",
+    multiple=True,
+    metavar="FEATURE",
+    help="In place of metrics, what was used, included and over of a feature; repeatable.",
+)
 @click.option("--by", multiple=True, metavar="KEY", help="A row for each value of a dimension; repeatable.")
 @click.option(
     "--output",
@@ -44,82 +59,123 @@ _FORMULAS: Final = ("=", "+", "-", "@", "\t", "\r")
 )
 @client_command
 async def export(
-    options: Options, period: str, codes: tuple[str, ...], by: tuple[str, ...], output: Path | None
+    options: Options,
+    period: str,
+    codes: tuple[str, ...],
+    features: tuple[str, ...],
+    by: tuple[str, ...],
+    output: Path | None,
 ) -> None:
     """Write the total of every account and metric in PERIOD: 2026-11, last-month, last, month, current.
 
     Each row is an invoice line: account, account_id, metric, from, to, total, events, and a column for each KEY. Totals are in
     the metric's units. Months are those of each metric's time zone; last and current are its billing periods.
+
+    An account with a billing day has a row for each of its months whose last instant lies in PERIOD. With --feature the columns are
+    account, account_id, feature, from, to, used, included and over.
     """
     from tallymark_api.asking import period_of
 
     wanted = period_of(period, None, None)
+    if features and (codes or by):
+        raise click.UsageError("--feature has other columns than --metric and --by: write two files")
     async with connected(options) as client:
-        schemas = [await metric(client, code) for code in codes] if codes else await _countable(client)
-        known = {item.key for schema in schemas for item in schema.filters}
-        for key in by:
-            if key not in known:
-                raise click.BadParameter(f"no metric has the dimension {key!r:.80}", param_hint="--by")
-        for attempt in range(_ATTEMPTS_MAX):
-            try:
-                count = await _export(client, schemas, wanted, by, output)
-                break
-            except UnavailableError as error:
-                # A load was applied meanwhile, and some accounts would have it.
-                if error.code != ErrorCode.CHANGED or attempt == _ATTEMPTS_MAX - 1:
-                    raise
+        if features:
+            lines = [partial(_feature_lines, client, code, wanted) for code in features]
+            written = await _export(client, lines, _FEATURE_COLUMNS, output)
+        else:
+            schemas = [await metric(client, code) for code in codes] if codes else await _countable(client)
+            known = {item.key for schema in schemas for item in schema.filters}
+            for key in by:
+                if key not in known:
+                    raise click.BadParameter(f"no metric has the dimension {key!r:.80}", param_hint="--by")
+            lines = [partial(_metric_lines, client, schema, wanted, by) for schema in schemas]
+            written = await _export(client, lines, [*_METRIC_COLUMNS, *by], output)
     if output is not None:
-        tell(f"{output} has {count:,} line{'s' * (count != 1)}")
+        tell(f"{output} has {written.lines:,} line{'s' * (written.lines != 1)}")
+    if written.running and len(written.ends) > 1:
+        tell(
+            f"{written.running:,} of the lines are of months that haven't ended: the last one ends at {max(written.ends)}"
+        )
+
+
+class _Written(NamedTuple):
+    """What an export has."""
+
+    lines: int
+    running: int  # lines of periods that haven't ended
+    ends: set[str]  # of all periods
 
 
 async def _export(
-    client: AsyncClient,
-    schemas: Sequence[MetricSchema],
-    period: Any,
-    by: Sequence[str],
-    output: Path | None,
-) -> int:
-    """Write the rows of all metrics; return how many there are. Nothing is written unless all are there."""
-    count = 0
-    with _writer(output, ["account", "account_id", "metric", "from", "to", "total", "events", *by]) as write:
-        for schema in schemas:
-            async for rows in _lines(client, schema, period, by):
-                write(rows)
-                count += len(rows)
-    return count
+    client: AsyncClient, sources: Sequence[Callable[[], Lines]], columns: Sequence[str], output: Path | None
+) -> _Written:
+    """Write the rows of some metrics or features. Nothing is written unless all are there."""
+    for _ in range(_ATTEMPTS_MAX - 1):
+        try:
+            return await _write(client, sources, columns, output)
+        except UnavailableError as error:
+            # A load was applied meanwhile, and some accounts would have it.
+            if error.code != ErrorCode.CHANGED:
+                raise
+    return await _write(client, sources, columns, output)
+
+
+async def _write(
+    client: AsyncClient, sources: Sequence[Callable[[], Lines]], columns: Sequence[str], output: Path | None
+) -> _Written:
+    from tallymark_protocol.instants import rfc3339
+
+    text_of = lru_cache(maxsize=4_096)(rfc3339)
+    lines = running = 0
+    ends: set[int] = set()
+    now_ns = client._server_ns()
+    with _writer(output, list(columns)) as write:
+        rows: list[list[str]] = []
+        for source in sources:
+            async for names, period, cells in source():
+                rows.append([*names, text_of(period.start_ns), text_of(period.end_ns), *cells])
+                ends.add(period.end_ns)
+                lines, running = lines + 1, running + (period.end_ns > now_ns)
+                if len(rows) == _ROWS:
+                    write(rows)
+                    rows = []
+        if rows:
+            write(rows)
+    return _Written(lines, running, {*map(text_of, ends)})
 
 
 async def _countable(client: AsyncClient) -> list[MetricSchema]:
-    """Return all metrics, without those that have grants or the ledgers of senders."""
-    from tallymark_protocol.features import GRANTS_PREFIX
+    """Return all metrics, without those of features and the ledgers of senders."""
+    from tallymark_protocol.features import BOOKS_PREFIXES, GRANTS_PREFIX
     from tallymark_protocol.sent_usage import LEDGER_PREFIX
 
-    own = (GRANTS_PREFIX, LEDGER_PREFIX)
+    own = (GRANTS_PREFIX, *BOOKS_PREFIXES, LEDGER_PREFIX)
     return [schema for schema in await client.metrics.list() if not schema.code.startswith(own)]
 
 
-async def _lines(
-    client: AsyncClient, schema: MetricSchema, period: Any, by: Sequence[str]
-) -> AsyncIterator[list[list[str]]]:
-    """Yield the rows of a metric, some at a time."""
-    from tallymark_protocol.instants import rfc3339
+async def _metric_lines(client: AsyncClient, schema: MetricSchema, period: Any, by: Sequence[str]) -> Lines:
+    from tallymark import Period
 
     own = [key for key in by if key in {item.key for item in schema.filters}]
-    bounds = (await client.query(None, schema.code, period)).period
-    span = [rfc3339(bounds.start_ns), rfc3339(bounds.end_ns)]
-    rows: list[list[str]] = []
-    async for item in client.list_totals(schema.code, bounds, group_by=own):
+    is_all_time = isinstance(period, Period)
+    listed = client.list_totals if is_all_time else client.list_billed
+    async for item in listed(schema.code, period, group_by=own):
         values = _values_of(item)
-        groups = [values.get(key, "") for key in by]
         total = "" if item.value.total is None else f"{Decimal(item.value.total):f}"
-        rows.append(
-            [item.account, str(item.account_id), schema.code, *span, total, str(item.value.count), *groups]
-        )
-        if len(rows) == _ROWS:
-            yield rows
-            rows = []
-    if rows:
-        yield rows
+        cells = [total, str(item.value.count), *(values.get(key, "") for key in by)]
+        yield [item.account, str(item.account_id), schema.code], item.period or period, cells
+
+
+async def _feature_lines(client: AsyncClient, code: str, period: Any) -> Lines:
+    from tallymark_protocol.features import grants_metric
+    from tallymark_protocol.scale import in_units
+
+    await client.features.get(code)
+    decimals = (await client.metrics.get(grants_metric(code))).decimals or 0
+    async for month in client.list_feature_usage(code, period):
+        cells = [f"{in_units(amount, decimals):f}" for amount in (month.used, month.included, month.over)]
+        yield [month.account, str(month.account_id), code], month.period, cells
 
 
 def _values_of(item: AccountTotal) -> dict[str, str]:
@@ -188,7 +244,8 @@ def _parquet(path: Path, columns: list[str]) -> Iterator[Any]:
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-    kinds = {"account_id": pa.uint64(), "total": pa.decimal128(38, 12), "events": pa.int64()}
+    amounts = _FEATURE_COLUMNS[_TOTAL:] if columns[2] == "feature" else ["total"]
+    kinds = {"account_id": pa.uint64(), "events": pa.int64()} | dict.fromkeys(amounts, pa.decimal128(38, 12))
     schema = pa.schema([(name, kinds.get(name, pa.string())) for name in columns])
 
     def write(rows: list[list[str]]) -> None:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tallymark_node.cli import parse
+from tallymark_node.cli.books import known_refusals, refusals_json, show_months, show_refusals
 from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, client_command, confirm, connected
 
 if TYPE_CHECKING:
@@ -44,6 +45,18 @@ _DEFINITION = (
         metavar="AMOUNT[/EVERY]",
         help="For accounts without a grant: 1000/month, 5/day, unlimited; or 100, once.",
     ),
+    click.option(
+        "--overage",
+        metavar="AMOUNT",
+        help="Make the --default a soft limit, with so much overage at most; or unlimited.",
+    ),
+    click.option(
+        "--alert",
+        "alerts",
+        multiple=True,
+        metavar="PERCENT%|AMOUNT",
+        help="Raise an alert when an account has used so much of its recurring grants (80%), or has less left (500); repeatable.",
+    ),
     click.option("--zone", default="UTC", show_default=True, help="The IANA time zone of days and months."),
     click.option("--description", default="", help="For people."),
 )
@@ -62,6 +75,8 @@ async def _defined(
     draws: tuple[str, ...],
     prices: tuple[str, ...],
     default: str | None,
+    overage: str | None,
+    alerts: tuple[str, ...],
     zone: str,
     description: str,
 ) -> Feature:
@@ -77,8 +92,25 @@ async def _defined(
         amount, _, every = default.partition("/")
         if every and every not in EVERY:
             raise click.UsageError(f"--default: {every!r} is none of {', '.join(EVERY)}")
-        allowance = Allowance(_amount(amount, decimals), every or None)  # type: ignore[arg-type]
-    return Feature(code=code, draws=drawn, default=allowance, time_zone=zone, description=description)
+        allowance = Allowance(_amount(amount, decimals), every or None, **_limit(overage, decimals))  # type: ignore[arg-type]
+    elif overage is not None:
+        raise click.UsageError("--overage is that of the --default: a grant has its own")
+    return Feature(
+        code=code,
+        draws=drawn,
+        default=allowance,
+        time_zone=zone,
+        description=description,
+        alert_at_percent=[
+            _rate(mark.removesuffix("%"), f"--alert {mark}") for mark in alerts if mark.endswith("%")
+        ],
+        alert_below=[_amount(mark, decimals) or 0 for mark in alerts if not mark.endswith("%")],
+    )
+
+
+def _limit(overage: str | None, decimals: int | None) -> dict[str, Any]:
+    """Return the terms of an allowance or a grant that --overage means."""
+    return {} if overage is None else {"limit": "soft", "max_overage": _amount(overage, decimals)}
 
 
 def _report(options: Options, feature: Feature, text: str) -> None:
@@ -134,12 +166,13 @@ async def list_(options: Options) -> None:
         output.line("there are no features yet; create one with `tallymark features create CODE`")
     else:
         output.table(
-            ("feature", "used up by", "without a grant", "zone", "description"),
+            ("feature", "used up by", "without a grant", "alerts", "zone", "description"),
             [
                 (
                     feature.code,
                     "; ".join(map(_draw_text, feature.draws)),
                     _default(feature, decimals.get(feature.code)),
+                    _marks(feature, decimals.get(feature.code)),
                     feature.time_zone,
                     feature.description,
                 )
@@ -159,7 +192,9 @@ async def delete(options: Options, code: str, yes: bool) -> None:
     async with connected(options) as client:
         await client.features.get(code)
         if not yes:
-            confirm(f"Delete feature {code}? Nobody has a grant of it after that.")
+            confirm(
+                f"Delete feature {code}? Its grants, its overage and what accounts have used of it go with it."
+            )
         await client.features.delete(code)
     if options.as_json:
         output.document({"deleted": code})
@@ -177,6 +212,9 @@ async def delete(options: Options, code: str, yes: bool) -> None:
 @click.option("--every", type=click.Choice(EVERY), help="The amount is there anew in each. [default: once]")
 @click.option("--starts", type=INSTANT, metavar="WHEN", help="[default: now]")
 @click.option("--expires", type=INSTANT, metavar="WHEN", help="[default: never]")
+@click.option(
+    "--overage", metavar="AMOUNT", help="Make the limit soft, with so much overage at most; or unlimited."
+)
 @client_command
 async def grant(
     options: Options,
@@ -187,6 +225,7 @@ async def grant(
     every: Any,
     starts: int | None,
     expires: int | None,
+    overage: str | None,
 ) -> None:
     """Let ACCOUNT use AMOUNT of FEATURE; `unlimited` for as much as it likes."""
     from tallymark_node import output
@@ -201,6 +240,7 @@ async def grant(
             every=every,
             starts_at=starts,
             expires_at=expires,
+            **_limit(overage, decimals),
         )
     if options.as_json:
         output.document({"granted": made})
@@ -211,16 +251,27 @@ async def grant(
 @click.command()
 @click.argument("account", type=ACCOUNT)
 @click.argument("feature")
+@click.option(
+    "--period",
+    metavar="[current|last|2026-11]",
+    help="Show what was used, included and over in the account's months.",
+)
 @client_command
-async def entitlement(options: Options, account: int | str, feature: str) -> int:
-    """Show what ACCOUNT may use of FEATURE. Exit with 1 if nothing is left."""
+async def entitlement(options: Options, account: int | str, feature: str, period: str | None) -> int:
+    """Show what ACCOUNT may use of FEATURE, and its last refusals. Exit with 1 if it may use nothing."""
     from tallymark_node import output
     from tallymark_protocol.instants import to_ns
 
     async with connected(options) as client:
-        found = await client.entitlement(account, feature)
         decimals = (await _decimals(client)).get(feature) or 0
+        if period is not None:
+            show_months(
+                await client.feature_usage(account, feature, period), decimals, as_json=options.as_json
+            )
+            return 0
+        found = await client.entitlement(account, feature)
         grants = await client.grants(account, feature)
+        refusals = await known_refusals(client, account, feature)
     resets_ns = None if found.resets_at is None else to_ns(found.resets_at)
     if options.as_json:
         output.document(
@@ -228,6 +279,12 @@ async def entitlement(options: Options, account: int | str, feature: str) -> int
                 "allowed": found.allowed,
                 **output.exact(left=found.left, used=found.used, held=found.held, overage=found.overage),
                 "resets_at": output.iso(resets_ns),
+                **(
+                    {"limit": "soft", **output.exact(max_overage=found.max_overage)}
+                    if found.limit == "soft"
+                    else {}
+                ),
+                **refusals_json(refusals),
             }
         )
         return 0 if found.allowed else 1
@@ -241,6 +298,7 @@ async def entitlement(options: Options, account: int | str, feature: str) -> int
             ("used", shown(found.used)),
             *([("reserved", shown(found.held))] if found.held else []),
             *([("beyond that", shown(found.overage))] if found.overage else []),
+            *([("highest overage", shown(found.max_overage))] if found.limit == "soft" else []),
             ("anew", "never" if resets_ns is None else output.moment(resets_ns)),
         ]
     )
@@ -259,6 +317,7 @@ async def entitlement(options: Options, account: int | str, feature: str) -> int
             rest = found.left + found.held - sum(one.left or 0 for one in grants)
             rows += [("the default allowance", "", shown(rest), "", "")] if rest > 0 else []
         output.table(("grant", "amount", "left", "since", "until"), rows)
+    show_refusals(refusals, decimals)
     return 0 if found.allowed else 1
 
 
@@ -332,7 +391,19 @@ def _default(feature: Feature, decimals: int | None) -> str:
     if default is None:
         return "nothing"
     amount = UNLIMITED if default.amount is None else output.number(default.amount, decimals or 0)
-    return f"{amount} each {default.every}" if default.every else amount
+    text = f"{amount} each {default.every}" if default.every else amount
+    if default.limit == "hard":
+        return text
+    return f"{text}, and overage" + (
+        "" if default.max_overage is None else f" of {output.number(default.max_overage, decimals or 0)}"
+    )
+
+
+def _marks(feature: Feature, decimals: int | None) -> str:
+    from tallymark_node import output
+
+    below = [f"below {output.number(mark, decimals or 0)}" for mark in feature.alert_below]
+    return "; ".join([*(f"{mark}%" for mark in feature.alert_at_percent), *below])
 
 
 def _feature_json(feature: Feature) -> Any:

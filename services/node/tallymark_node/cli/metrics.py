@@ -229,6 +229,12 @@ async def list_metrics(options: Options, scaled: bool) -> int | None:
     "--dimension", "-d", "dimension", multiple=True, metavar="KEY=+A,+B", help="Add values to a dimension."
 )
 @click.option("--threshold", multiple=True, metavar="CODE=VALUE[:recurring]", help="Add a threshold.")
+@click.option(
+    "--retire",
+    multiple=True,
+    metavar="CODE",
+    help="Have a threshold raise no more alerts, for ever; repeatable.",
+)
 @click.option("--description", help="Set the description.")
 @click.option(
     "--retain-raw-days",
@@ -255,13 +261,14 @@ async def update(
     code: str,
     dimension: tuple[str, ...],
     threshold: tuple[str, ...],
+    retire: tuple[str, ...],
     description: str | None,
     retain_raw_days: int | None,
     decimals: int | None,
     grace: str | None,
     scaled: bool,
 ) -> int | None:
-    """Add thresholds or dimension values to the metric CODE, or set its description, retention, decimals or grace time.
+    """Add thresholds or dimension values to the metric CODE, retire thresholds, or set its description, retention, decimals or grace time.
 
     Nothing else of a metric can change. Additions that exist already are ignored.
     """
@@ -271,9 +278,9 @@ async def update(
 
     additions = parse.added_dimension_values(dimension)
     values = (description, retain_raw_days, decimals, grace)
-    if not additions and not threshold and values == (None,) * len(values):
+    if not additions and not threshold and not retire and values == (None,) * len(values):
         raise InvalidRequestError(
-            "nothing to change: give --dimension, --threshold, --description, --retain-raw-days, --decimals or --grace"
+            "nothing to change: give --dimension, --threshold, --retire, --description, --retain-raw-days, --decimals or --grace"
         )
     grace_seconds = None if grace is None else parse.duration_seconds(grace)
     parse.thresholds(threshold, SCALED_DECIMALS)  # refuse nonsense without asking a server
@@ -283,7 +290,7 @@ async def update(
         def edited(schema: MetricSchema) -> MetricSchema:
             if decimals is not None:
                 schema = msgspec.structs.replace(schema, decimals=decimals)
-            kept = list(schema.thresholds)
+            kept = _retired(schema, retire)
             added = parse.thresholds(threshold, Units([schema], scaled=scaled).of(code))
             return msgspec.structs.replace(
                 schema,
@@ -357,7 +364,12 @@ def schema_json(schema: MetricSchema) -> dict[str, Any]:
         "agg_type": schema.agg_type.name,
         "filters": [{"key": item.key, "values": list(item.values)} for item in schema.filters],
         "thresholds": [
-            {"code": item.code, **exact(value=item.value), "recurring": item.recurring}
+            {
+                "code": item.code,
+                **exact(value=item.value),
+                "recurring": item.recurring,
+                **({"retired": True} if item.retired else {}),
+            }
             for item in schema.thresholds
         ],
         "period_type": schema.period_type.name,
@@ -420,8 +432,23 @@ def _dimension(key: str, values: list[str]) -> str:
     return f"{key}={shown}"
 
 
+def _retired(schema: MetricSchema, codes: tuple[str, ...]) -> list[Any]:
+    """Return a metric's thresholds, with the named ones retired. Raises InvalidRequestError."""
+    import msgspec
+
+    from tallymark import InvalidRequestError
+
+    for code in codes:
+        if all(item.code != code for item in schema.thresholds):
+            raise InvalidRequestError(f"--retire: the metric has no threshold {code!r:.80}")
+    return [
+        msgspec.structs.replace(item, retired=item.retired or item.code in codes)
+        for item in schema.thresholds
+    ]
+
+
 def _threshold(item: Any, decimals: int) -> str:
     from tallymark_node.output import number
 
     every = "every " if item.recurring else ""
-    return f"{item.code}: {every}{number(item.value, decimals)}"
+    return f"{item.code}: {every}{number(item.value, decimals)}{' (retired)' * item.retired}"

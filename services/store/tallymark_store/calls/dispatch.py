@@ -11,6 +11,7 @@ from tallymark_protocol.messages import (
     SourcesKnown,
     StoreBackup,
     StoreBackupRead,
+    StoreBooks,
     StoreDigest,
     StoreEndRestore,
     StoreEntitlement,
@@ -89,7 +90,7 @@ class Calls:
             return SourcesKnown(self._sources.revision)
         if isinstance(call, StoreMetric):
             return await self._commit_metrics(call)
-        if isinstance(call, StoreEntitlement):
+        if isinstance(call, StoreEntitlement | StoreBooks):
             return await self._entitlements.answer(call)
         if isinstance(call, StoreWithdraw):
             return await self._withdrawals.answer(call)

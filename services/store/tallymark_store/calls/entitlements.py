@@ -1,20 +1,55 @@
-"""What accounts may use, answered by the leader of their partition."""
+"""What accounts may use and have used, their billing days and their refusals, answered by the leader of their partition.
+
+Each answer is of the log's end, and is told once that is committed.
+"""
 
 from __future__ import annotations
 
+import functools
+from typing import Final
+
+import msgspec
+
 from tallymark_protocol import int128
-from tallymark_protocol.errors import ErrorCode, NotFoundError, UnavailableError
+from tallymark_protocol.account_months import NO_BILLINGS, AccountMonths, base_of
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError, UnavailableError
 from tallymark_protocol.features import EVERY, EVERY_ADDED, EVERY_DEFAULT
-from tallymark_protocol.messages import EntitlementResult, GrantBalance, StoreEntitlement
-from tallymark_protocol.model import Allowance
+from tallymark_protocol.messages import (
+    BillingGet,
+    BillingMonths,
+    BillingResult,
+    BillingSet,
+    BooksCall,
+    EntitlementResult,
+    FeatureMonths,
+    FeatureMonthsList,
+    GrantBalance,
+    Message,
+    MonthsPage,
+    RefusalList,
+    RefusalsResult,
+    StoreBooks,
+    StoreEntitlement,
+)
+from tallymark_protocol.model import Allowance, PeriodType
+from tallymark_protocol.period_names import OWN_KINDS, check_billing_day
+from tallymark_protocol.periods import Period, month_of, resolve
+from tallymark_protocol.zones import UTC, transitions
 from tallymark_runtime.lease import LeaseKeeper
 from tallymark_store.engine.store import Store
-from tallymark_store.partition.ledger import Balance, balances_in_force
+from tallymark_store.fold.rules import PLANS
+from tallymark_store.partition.bookkeeping import billing_change
+from tallymark_store.partition.ledger.balances import Balance, balances_in_force
+from tallymark_store.partition.ledger.months import billed_months, months_of_account, months_with_usage
+from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition
+
+_MONTHS_MAX: Final = 12  # calendar months that a list of all accounts with billing days may span
+_zone_of: Final = functools.lru_cache(maxsize=1_024)(transitions)
 
 
 class EntitlementCalls:
-    """Answers calls about grants.
+    """Answers calls about the ledger.
 
     Args:
         store: whose partitions.
@@ -25,30 +60,141 @@ class EntitlementCalls:
         self._store = store
         self._lease = lease
 
-    async def answer(self, call: StoreEntitlement) -> EntitlementResult:
-        """Return an account's grants of a feature. They are those of the log's end, and are told once that is committed.
+    async def answer(self, call: StoreEntitlement | StoreBooks) -> Message:
+        """Answer a call.
 
         Raises:
-            NotFoundError: there is no such feature.
-            UnavailableError: this store doesn't lead the partition, or some store of the cluster doesn't know features yet.
+            NotFoundError: there is no such feature or metric.
+            InvalidRequestError: the call can't be carried out; the message says why.
+            UnavailableError: this store doesn't lead the partition, or some store of the cluster runs an older release.
         """
         store, number = self._store, call.partition
         partition = store.serving(number)
         generation = store.generation(number)
-        record = await store.features.fetch(call.feature)
-        if record is None:
-            raise NotFoundError(f"there is no feature {call.feature!r:.80}", code=ErrorCode.NOT_FOUND)
-        place = self._place_of(partition, record.uid)
-        judged = partition.judged
-        now_ns = judged.stamp(store.clock.now_ns())
-        held = judged.ledger.reservations.total(call.account_id, place, now_ns)
-        balances = judged.ledger.balances(call.account_id, place, now_ns)
-        await store.wait_committed(partition, judged.end, generation)
+        found = await (
+            self._entitlement(partition, call)
+            if isinstance(call, StoreEntitlement)
+            else self._books(partition, call.call)
+        )
+        await store.wait_committed(partition, partition.judged.end, generation)
         store.serving(number)
         if store.generation(number) != generation or not self._lease.is_valid:
             raise UnavailableError(
                 f"partition {number} is not led by this store any more", code=ErrorCode.NOT_LEADER
             )
+        if isinstance(found, MonthsPage):
+            return msgspec.structs.replace(found, rows=named(partition.judged.names, found.rows))
+        return found
+
+    def _now_ns(self, partition: Partition) -> int:
+        return partition.judged.stamp(self._store.clock.now_ns())
+
+    async def _books(self, partition: Partition, call: BooksCall) -> Message:
+        match call:
+            case BillingSet():
+                await self._store.features.catch_up()
+                self._set_billing(self._store.appends.leading(partition.partition), call)
+                return self._billing(partition, call.account_id)
+            case BillingGet():
+                return self._billing(partition, call.account_id, call.at_ns)
+            case BillingMonths():
+                return await self._billed_months(partition, call)
+            case RefusalList():
+                return await self._refusals(partition, call)
+            case _:
+                return await self._feature_months(partition, call)
+
+    # ------------------------------------------------------------ billing days
+
+    def _set_billing(self, partition: Partition, call: BillingSet) -> None:
+        store, day, zone = self._store, check_billing_day(call.day), _zone_of(call.zone)
+        if partition.judged.rules.version < PLANS:
+            store.raise_rules(partition)
+        if partition.judged.rules.version < PLANS:
+            raise UnavailableError("a store of the cluster knows no billing days yet: go on with the upgrade")
+        if partition.schemas_stale:
+            store.control_records.refresh_schemas(partition)
+        ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
+        since_ns = (
+            None if call.since is None else resolve(call.since, now_ns, PeriodType.CALENDAR, 1, zone).start_ns
+        )
+        change = billing_change(ledger, call.account_id, day, zone, since_ns, now_ns)
+        if change is not None:
+            store.control_records.append_ledger_change(partition, change)
+            if ledger.features:
+                store.bookkeeper.post(partition)
+
+    def _billing(self, partition: Partition, account: int, at_ns: int | None = None) -> BillingResult:
+        months = partition.judged.ledger.billings.months_of(account)
+        if not months.billings:
+            return BillingResult()
+        first, last = months.billings[0], months.billings[-1]
+        at_ns = max(self._now_ns(partition), first.from_ns) if at_ns is None else at_ns
+        month_of(at_ns, UTC)  # refuses what is no instant
+        present, month = (
+            months.billing_at(at_ns) or first,
+            months.month_at(at_ns, functools.partial(month_of, zone=UTC)),
+        )
+        return BillingResult(
+            present.day, present.zone.name, month.start_ns, month.end_ns, last.day, last.zone.name
+        )
+
+    async def _billed_months(self, partition: Partition, call: BillingMonths) -> MonthsPage:
+        catalog = self._store.catalog
+        record = catalog.get(call.metric_code) or await catalog.fetch(call.metric_code)
+        if record is None:
+            raise NotFoundError(f"there is no metric {call.metric_code!r:.80}", code=ErrorCode.UNKNOWN_METRIC)
+        base, now_ns = base_of(record.schema, record.zone), self._now_ns(partition)
+        if base is None and call.period.kind in OWN_KINDS:
+            return MonthsPage([])
+
+        def naming(months: AccountMonths) -> list[Period]:
+            return months.named(call.period, now_ns, record.zone, base)
+
+        if len(naming(NO_BILLINGS)) > _MONTHS_MAX:
+            raise InvalidRequestError(
+                f"the months of accounts are listed for up to {_MONTHS_MAX} calendar months at a time"
+            )
+        return billed_months(partition.judged.ledger, naming, call.cursor)
+
+    # ------------------------------------------------------------ features
+
+    async def _feature_months(
+        self, partition: Partition, call: FeatureMonths | FeatureMonthsList
+    ) -> MonthsPage:
+        place = await self._place_of(partition, call.feature)
+        ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
+        if not ledger.features[place].feature.draws and ledger.features[place].books is None:
+            raise InvalidRequestError(
+                f"no metric draws on the feature {call.feature!r}, so nothing is used of it"
+            )
+        if ledger.features[place].books is None:
+            raise InvalidRequestError(
+                f"the feature {call.feature!r} is from a release that kept no months: update it once, if only to what it is"
+            )
+        if isinstance(call, FeatureMonths):
+            return months_of_account(ledger, call.account_id, place, call.period, now_ns)
+        return months_with_usage(ledger, place, call.period, now_ns, call.cursor)
+
+    async def _refusals(self, partition: Partition, call: RefusalList) -> RefusalsResult:
+        code = call.feature
+        if call.metric_code:
+            features = (record.feature for record in self._store.features.all())
+            code = next(
+                (one.code for one in features if any(draw.metric == call.metric_code for draw in one.draws)),
+                "",
+            )
+            if not code:
+                return RefusalsResult()
+        place = await self._place_of(partition, code)
+        return partition.refusals.of(call.account_id, place, code)
+
+    async def _entitlement(self, partition: Partition, call: StoreEntitlement) -> EntitlementResult:
+        """Return an account's grants of a feature."""
+        place = await self._place_of(partition, call.feature)
+        ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
+        held = ledger.reservations.total(call.account_id, place, now_ns)
+        balances = ledger.balances(call.account_id, place, now_ns)
         in_force = balances_in_force(balances, now_ns)
         return EntitlementResult(
             [
@@ -60,18 +206,23 @@ class EntitlementCalls:
                     one.expires_ns,
                     one.window.start_ns,
                     one.window.end_ns,
-                    _every_for_clients(one, in_force, record.feature.default),
+                    _every_for_clients(one, in_force, ledger.features[place].feature.default),
                     one.offset,
+                    one.overage_max,
                 )
                 for one in balances
             ],
             now_ns,
-            number,
+            call.partition,
             held,
         )
 
-    def _place_of(self, partition: Partition, uid: int) -> int:
+    async def _place_of(self, partition: Partition, code: str) -> int:
         """Return the place of a feature among the partition's, after it was written into the log if need be."""
+        record = await self._store.features.fetch(code)
+        if record is None:
+            raise NotFoundError(f"there is no feature {code!r:.80}", code=ErrorCode.NOT_FOUND)
+        uid = record.uid
         place = partition.judged.ledger.place_of(uid)
         if place < 0:
             self._store.raise_rules(partition)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 import numpy as np
 
+from tallymark_protocol.account_months import base_of
 from tallymark_protocol.errors import ErrorCode, NotFoundError
 from tallymark_protocol.messages import (
     AlertsResult,
@@ -27,7 +28,7 @@ from tallymark_protocol.messages import (
     StoreTotals,
     TotalsResult,
 )
-from tallymark_protocol.periods import period_of
+from tallymark_protocol.periods import current_period, period_of
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.metric_catalogs import MetricCatalog
 from tallymark_store.engine.ports import Offload
@@ -121,6 +122,10 @@ class PartitionReads:
         return with_names(partition.judged.names, found)
 
     async def _compute(self, partition: Partition, call: Read) -> Message:
+        if partition.judged.ledger.billings.count and isinstance(call, StoreTotals | StoreRealtime):
+            own = await self._in_own_month(partition, call)
+            if own is not None:
+                return own
         if call.metric_code is not None and not self.knows(partition, call.metric_code):
             nothing = await self._read_nothing(partition, call, call.metric_code)
             if not (isinstance(call, StoreEvents) and call.refused):
@@ -146,6 +151,41 @@ class PartitionReads:
             case StoreAlerts():
                 as_of = partition.applied
                 return msgspec.structs.replace(reads.alerts(call), as_of=as_of)
+
+    async def _in_own_month(self, partition: Partition, call: StoreTotals | StoreRealtime) -> Message | None:
+        """Answer a question for a billing period by the account's own month; None where the metric's period holds."""
+        spec = call.named if isinstance(call, StoreTotals) else current_period()
+        if (
+            spec is None
+            or call.account_id is None
+            or (isinstance(call, StoreRealtime) and call.at_ns is not None)
+        ):
+            return None
+        months = partition.judged.ledger.billings.months_of(call.account_id, partition.applied)
+        if not months.billings:
+            return None
+        record = self._catalog.get(call.metric_code) or await self._catalog.fetch(call.metric_code)
+        base = None if record is None else base_of(record.schema, record.zone)
+        if record is None or base is None:
+            return None
+        (month,) = months.named(spec, partition.judged.stamp(self._clock.now_ns()), record.zone, base)
+        if isinstance(call, StoreTotals):
+            billing = months.billing_at(month.start_ns)
+            own = month.start_ns, month.end_ns, "" if billing is None else billing.zone.name
+            return TotalsResult([], partition.applied, call.partition, record.uid, own_period=own)
+        bounds = month.start_ns, month.end_ns
+        found = await self._compute(
+            partition, StoreTotals(call.partition, call.metric_code, call.account_id, [bounds])
+        )
+        assert isinstance(found, TotalsResult)
+        return RealtimeResult(
+            found.rows[0].stats,
+            *bounds,
+            found.as_of,
+            call.partition,
+            metric_uid=found.metric_uid,
+            loads=found.loads,
+        )
 
     def _with_log_time(self, partition: Partition, answer: Message) -> Message:
         """Return an answer with the append time of the last record that it has: no period that was sealed by then can change."""

@@ -74,6 +74,9 @@ class ReadCalls:
         # The fold learns of a metric with its first batch, so it must catch up first.
         if not self._store.folding.catch_up(partition) or not self._reads.knows(partition, call.metric_code):
             return None
+        billings = partition.judged.ledger.billings
+        if billings.count and billings.rows_of(call.account_id):
+            return None
         try:
             answer = self._reads.of(partition).realtime_now(
                 call, partition.judged.stamp(self._clock.now_ns())

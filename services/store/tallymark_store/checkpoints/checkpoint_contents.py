@@ -12,6 +12,7 @@ import msgspec
 
 from tallymark_store.checkpoints import checkpoint, container
 from tallymark_store.checkpoints.checkpoint import Manifest
+from tallymark_store.partition.ledger import ledger_parts
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replication.ports import Membership
 
@@ -26,7 +27,7 @@ def judge_parts(
         "outcomes": partition.judged.outcomes.encode(offset),
         "times": partition.judged.times.below(index, offset),
         **partition.judged.names.parts(),
-        **partition.judged.ledger.parts(offset, index.append_ns_before(offset)),
+        **ledger_parts(partition.judged.ledger, offset, index.append_ns_before(offset)),
     }
     if partition.judged.keeps_chunks:
         parts["keeps-chunks"] = b""

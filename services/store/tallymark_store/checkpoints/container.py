@@ -94,13 +94,18 @@ def encode(parts: dict[str, Part]) -> list[bytes | npt.NDArray[np.uint8]]:
     buffers: list[bytes | npt.NDArray[np.uint8]] = []
     for name, part in parts.items():
         raw = _raw(part)
-        described = None if isinstance(part, bytes) else np.lib.format.dtype_to_descr(part.dtype)
+        described = None if isinstance(part, bytes) else _described(part.dtype)
         shape = [] if isinstance(part, bytes) else list(part.shape)
         checksum = _checksum_of(raw)
         entries.append(_Entry(name, described, shape, len(raw), checksum))
         buffers.append(raw)
     header = msgspec.msgpack.encode(entries)
     return [_HEAD.pack(_MAGIC, len(header), google_crc32c.value(header)), header, *buffers]
+
+
+def _described(dtype: np.dtype[Any]) -> Any:
+    assert not any(dtype[name].names for name in dtype.names or ()), "`_dtype` reads no nested fields"
+    return np.lib.format.dtype_to_descr(dtype)
 
 
 def _dtype(described: Any) -> np.dtype[Any]:

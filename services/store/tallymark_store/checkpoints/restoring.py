@@ -15,7 +15,7 @@ from tallymark_store.fold.snapshots import restore_fold
 from tallymark_store.partition.account_names import AccountNames
 from tallymark_store.partition.dedup import WindowTimes
 from tallymark_store.partition.dedup.producer_windows import ENTRY_DTYPE as WINDOW_DTYPE
-from tallymark_store.partition.ledger import Ledger
+from tallymark_store.partition.ledger import restored_ledger
 from tallymark_store.partition.outcomes import Outcomes
 from tallymark_store.partition.partition import Partition
 
@@ -76,7 +76,7 @@ def restore(
             f"the state file holds no sound names of accounts: {error}"
         ) from None
     try:
-        partition.judged.ledger = Ledger.of_parts(state, salt)
+        partition.judged.ledger = restored_ledger(state, salt)
     except (KeyError, ValueError, TypeError, msgspec.DecodeError, RemoteProtocolError) as error:
         raise checkpoint.CheckpointError(f"the state file holds no sound grants: {error}") from None
     _restore_ids(partition, disk, manifest, id_bytes)

@@ -289,6 +289,10 @@ class Appends:
             self._store.replicating.grown[number] = None
             if not self._flush_due:
                 self.sync_soon()
+            if partition.judged.ledger.features and partition.judged.ledger.postings:
+                # The answer waits for the overage and the alerts, so whoever has it can read them.
+                self._store.bookkeeper.post(partition)
+                prepared = msgspec.structs.replace(prepared, commit_offset=index.log_end)
         count_judged(self._store.counters, prepared, n)
         outcomes = prepared.answer.chunks
         if placed is not None and outcomes is not None:
@@ -541,7 +545,7 @@ class Appends:
         partition = self.leading(number)
         self._store.raise_rules(partition)
         self._store.control_records.refresh_schemas(partition)
-        needed = [version_for(record.feature) for record in self._store.features.all()]
+        needed = [version_for(record) for record in self._store.features.all()]
         if partition.judged.rules.version < max(needed, default=FEATURES):
             raise UnavailableError("a store of the cluster doesn't know features yet: go on with the upgrade")
 

@@ -39,7 +39,7 @@ class Backlog:
         """
         if self._items and self._items[0].base_offset == partition.fold.applied:
             return bool(self._alerting) and self._alerting[0] < partition.high_watermark
-        return partition.fold_behind and bool(partition.judged.schemas.arrays.thresholds.any())
+        return partition.fold_behind and partition.judged.schemas.may_alert
 
     def fold_next(self, partition: Partition) -> tuple[int, int] | None:
         """Fold the next committed record, or those that make a run with it; None where it has to be read from the log.

@@ -1,6 +1,6 @@
 """Control records: what a leader writes into a partition's log besides events.
 
-These are epoch starts, memberships, metric schemas, features, names of accounts, and changes of the log's rules. A change of a
+These are epoch starts, memberships, metric schemas, features, names of accounts, and changes of the ledger and of the log's rules. A change of a
 metric or a feature that finds no room is marked at the partition (`schemas_stale`), and is written before the next event.
 """
 
@@ -22,6 +22,7 @@ from tallymark_protocol.schema import MetricRecord, encode_record
 from tallymark_store.fold import rules
 from tallymark_store.fold.parts import switched
 from tallymark_store.partition.account_names import NamesChange, encode_names
+from tallymark_store.partition.ledger_changes import LedgerChange, encode_ledger_change
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Control, FoldItem, Ints
 from tallymark_store.replication.membership import encode_members
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
+_OLDER_STORE = "a store of the cluster runs an older release: go on with the upgrade"
 _NO_EVENTS: Bytes = np.zeros(0, dtype=np.uint8)
 _NO_COLUMNS: Ints = np.zeros(0, dtype=np.int64)
 
@@ -66,6 +68,8 @@ class ControlRecords:
         if not partition.judged.schemas.count:
             fitness = self._store.replicating.fitness
             self.raise_rules(partition, fitness.rules_version(partition.partition, has_events=False))
+        if record.schema.has_retired_thresholds and partition.judged.rules.version < rules.PLANS:
+            raise UnavailableError(_OLDER_STORE)
         if _has_other_clocks(partition, record):
             # No event before this record is timed later than this.
             now_ns = self._store.appends.wall_ns(partition.partition)
@@ -87,7 +91,7 @@ class ControlRecords:
         if record.deleted or not (record.parts or before or seals_anew):
             return record
         if partition.judged.rules.version < rules.PARTS:
-            raise UnavailableError("a store of the cluster runs an older release: go on with the upgrade")
+            raise UnavailableError(_OLDER_STORE)
         schema, open_ns = record.schema, 0
         if schema.grace_seconds is not None:
             log_ns = partition.judged.stamp(self._store.appends.wall_ns(partition.partition))
@@ -131,6 +135,11 @@ class ControlRecords:
     def append_feature(self, partition: Partition, record: FeatureRecord) -> None:
         """Write a feature: events behind the record use it up."""
         self._write(partition, RecordKind.FEATURE, partition.epoch, encode_feature(record), record)
+        self._store.bookkeeper.watch()
+
+    def append_ledger_change(self, partition: Partition, change: LedgerChange) -> None:
+        """Write a change of the ledger that no event makes."""
+        self._write(partition, RecordKind.LEDGER, partition.epoch, encode_ledger_change(change), change)
 
     def raise_rules(self, partition: Partition, version: int) -> None:
         """Have a partition follow the rules of a version, if it doesn't yet. Where there is no room, a later call does it."""
@@ -214,7 +223,7 @@ class ControlRecords:
         for uid, record in current.items():
             place = ledger.place_of(uid)
             is_due = place < 0 or ledger.features[place].version < record.version
-            if is_due and partition.judged.rules.version >= rules.version_for(record.feature):
+            if is_due and partition.judged.rules.version >= rules.version_for(record):
                 self.append_feature(partition, record)
 
     def on_features(self) -> None:

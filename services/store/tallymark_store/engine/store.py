@@ -20,6 +20,7 @@ from tallymark_protocol.schema import MetricRecord
 from tallymark_runtime.metric_catalogs import FeatureCatalog, MetricCatalog, SourceCatalog
 from tallymark_store.engine.alert_tail import Tail
 from tallymark_store.engine.appends import Appends
+from tallymark_store.engine.bookkeeper import Bookkeeper
 from tallymark_store.engine.control_records import ControlRecords
 from tallymark_store.engine.folding import Folding
 from tallymark_store.engine.histories import Histories
@@ -126,6 +127,7 @@ class Store:
         self.waiters: list[asyncio.Future[None]] = []  # for the next sync or commit
         self.appends = Appends(self, ports.threads)
         self.control_records = ControlRecords(self)
+        self.bookkeeper = Bookkeeper(self)
         self.replicating = Replicating(
             wal,
             partitions,
@@ -314,6 +316,10 @@ class Store:
             self.begin_history(partition)
         except (BackpressureError, UnavailableError) as error:
             _log.warning("partition %d: its new history waits to be written: %s", number, error)
+        if partition.judged.ledger.features:
+            self.bookkeeper.watch()
+            if not partition.history_due and self.replicas[number].accepts_appends:
+                self.bookkeeper.post(partition)
         self.notify()
 
     def raise_rules(self, partition: Partition) -> None:
@@ -459,6 +465,7 @@ class Store:
     def halt(self) -> None:
         """Stop at once, as in a crash: write, send and answer nothing more."""
         self._halted = True
+        self.bookkeeper.close()
         self.refolding.halt()
         self.folding.close()
         self.appends.halt()
@@ -466,6 +473,7 @@ class Store:
 
     async def close(self) -> None:
         """Sync the log's buffer, mark the log, and stop."""
+        self.bookkeeper.close()
         await self.refolding.close()
         self.tail.close()
         await self.appends.close(self._offload)

@@ -12,7 +12,7 @@ from tallymark_core.layouts import Cell, Merged
 from tallymark_core.library import core
 from tallymark_protocol.messages import GroupValue, Stats
 from tallymark_store.fold.cell_stats import aggregation, cell_stats, group_table, stats_of
-from tallymark_store.fold.cells import signed
+from tallymark_store.fold.cells import fired_thresholds, signed
 from tallymark_store.fold.day_cells import NO_SELECTION, scan_days
 from tallymark_store.fold.fold import Fold
 from tallymark_store.fold.spilled_copies import copies_of
@@ -51,7 +51,8 @@ def period_stats(fold: Fold, account: int, slot: int, time_ns: int) -> tuple[Sta
     )
     start, end, *words = found
     if has_cell:
-        return stats_of(aggregation(fold.schemas, slot), words[:-1], words[-1] & 0xFF), start, end
+        fired = words[-1] and fired_thresholds(words[-1])
+        return stats_of(aggregation(fold.schemas, slot), words[:-1], fired), start, end
     copy = copies_of(fold, 2 * slot + 1, signed(account), [start], 16, is_whole=False)
     return (None if copy is None else cell_stats(fold.schemas, slot, copy.cells[0])), start, end
 

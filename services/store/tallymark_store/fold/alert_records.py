@@ -13,7 +13,10 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.layouts import Alert, Counters
+from tallymark_protocol import int128, limits
+from tallymark_protocol.features import ALERTS_PREFIX, BELOW_CODE, UNLIMITED
 from tallymark_protocol.messages import AlertRecord
+from tallymark_protocol.model import AlertThreshold
 from tallymark_store.fold.alert_files import AlertFile, AlertFiles
 from tallymark_store.fold.alert_positions import AlertPositions
 from tallymark_store.fold.cells import signed
@@ -23,6 +26,8 @@ from tallymark_store.fold.thresholds import ALERT_BYTES
 from tallymark_store.fold.unit_files import damage
 
 Ints = npt.NDArray[np.int64]
+
+_BELOW = 2  # the core's POSTING_BELOW
 
 
 class AlertChoice:
@@ -202,7 +207,14 @@ class AlertRecords:
     def _alert(self, number: int, row: list[int], data: bytes) -> AlertRecord:
         slot, index = row[Alert.METRIC] & 0xFFFFFFFF, row[Alert.METRIC] >> 32
         record = self._schemas.record(slot)
-        threshold = record.schema.thresholds[index]
+        first_multiple = data[8 * Alert.FIRST_MULTIPLE_LO : 8 * Alert.FIRST_MULTIPLE_HI + 8]
+        last_multiple = data[8 * Alert.LAST_MULTIPLE_LO : 8 * Alert.LAST_MULTIPLE_HI + 8]
+        standing = None
+        if record.schema.code.startswith(ALERTS_PREFIX):
+            threshold, standing = _mark_of(row)
+            first_multiple = last_multiple = int128.to_bytes(1)
+        else:
+            threshold = record.schema.thresholds[index]
         offset = row[Alert.OFFSET]
         return AlertRecord(
             id=f"{self.files.partition}-{offset}-{index}-{record.uid}{self.positions.suffix(number)}",
@@ -213,13 +225,29 @@ class AlertRecords:
             period_start_ns=row[Alert.PERIOD_START],
             period_end_ns=row[Alert.PERIOD_END],
             value_at_cross=data[8 * Alert.VALUE_LO : 8 * Alert.VALUE_HI + 8],
-            first_multiple=data[8 * Alert.FIRST_MULTIPLE_LO : 8 * Alert.FIRST_MULTIPLE_HI + 8],
-            last_multiple=data[8 * Alert.LAST_MULTIPLE_LO : 8 * Alert.LAST_MULTIPLE_HI + 8],
+            first_multiple=first_multiple,
+            last_multiple=last_multiple,
             triggered_at_ns=row[Alert.APPEND_NS],
             event_offset=offset,
             partition=self.files.partition,
             position=self.positions.position(number),
+            standing=standing,
         )
+
+
+def _mark_of(row: list[int]) -> tuple[AlertThreshold, tuple[int, int]]:
+    """Return the mark of a feature's alert as a threshold, and `AlertRecord.standing`. The core's `record_feature_alert` has the row."""
+    mark = row[Alert.FIRST_MULTIPLE_LO]
+    included, left = (
+        UNLIMITED if amount == limits.VALUE_MAX else amount
+        for amount in row[Alert.LAST_MULTIPLE_LO : Alert.LAST_MULTIPLE_HI + 1]
+    )
+    if row[Alert.METRIC] >> 32 == _BELOW:
+        return AlertThreshold(code=BELOW_CODE, value=mark), (included, left)
+    return AlertThreshold(code=f"{mark}%", value=min(-(-mark * included // 100), limits.VALUE_MAX)), (
+        included,
+        left,
+    )
 
 
 def _both(one: npt.NDArray[np.bool_] | None, other: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:

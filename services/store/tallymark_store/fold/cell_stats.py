@@ -10,6 +10,7 @@ from tallymark_protocol import int128
 from tallymark_protocol.aggregations import Aggregation, aggregation_of
 from tallymark_protocol.messages import Stats
 from tallymark_protocol.model import AggType
+from tallymark_store.fold.cells import fired_thresholds
 from tallymark_store.fold.schemas import SchemaTable
 
 Ints = npt.NDArray[np.int64]
@@ -25,7 +26,9 @@ def aggregation(schemas: SchemaTable, slot: int) -> Aggregation:
 def cell_stats(schemas: SchemaTable, slot: int, cell: Ints) -> Stats:
     """Return the statistics of a metric's cell."""
     words = cell.tolist()
-    return stats_of(aggregation(schemas, slot), words[Cell.COUNT : Cell.LINKS], words[Cell.LINKS] & 0xFF)
+    return stats_of(
+        aggregation(schemas, slot), words[Cell.COUNT : Cell.LINKS], fired_thresholds(words[Cell.LINKS])
+    )
 
 
 def stats_of(counted: Aggregation, words: list[int], alert_flags: int = 0) -> Stats:

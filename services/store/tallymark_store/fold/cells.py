@@ -12,8 +12,8 @@ A cell is 96 bytes, twelve 64-bit words, in one dense array in order of creation
 
 The core's `tm_cell` is this. An `Index` finds a cell by a hash of words 0 to 2.
 
-A **period cell** has the combination PERIOD. Its last word belongs to the thresholds. Low half: bit i is set once
-threshold i has fired, and bits 8 to 15 hold the number of thresholds that its row knows. High half: one plus the
+A **period cell** has the combination PERIOD. Its last word belongs to the thresholds. Low half: bits 0 to 7 and
+16 to 31 say which thresholds have fired, and bits 8 to 15 hold the number of thresholds that its row knows. High half: one plus the
 position of that row. In a period cell of a COUNT_UNIQUE metric `count` is the number of operations, `sum` the number
 of members.
 
@@ -46,3 +46,8 @@ LENGTH_MASK = HEAD - 1
 def signed(account: int) -> int:
     """Return the int64 with the bits of an account id, as a cell has it."""
     return account - 2**64 if account >= 2**63 else account
+
+
+def fired_thresholds(links: int) -> int:
+    """Return a bit for each threshold that has fired, given the last word of a period cell."""
+    return links & 0xFF | links >> 8 & 0xFFFF00

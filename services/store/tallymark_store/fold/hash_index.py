@@ -83,6 +83,11 @@ class Index:
         """Bytes of the entries in use or free for growth."""
         return 8 * int(self.shards[:SHARDS, CAPACITY].sum())
 
+    @property
+    def is_full(self) -> bool:
+        """Whether the core waits for `make_room`."""
+        return bool(self.shards[SHARDS, FULL])
+
     def make_room(self) -> bool:
         """Grow the shards that are due, after the core has marked the index FULL. Return whether `table` moved."""
         if not self.shards[SHARDS, FULL]:

@@ -12,10 +12,11 @@ Every log begins with version 1. From the first offset of version 2 on:
 
 From the first offset of version 3 on the log may have NAMES records (`partition.account_names`), from that of version 4 on
 FEATURE records (`partition.ledger`), and from that of version 5 on SCHEMA records with parts (`fold.parts`). From that of
-version 6 on voided events give back what they had used of a feature (`partition.given_back`), and a grant that comes once adds to the
+version 6 on voided events give back what they had used of a feature (`partition.ledger.given_back`), and a grant that comes once adds to the
 feature's default allowance. From that of version 7 on, overage that a grant has kept since it was over is given back before other grants
 are, and a grant ends no earlier than the change that says so. From that of version 8 on, a FEATURE record may have rates that
-depend on a dimension.
+depend on a dimension. From that of version 9 on, a SCHEMA record may have retired thresholds, a FEATURE record may have books
+(`partition.ledger`), and the log may have LEDGER records.
 
 When an earlier state of a log was restored, the log begins a new **history** (`engine.histories`): its alerts get
 names and positions that no alert of the lost part had. After the restore of a backup, the periods that were open at
@@ -32,7 +33,7 @@ from typing import Final
 import msgspec
 
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.model import Feature
+from tallymark_protocol.features import FeatureRecord
 
 HISTORIES: Final = 2  # the first version that knows histories
 NAMES: Final = 3  # the first version that knows the names of accounts
@@ -43,13 +44,16 @@ GIVING_BACK: Final = 6
 # The first version by which no grant gets back what an event hadn't used of it, as far as is known.
 EXACT_GIVING_BACK: Final = 7
 PRICES: Final = 8  # the first version that knows rates by a dimension
-VERSION: Final = 8  # the newest rules that this software knows
+PLANS: Final = 9  # the first version that knows books, billing days and retired thresholds
+VERSION: Final = 9  # the newest rules that this software knows
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
 
 
-def version_for(feature: Feature) -> int:
+def version_for(record: FeatureRecord) -> int:
     """Return the first version by which a log may have a feature."""
-    return PRICES if feature.has_prices else FEATURES
+    if record.books is not None:
+        return PLANS
+    return PRICES if record.feature.has_prices else FEATURES
 
 
 class RaiseVersion(msgspec.Struct, frozen=True, tag="version", forbid_unknown_fields=True):

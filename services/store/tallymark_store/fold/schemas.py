@@ -1,7 +1,7 @@
 """The metrics of one partition at one point of its log, as arrays for the core.
 
 Each metric uid has a **slot**, numbered in log order and never freed. A code that is deleted and created again gets
-another uid and another slot, so the events of the two never mix. A new version of a uid updates its slot: it appends
+another uid and another slot, so the events of the two never mix. A new version of a uid updates its slot: it appends or retires
 thresholds, and newly declared dimension values get the offset from which they count as declared. A grace time can be set once: events
 behind that record are judged by it.
 
@@ -33,10 +33,11 @@ import numpy.typing as npt
 from tallymark_core.layouts import Metric, Threshold
 from tallymark_core.library import ArrayGroup, Structure, core
 from tallymark_protocol import int128, limits, payload
-from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError
+from tallymark_protocol.features import ALERTS_PREFIX, OVERAGE_PREFIX
 from tallymark_protocol.model import AlertThreshold, MetricSchema, PeriodType
 from tallymark_protocol.periods import day_starts, period_starts
-from tallymark_protocol.schema import MetricRecord, Part
+from tallymark_protocol.schema import MetricRecord, Part, check_thresholds_update
 from tallymark_protocol.zones import TIME_END_NS, UTC, ZoneTable
 from tallymark_store.fold.clock_changes import joined
 
@@ -49,6 +50,9 @@ FIXED_PERIOD_NS = 30 * DAY_NS
 K_FIXED = 0  # multiples of a length since 1970
 K_LIFETIME = 1
 K_TABLE = 2
+
+# Whose events a metric has, as in the core.
+ROLE_USAGE, ROLE_OVERAGE, ROLE_ALERTS = range(3)
 
 _END = TIME_END_NS
 _KNOWN_MAX = 1_024  # how many payloads' metric tables are remembered
@@ -63,7 +67,7 @@ class SchemaArrays(ArrayGroup):
         bounds: tables of boundaries: starts, then the exclusive end of the last.
         cache: scratch, int64[n, 4]; each thread needs its own (see `SchemaTable.with_own_cache`).
         uids: uint64[n].
-        thresholds: int64[n * 8, THRESHOLD_FIELDS].
+        thresholds: int64[n * THRESHOLD_POSITIONS_MAX, THRESHOLD_FIELDS].
     """
 
     slots: Ints
@@ -120,6 +124,19 @@ def _are_intervals(boundaries: Ints, starts: Ints, ends: Ints) -> npt.NDArray[np
     return found
 
 
+def _role_of(code: str) -> int:
+    if code.startswith(ALERTS_PREFIX):
+        return ROLE_ALERTS
+    return ROLE_OVERAGE if code.startswith(OVERAGE_PREFIX) else ROLE_USAGE
+
+
+def _alerts_each(metrics: Ints) -> int:
+    """Return the most alert records that one event makes, of metrics that are given as rows of `slots`."""
+    return int(
+        np.maximum(metrics[:, Metric.THRESHOLDS], metrics[:, Metric.ROLE] == ROLE_ALERTS).max(initial=0)
+    )
+
+
 class SlotPart(NamedTuple):
     """A part of a metric: the slot that has its events, and when they count."""
 
@@ -132,7 +149,7 @@ class PayloadMetrics(NamedTuple):
 
     slots: Ints  # of each entry of the payload's metric table; -1 for an unknown metric
     native: Structure  # for the core: the slots, and the schemas
-    thresholds: int  # the most that one of the metrics has
+    thresholds: int  # the most alert records that one event makes
     dimensions: int  # the most that one of the metrics has
     has_unknown: bool  # whether a metric is unknown
 
@@ -210,12 +227,13 @@ class SchemaTable:
         row[Metric.UNIQUE_TYPE] = int(schema.unique_type)
         row[Metric.DIMENSIONS] = len(schema.filters)
         row[Metric.GRACE_NS] = -1 if schema.grace_seconds is None else schema.grace_seconds * 10**9
+        row[Metric.ROLE] = _role_of(schema.code)
         row[Metric.PERIOD_KIND :] = self._place_calendar(schema, record.zone)
         arrays = self.arrays
         self.uids = np.append(self.uids, np.uint64(record.uid))
         self.agg_types = np.append(self.agg_types, row[Metric.AGGREGATION])
         self.unique_types = np.append(self.unique_types, row[Metric.UNIQUE_TYPE])
-        no_thresholds = np.zeros((limits.THRESHOLDS_MAX, Threshold.WORDS), dtype=np.int64)
+        no_thresholds = np.zeros((limits.THRESHOLD_POSITIONS_MAX, Threshold.WORDS), dtype=np.int64)
         self.arrays = arrays.replace(
             slots=np.vstack((arrays.slots, row)),
             cache=np.vstack((arrays.cache, np.zeros((1, 4), dtype=np.int64))),
@@ -326,18 +344,23 @@ class SchemaTable:
         return row[Metric.PERIOD_KIND :]
 
     def _put_thresholds(self, slot: int, thresholds: list[AlertThreshold]) -> None:
-        """Append new thresholds. Totals refer to thresholds by position, so the known ones must come first, unchanged."""
-        known = self._records[slot].schema.thresholds
-        if list(thresholds[: len(known)]) != list(known) or len(thresholds) > limits.THRESHOLDS_MAX:
-            raise RemoteProtocolError(f"metric {self._records[slot].uid} changed its existing thresholds")
+        """Append new thresholds, and retire some. Totals refer to thresholds by position, so the known ones must come first."""
+        known = self._records[slot]
+        try:
+            check_thresholds_update(known.schema.thresholds, thresholds)
+        except InvalidRequestError as error:
+            raise RemoteProtocolError(f"metric {known.uid} changed its existing thresholds") from error
+        if len(thresholds) > limits.THRESHOLD_POSITIONS_MAX:
+            raise RemoteProtocolError(f"metric {known.uid} has too many thresholds")
         for i, threshold in enumerate(thresholds):
             if not 0 < threshold.value <= int128.MAX:
                 raise RemoteProtocolError(f"threshold {threshold.code!r} isn't positive and below 2^127")
             low = threshold.value & (2**64 - 1)
-            row = self.arrays.thresholds[slot * limits.THRESHOLDS_MAX + i]
+            row = self.arrays.thresholds[slot * limits.THRESHOLD_POSITIONS_MAX + i]
             row[Threshold.VALUE_LO] = low - 2**64 if low >= 2**63 else low
             row[Threshold.VALUE_HI] = threshold.value >> 64
             row[Threshold.RECURRING] = int(threshold.recurring)
+            row[Threshold.RETIRED] = int(threshold.retired)
         self.arrays.slots[slot, Metric.THRESHOLDS] = len(thresholds)
 
     def _place_table(self, period: tuple[PeriodType, int] | None, zone: ZoneTable) -> tuple[int, int, int]:
@@ -399,7 +422,7 @@ class SchemaTable:
             core.structures["payload_metrics"](
                 slots=slots, schemas=self.arrays.native, calendar=self.calendar.native
             ),
-            int(used[:, Metric.THRESHOLDS].max(initial=0)),
+            _alerts_each(used),
             int(used[:, Metric.DIMENSIONS].max(initial=0)),
             bool(slots.min() < 0),
         )
@@ -407,6 +430,15 @@ class SchemaTable:
     def record(self, slot: int) -> MetricRecord:
         """Return the metric in a slot as in force, with the zone that its totals are kept by."""
         return self._records[slot]
+
+    def role_of(self, slot: int) -> int:
+        """Return whose events a metric has: a ROLE_ value."""
+        return int(self.arrays.slots[slot, Metric.ROLE])
+
+    @property
+    def may_alert(self) -> bool:
+        """Whether an event of some metric may make an alert record."""
+        return _alerts_each(self.arrays.slots) > 0
 
     def parts_of(self, slot: int) -> tuple[SlotPart, ...]:
         """Return the parts that count for a slot, in some range of time, and that the partition has events of."""

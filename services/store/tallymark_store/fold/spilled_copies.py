@@ -90,7 +90,7 @@ def copies_of(
 def _copy_state(fold: Fold, cells: int) -> StateArrays:
     """Return a state without an index, with room for the copies of so many records, for scans."""
     # Memory that nothing touches costs nothing.
-    rows = np.empty((limits.THRESHOLDS_MAX * cells, 2), dtype=np.int64)
+    rows = np.empty((limits.THRESHOLD_POSITIONS_MAX * cells, 2), dtype=np.int64)
     return fold.state.arrays.replace(
         cells=np.zeros((cells, Cell.WORDS), dtype=np.int64),
         members=np.empty((units.MEMBERS_A_RECORD * cells, Member.WORDS), dtype=np.int64),

@@ -143,7 +143,7 @@ class FoldState:
             needed = (
                 needed[0] + 3 * events,
                 needed[1] + 2 * events,
-                needed[2] + limits.THRESHOLDS_MAX * events,
+                needed[2] + limits.THRESHOLD_POSITIONS_MAX * events,
                 needed[3],
             )
         if any(map(gt, needed, self._room)):
@@ -177,7 +177,7 @@ class FoldState:
         if length < 0:
             raise self.spilled.damaged(number)
         self.cells.ensure(self.cell_rows + length)
-        self.rows.ensure(int(self.counters[Counters.ROWS]) + limits.THRESHOLDS_MAX)
+        self.rows.ensure(int(self.counters[Counters.ROWS]) + limits.THRESHOLD_POSITIONS_MAX)
         self.members.ensure(self.member_rows + units.MEMBERS_A_RECORD * length)
         self.arrays = self._arrays()
         done = 0

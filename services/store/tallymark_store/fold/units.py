@@ -3,7 +3,7 @@
 A **unit** is all that the fold knows of an account's metric in one billing period, or in one day. In a file it is a
 run of records in the form of cells, twelve 64-bit words each (see `cells`). The first three words name the unit:
 
-    of a period   the cell; of its links only the low 16 bits: fired thresholds, and how many thresholds its row has
+    of a period   the cell; of its links only the low 32 bits: fired thresholds, and how many thresholds its row has
                   a record with the combination MEMBERS for every two entries of its set: value, time and offset of
                   each in the words 3 to 10; in word 11 their operations plus one: the first's in the low byte, the
                   second's in the next

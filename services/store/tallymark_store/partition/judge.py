@@ -42,7 +42,7 @@ from tallymark_store.partition.prepared import (
     as_columns,
     exceptions_of,
 )
-from tallymark_store.partition.takes import Room, judge_grants, judge_takes, lone_room
+from tallymark_store.partition.takes import Room, answer_with_rooms, judge_grants, judge_takes, lone_room
 from tallymark_store.wal import PartitionIndex
 from tallymark_store.wal.format import pack_batch_prefix
 
@@ -117,7 +117,7 @@ def prepare_fresh(
     end = base + n
     found = judged.found.words
     return Prepared(
-        Appended(None, base) if room is None else Appended(None, base, [room]),
+        Appended(None, base) if room is None else answer_with_rooms(None, base, [room]),
         end,
         False,
         FoldItem(end, base, append_ns, payload, bytes(found), None, None),
@@ -181,7 +181,7 @@ def prepare(
     if has_repeats:
         repeats.mark(verdicts, judged.verdicts, firsts - base, counts)
     originals, stored = NO_OFFSETS, 0
-    rooms: list[tuple[int, int]] = []
+    rooms: list[Room] = []
     if takes:
         originals, stored, rooms = _judge_takes(
             partition, index, payload, columns, slots, append_ns, verdicts
@@ -205,17 +205,17 @@ def prepare(
             )
         originals, stored = judge_new(verdicts, stores=stores)
     if stored == n:
-        answer = Appended(None, base, rooms)
+        answer = answer_with_rooms(None, base, rooms)
     elif not has_repeats:
         outcomes = [
             ChunkOutcome(first, exceptions_of(verdicts, originals, first - base, count))
             for first, count in zip(firsts.tolist(), counts.tolist(), strict=True)
         ]
-        answer = Appended(outcomes, base, rooms)
+        answer = answer_with_rooms(outcomes, base, rooms)
     else:
         found = LoggedVerdicts(base, verdicts, originals)
         outcomes, rests_on = repeats.answer(partition, index, judged, firsts, counts, found, read_verdicts)
-        answer = Appended(outcomes, base, rooms)
+        answer = answer_with_rooms(outcomes, base, rooms)
         if not new:
             return Prepared(answer, rests_on, rests_on > 0)
         is_new = judged.verdicts == NEW
@@ -348,7 +348,7 @@ def _judge_takes(
     slots: Ints,
     append_ns: int,
     verdicts: Bytes,
-) -> tuple[Ints, int, list[tuple[int, int]]]:
+) -> tuple[Ints, int, list[Room]]:
     """Do what `_judge_each_event` does for events that take. Also return what each event leaves.
 
     A known id comes first: its event is stored, whatever is left now. Only then room is looked for, and only events that find
@@ -363,7 +363,9 @@ def _judge_takes(
         core.sealed_events(payload, columns, slots, schemas.calendar.native, sealing_ns, verdicts, sealed)
         verdicts[(sealed != 0) & (verdicts == _ACCEPTED)] = _PERIOD_SEALED
     if columns[C_ID_ENCODING] != PLAIN:
-        rooms = judge_takes(ledger, payload, columns, schemas, slots, append_ns, verdicts, [(0, 0)] * n)
+        rooms = judge_takes(
+            ledger, payload, columns, schemas, slots, append_ns, verdicts, [(0, 0)] * n, partition.refusals
+        )
         return NO_OFFSETS, n - int(np.count_nonzero(verdicts)), rooms
     ids = ids_of(payload, columns, slots, schemas.arrays, verdicts)
     floor, base = partition.judged.times.floor(index, append_ns), index.log_end
@@ -373,7 +375,9 @@ def _judge_takes(
         (lo, hi) if wants else (0, 0)
         for lo, hi, wants in zip(ids.keys_lo.tolist(), ids.keys_hi.tolist(), ids.wants.tolist(), strict=True)
     ]
-    rooms = judge_takes(ledger, payload, columns, schemas, slots, append_ns, verdicts, keys)
+    rooms = judge_takes(
+        ledger, payload, columns, schemas, slots, append_ns, verdicts, keys, partition.refusals
+    )
     stored = of_accepted(ids, verdicts)
     original = np.maximum(original, _look_up(partition, stored, verdicts, base=base, floor=floor))
     return original[original >= 0], n - int(np.count_nonzero(verdicts)), rooms

@@ -29,7 +29,8 @@ from tallymark_store.partition.dedup import (
     ProducerWindows,
     WindowTimes,
 )
-from tallymark_store.partition.ledger import Ledger
+from tallymark_store.partition.ledger import Ledger, ledger_digest
+from tallymark_store.partition.ledger_changes import LedgerChange, decode_ledger_change
 from tallymark_store.partition.outcomes import Outcomes
 from tallymark_store.partition.prepared import Bytes, FoldItem, Ints
 from tallymark_store.partition.record_runs import Run
@@ -94,6 +95,8 @@ class JudgedState:
             self.names.take(item.control, item.base_offset)
         elif isinstance(item.control, FeatureRecord):
             self.ledger.put_feature(item.control, item.base_offset)
+        elif isinstance(item.control, LedgerChange):
+            self.ledger.take_change(item.control, item.base_offset, item.append_ns)
         elif item.control is not None:
             self.rules = self.rules.after(item.control, item.base_offset, item.append_ns)
         self.last_append_ns = item.append_ns
@@ -115,6 +118,8 @@ class JudgedState:
             self.names.take(decode_names(body.tobytes()), meta.base_offset)
         elif meta.kind == RecordKind.FEATURE:
             self.ledger.put_feature(decode_feature(body.tobytes()), meta.base_offset)
+        elif meta.kind == RecordKind.LEDGER:
+            self.ledger.take_change(decode_ledger_change(body.tobytes()), meta.base_offset, meta.append_ns)
         self.last_append_ns = max(self.last_append_ns, meta.append_ns)
         self.end = meta.base_offset + meta.count
 
@@ -248,6 +253,6 @@ class JudgedState:
             digests["rules"] = rules_digest_of(fold)
         if names := self.names.digest():
             digests["names of accounts"] = names
-        if ledger := self.ledger.digest(applied, last_ns):
+        if ledger := ledger_digest(self.ledger, applied, last_ns):
             digests["grants"] = ledger
         return digests

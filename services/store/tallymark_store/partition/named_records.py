@@ -14,12 +14,13 @@ from tallymark_protocol.messages import (
     EventRecord,
     EventsResult,
     Message,
+    MonthRow,
     Row,
     TotalsResult,
 )
 from tallymark_store.partition.account_names import AccountNames
 
-R = TypeVar("R", Row, EventRecord, AlertRecord)
+R = TypeVar("R", Row, EventRecord, AlertRecord, MonthRow)
 
 
 def named(names: AccountNames, records: Sequence[R]) -> list[R]:

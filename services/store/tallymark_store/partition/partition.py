@@ -25,6 +25,7 @@ from tallymark_store.partition.freezing import TotalsHold
 from tallymark_store.partition.judged_state import JudgedState
 from tallymark_store.partition.prepared import Bytes, FoldItem, Ints, as_array, as_columns
 from tallymark_store.partition.record_runs import Run
+from tallymark_store.partition.refusals import Refusals
 from tallymark_store.wal import PartitionIndex, RecordKind, RecordMeta
 from tallymark_store.wal.format import BatchView, parse_batch
 
@@ -67,6 +68,7 @@ class Partition:
         self.epoch_due = False  # there was no room for the epoch's first record; due before the next append
         self.history_due = False  # the store has to see before the next append whether a new history begins
         self.schemas_stale = False  # a schema change could not be written; due before the next append
+        self.refusals = Refusals()
         self._led_since_ns = _NEVER  # when it began to take appends, by the leader's clock
 
         self.judged = JudgedState(dedup_window_ns=dedup_window_ns, salt=salt)
@@ -119,6 +121,7 @@ class Partition:
         self.epoch = epoch
         self.epoch_due = False
         self.history_due = True
+        self.refusals = Refusals(now_ns)
         self._led_since_ns = now_ns
 
     def can_judge_by_clock(self, now_ns: int) -> bool:

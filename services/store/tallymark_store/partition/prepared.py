@@ -16,6 +16,7 @@ from tallymark_protocol.schema import MetricRecord
 from tallymark_store.fold.rules import Change
 from tallymark_store.partition.account_names import NamesChange
 from tallymark_store.partition.dedup import CHUNK_WORDS
+from tallymark_store.partition.ledger_changes import LedgerChange
 
 Bytes = npt.NDArray[np.uint8]
 AnyBytes = Bytes | bytes
@@ -28,7 +29,7 @@ _HAS_ORIGINAL = (int(Reason.DUPLICATE), int(Reason.CONFLICT))
 
 
 # The content of control records that change the state.
-Control = MetricRecord | Change | NamesChange | FeatureRecord
+Control = MetricRecord | Change | NamesChange | FeatureRecord | LedgerChange
 
 
 class FoldItem(msgspec.Struct, frozen=True):

@@ -123,11 +123,11 @@ def merged(answer: Appended, usage: NewUsage, stored: Appended) -> Appended:
         outcome = ChunkOutcome(before.base_offset, sorted(exceptions))
     chunks = list(answer.chunks)
     chunks[usage.chunk] = outcome
-    rooms = list(answer.rooms)
-    for row, room in zip(usage.rows, stored.rooms, strict=False):
+    rooms, overs = list(answer.rooms), dict(answer.overs)
+    for at, (row, room) in enumerate(zip(usage.rows, stored.rooms, strict=False)):
         if row < len(rooms):
-            rooms[row] = room
-    return Appended(chunks, answer.base_offset, rooms)
+            rooms[row], overs[row] = room, stored.overs.get(at, 0)
+    return Appended(chunks, answer.base_offset, rooms, overs)
 
 
 class _Voided:

@@ -1,7 +1,7 @@
 """Judging events that the ledger has a say in: grants, and events that are stored only if enough is left for them.
 
 Taking events are judged one after the other, each after those before it, so that no two of them get the same room. An event
-takes its cost of a feature, or reserves an amount of it.
+takes its cost of a feature, or reserves an amount of it. Under a soft limit the room goes on behind the grants, as overage.
 """
 
 from __future__ import annotations
@@ -10,20 +10,34 @@ from typing import Final
 
 import numpy as np
 
+from tallymark_protocol import limits
 from tallymark_protocol.errors import Reason
 from tallymark_protocol.features import UNLIMITED, hold_of, terms_of
 from tallymark_protocol.layout import ABSENT, TIME_ABSENT
+from tallymark_protocol.messages import Appended, ChunkOutcome, RefusalRow
 from tallymark_protocol.payload import C_TIME_ENCODING, parse_properties
 from tallymark_protocol.single_events import SingleEvent, read_event, taking_columns
 from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
-from tallymark_store.partition.draws import Drawing, event_cost
-from tallymark_store.partition.ledger import NOTHING, Ledger, key_of
+from tallymark_store.partition.ledger import Ledger, key_of
+from tallymark_store.partition.ledger.balances import Standing
+from tallymark_store.partition.ledger.draws import Drawing, event_cost
+from tallymark_store.partition.ledger.windows import NOTHING
 from tallymark_store.partition.prepared import Bytes, Ints
-
-Room = tuple[int, int]  # what is left, and when some amount is there anew, as in `messages.Room`
+from tallymark_store.partition.refusals import Refusals
 
 _ACCEPTED: Final = int(Reason.ACCEPTED)
+
+
+# An account's room after an event, as in `messages.Room`: the amount that is left, when it resets, and the overage.
+Room = tuple[int, int, int]
+_NO_ROOM: Final = (0, TIME_END_NS, 0)
+
+
+def answer_with_rooms(chunks: list[ChunkOutcome] | None, base_offset: int, rooms: list[Room]) -> Appended:
+    """Return the answer to a payload, with what each of its events leaves; no rooms: its events don't take."""
+    overs = {event: over for event, (_, _, over) in enumerate(rooms) if over}
+    return Appended(chunks, base_offset, [room[:2] for room in rooms], overs)
 
 
 # ---------------------------------------------------------------- grants
@@ -45,7 +59,11 @@ def _judge_other(ledger: Ledger, event: SingleEvent, place: int) -> int:
     if "ends" in properties:
         return _ACCEPTED  # a reservation may end twice, or have expired before
     terms = terms_of(event.value, properties)
-    if terms is None or not event.id:
+    if (
+        terms is None
+        or not event.id
+        or (terms.overage_max is not None and ledger.features[place].books is None)
+    ):
         return int(Reason.INVALID_GRANT)
     row = ledger.find(event.account, place, key_of(event.account, ledger.features[place].uid, terms.changes))
     return _ACCEPTED if row >= 0 else int(Reason.UNKNOWN_GRANT)
@@ -65,10 +83,8 @@ def lone_room(
         return None  # the event reserves something
     event = read_event(data, columns, 0)
     cost = _cost(drawing, data, columns, 0, event.value)
-    left, resets_ns = ledger.left(event.account, drawing.place, append_ns, append_ns)
-    if left == UNLIMITED and cost >= 0:
-        return left, resets_ns
-    return (left - cost, resets_ns) if 0 <= cost <= left else None
+    standing = ledger.standing(event.account, drawing.place, append_ns, append_ns)
+    return _room_after(standing, cost, 0) if cost >= 0 and _has_room(standing, 0, cost) else None
 
 
 def judge_takes(
@@ -80,6 +96,7 @@ def judge_takes(
     append_ns: int,
     verdicts: Bytes,
     keys: list[tuple[int, int]],
+    refusals: Refusals,
 ) -> list[Room]:
     """Refuse the accepted events of a payload for which too little is left, and return what each event leaves.
 
@@ -92,46 +109,81 @@ def judge_takes(
         append_ns: of its record.
         verdicts: of its events.
         keys: of the events' ids; (0, 0) for none. A repeat of an accepted one takes nothing: the judge finds it later.
+        refusals: gets the events for which too little is left.
     """
     rooms: list[Room] = []
-    taken: dict[tuple[int, int], int] = {}  # by account and feature, by the events of this payload
+    # By account, feature and `Standing.is_apart`, what the events of this payload have used, and what they have reserved.
+    taken: dict[tuple[int, int, bool], tuple[int, int]] = {}
     known: set[tuple[int, int]] = set()
-    has_features = ledger.learn(schemas)
-    events = zip(*taking_columns(data, columns), verdicts.tolist(), keys, strict=True)
-    for event, (account, metric, value, sent_ns, verdict, key) in enumerate(events):
-        slot = int(slots[metric])
-        drawing = ledger.drawing(slot) if has_features else None
-        place, cost = (
-            (-1, 0) if drawing is None else (drawing.place, _cost(drawing, data, columns, event, value))
-        )
-        until_ns = -1  # of a reservation
-        if place < 0 and has_features:
-            place = ledger.holder_of(slot)
-            if place >= 0:
-                cost, until_ns = _reserved(
-                    ledger, read_event(data, columns, event), place, append_ns, verdict
-                )
+    if not ledger.learn(schemas):
+        verdicts[verdicts == _ACCEPTED] = int(Reason.NO_FEATURE)
+        return [_NO_ROOM] * len(verdicts)
+    drawings = [ledger.drawing(slot) for slot in slots.tolist()]
+    places = [
+        ledger.holder_of(slot) if one is None else one.place
+        for slot, one in zip(slots.tolist(), drawings, strict=True)
+    ]
+    accounts, metrics, values, times = taking_columns(data, columns)
+    standings = ledger.standings(
+        np.array(accounts, np.uint64), np.array(places, np.int64)[metrics], append_ns
+    )
+    events = zip(accounts, metrics, values, times, verdicts.tolist(), keys, standings, strict=True)
+    for event, (account, metric, value, sent_ns, verdict, key, present) in enumerate(events):
+        drawing, place = drawings[metric], places[metric]
         if place < 0:
             if verdict == _ACCEPTED:
                 verdicts[event] = int(Reason.NO_FEATURE)
-            rooms.append((0, TIME_END_NS))
+            rooms.append(_NO_ROOM)
             continue
+        if drawing is None:
+            cost, until_ns = _reserved(ledger, read_event(data, columns, event), place, append_ns, verdict)
+        else:
+            cost, until_ns = _cost(drawing, data, columns, event, value), -1
         time_ns = append_ns if sent_ns == TIME_ABSENT else sent_ns
-        left, resets_ns = ledger.left(account, place, append_ns, time_ns)
-        before = taken.get((account, place), 0)
+        standing = (
+            present
+            if present is not None and time_ns >= append_ns
+            else ledger.standing(account, place, append_ns, time_ns)
+        )
+        used, reserved = taken.get((account, place, standing.is_apart), (0, 0))
         if verdict == _ACCEPTED and key not in known:
             if cost < 0:
                 verdicts[event] = int(Reason.VALUE_OUT_OF_RANGE)
-            elif left == NOTHING or (left != UNLIMITED and cost > max(left - before, 0)):
-                verdicts[event] = int(Reason.LIMIT_REACHED)
-            else:
-                before += cost
-                taken[account, place] = before
+            elif _has_room(standing, used + reserved, cost):
+                used, reserved = taken[account, place, standing.is_apart] = (
+                    (used + cost, reserved) if until_ns < 0 else (used, reserved + cost)
+                )
                 if key != (0, 0):
                     known.add(key)
-        rest = UNLIMITED if left == UNLIMITED else max(left - before, 0)
-        rooms.append((rest, resets_ns if until_ns < 0 else until_ns))
+            else:
+                verdicts[event] = int(Reason.LIMIT_REACHED)
+                left, _, over = _room_after(standing, used, reserved)
+                refusals.note(account, place, RefusalRow(append_ns, cost, left, over, until_ns >= 0))
+        room = _room_after(standing, used, reserved)
+        rooms.append(room if until_ns < 0 else (room[0], until_ns, room[2]))
     return rooms
+
+
+def _has_room(standing: Standing, taken: int, cost: int) -> bool:
+    """Say whether an account may take a cost, after earlier events of the payload have taken some amount."""
+    left, _, over, overage_max, held, _ = standing
+    if cost <= left - held - taken:
+        return True
+    if left == NOTHING:
+        return False
+    if UNLIMITED in {left, overage_max}:
+        return True
+    return cost <= max(left + max(overage_max - over, 0) - held - taken, 0)
+
+
+def _room_after(standing: Standing, used: int, reserved: int) -> Room:
+    """Return what an account has left once events of a payload have used and reserved some amounts."""
+    left, resets_ns, over, _, held, _ = standing
+    if left == UNLIMITED:
+        return left, resets_ns, over
+    if used <= left - held - reserved:
+        return left - held - reserved - used, resets_ns, over
+    return 0, resets_ns, min(over + max(used - max(left, 0), 0), limits.VALUE_MAX)
 
 
 def _cost(drawing: Drawing, data: Bytes, columns: Ints, event: int, value: int) -> int:

@@ -125,6 +125,7 @@ class RecordKind(enum.IntEnum):
     RULES = 7  # events behind the record are judged and folded by other rules
     NAMES = 8  # accounts get names, or lose them
     FEATURE = 9  # a feature, or a change of one: the events behind the record use it up
+    LEDGER = 10  # a change of the ledger that no event makes, such as an account's billing day
 
 
 _NO_OFFSETS: npt.NDArray[np.int64] = np.zeros(0, dtype=np.int64)

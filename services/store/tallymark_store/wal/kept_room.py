@@ -26,7 +26,8 @@ PART_BYTES_MAX = 4 * 1024 * 1024
 DISK_BYTES_MAX = 16 * 1024 * 1024
 _PARTS = 16  # of a segment
 FILE_ALIGN = 4096  # of segment files
-OF_CALLERS = frozenset({RecordKind.EVENTS, RecordKind.NAMES})  # records whose number callers decide
+# Records whose number callers decide.
+OF_CALLERS = frozenset({RecordKind.EVENTS, RecordKind.NAMES, RecordKind.LEDGER})
 
 
 def part_bytes(segment_bytes: int) -> int:

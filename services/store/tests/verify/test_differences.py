@@ -14,7 +14,7 @@ def test_a_grant_that_differs_is_named() -> None:
         run.store([grant_event(1, "api", 30, id="credits")])
         run.store([Event(1, "tokens", 2)])
         run.driver.sync()
-    grants = running.driver.partitions[0].judged.ledger._grants.array
+    grants = running.driver.partitions[0].judged.ledger.tables.grants
     grants["used"][0] = 1
     report = Report()
     report_differences(running.driver.partitions[0], recounted.driver.partitions[0], "", report)

@@ -6,33 +6,17 @@ Other events of a grants metric change a grant, or begin or end a reservation. T
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
 from tallymark_protocol.features import EVERY, EVERY_ADDED, UNLIMITED, FeatureRecord, terms_of
 from tallymark_protocol.payload import parse_properties
 from tallymark_protocol.periods import Period, window_of
 from tallymark_protocol.single_events import metric_numbers, property_numbers, property_set_at
 from tallymark_protocol.zones import TIME_END_NS
+from tallymark_store.partition.ledger.tables import WHOLE_GRANT, Rows
 from tallymark_store.partition.prepared import Bytes, Ints
-
-Rows = npt.NDArray[Any]
-
-GRANT: Final = np.dtype(
-    [
-        ("account", "<u8"),
-        ("id", "<u8", 2),
-        ("used", "<u8", 2),
-        ("beyond", "<u8", 2),
-        *(
-            (name, "<i8")
-            for name in ("amount", "starts_ns", "expires_ns", "window_start", "window_end", "offset")
-        ),
-        *((name, "<u4") for name in ("feature", "next", "every", "terms")),
-    ]
-)
 
 
 class GrantEvents(NamedTuple):
@@ -40,7 +24,7 @@ class GrantEvents(NamedTuple):
 
     events: Ints  # their positions in the payload
     places: Ints  # the features whose grants they are
-    patterns: Rows  # of GRANT: grants without account, id, offset and, where it isn't UNLIMITED, amount
+    patterns: Rows  # of WHOLE_GRANT: grants without account, id, offset and, where it isn't UNLIMITED, amount
     pattern_of: Ints  # by event, its pattern; -1: it makes no grant
 
     def run_from(self, first: int) -> int:
@@ -74,28 +58,35 @@ def read_grants(
     places = places[events]
     sets = property_numbers(data, columns)[events]
     kinds, kind_of = np.unique(places << 32 | sets, return_inverse=True)
-    patterns = np.zeros(len(kinds), GRANT)
+    patterns = np.zeros(len(kinds), WHOLE_GRANT)
     makes = np.zeros(len(kinds), np.bool_)
     for number, kind in enumerate(kinds.tolist()):
         properties = property_set_at(data, columns, kind & 0xFFFFFFFF)
-        makes[number] = _fill(patterns[number], features[kind >> 32].zone, properties, append_ns)
+        makes[number] = _fill(patterns[number], features[kind >> 32], properties, append_ns)
         if adds and patterns[number]["every"] == 0:
             patterns[number]["every"] = EVERY_ADDED
         patterns[number]["feature"] = kind >> 32
     return GrantEvents(events, places, patterns, np.where(makes[kind_of], kind_of, -1))
 
 
-def _fill(pattern: Any, zone: Any, properties: bytes, append_ns: int) -> bool:
+def _fill(pattern: Any, record: FeatureRecord, properties: bytes, append_ns: int) -> bool:
     """Write what a property set says into a pattern. Return False where no grant is made with it."""
     terms = terms_of(0, parse_properties(properties))
-    if terms is None or terms.changes:
+    if terms is None or terms.changes or (terms.overage_max and record.books is None):
         return False
     starts_ns = append_ns if terms.starts_ns is None else terms.starts_ns
     window = Period(starts_ns, TIME_END_NS)
     if terms.every is not None:
-        window = window_of(starts_ns, terms.every, max(starts_ns, append_ns), zone)
+        has_books = record.books is not None
+        # With books, a grant that has expired already is in its last window.
+        last_ns = min(append_ns, terms.expires_ns - 1) if has_books and terms.expires_ns else append_ns
+        window = window_of(starts_ns, terms.every, max(starts_ns, last_ns), record.zone)
+        if has_books and window.start_ns > starts_ns:
+            past = window_of(starts_ns, terms.every, window.start_ns - 1, record.zone)
+            pattern["past_ns"] = window.start_ns - past.start_ns
         pattern["every"] = EVERY.index(terms.every) + 1
     pattern["amount"] = UNLIMITED if terms.amount == UNLIMITED else 0
+    pattern["overage_max"] = terms.overage_max or 0
     pattern["starts_ns"] = starts_ns
     pattern["expires_ns"] = TIME_END_NS if terms.expires_ns is None else terms.expires_ns
     pattern["window_start"], pattern["window_end"] = window.start_ns, window.end_ns

@@ -1,0 +1,137 @@
+/* The books of a feature: what each account has used in each of its months, and the marks at which it gets alerts.
+ *
+ * Overage and alerts become postings, which the leader stores as events behind the record that has caused them.
+ */
+#include "ledger.h"
+
+/* ---------------------------------------------------------------- months */
+
+void tm_keep_month(const tm_ledger *ledger, int64_t offset, int64_t row) {
+    ledger->month_changes[ledger->counters->month_changes++] = (tm_month_change){offset, row, ledger->months[row]};
+}
+
+int64_t tm_find_month(const tm_ledger *ledger, int64_t first, int64_t time) {
+    int64_t row = (int64_t)ledger->annexes[first].book.month - 1;
+    while (row >= 0 && (time < ledger->months[row].period.start || time >= ledger->months[row].period.end))
+        row = (int64_t)ledger->months[row].next - 1;
+    return row;
+}
+
+int64_t tm_add_month(const tm_ledger *ledger, int64_t offset, int64_t first, int64_t start, int64_t end) {
+    const tm_grant *head = &ledger->grants[first];
+    uint32_t *link = &ledger->annexes[first].book.month;
+    int64_t row = ledger->counters->months++, newest = (int64_t)*link - 1;
+    if (newest >= 0 &&
+        ledger->months[newest].period.start > start) { /* the newest month stays first: most events are in it */
+        tm_keep_month(ledger, offset, newest);
+        link = &ledger->months[newest].next;
+    } else {
+        tm_keep_grant(ledger, offset, first);
+    }
+    ledger->months[row] =
+        (tm_month){.account = head->account, .period = {start, end}, .feature = head->feature, .next = *link};
+    *link = (uint32_t)(row + 1);
+    ledger->month_changes[ledger->counters->month_changes++] = (tm_month_change){.offset = offset, .row = ~row};
+    return row;
+}
+
+int64_t month_of(const tm_ledger *ledger, const use *event, int64_t first) {
+    int64_t row = tm_find_month(ledger, first, event->time);
+    if (row >= 0) return row;
+    tm_interval month = ledger->features[event->feature].month;
+    if (event->time >= month.start && !has_billing_day(ledger, event->account))
+        return tm_add_month(ledger, event->offset, first, month.start, month.end);
+    ledger->counters->need = first;
+    ledger->counters->need_ns = event->time;
+    return -1;
+}
+
+int64_t tm_earlier_months(const tm_ledger *ledger, int64_t offset, tm_month *months) {
+    int64_t count = ledger->counters->months;
+    for (int64_t i = ledger->counters->month_changes - 1; i >= 0 && ledger->month_changes[i].offset >= offset; i--) {
+        const tm_month_change *change = &ledger->month_changes[i];
+        if (change->row < 0)
+            count--;
+        else
+            months[change->row] = change->before;
+    }
+    return count;
+}
+
+/* ---------------------------------------------------------------- postings */
+
+void tm_post_overage(const tm_ledger *ledger, int64_t offset, int64_t month, int64_t time, int64_t value) {
+    const tm_month *of = &ledger->months[month];
+    int64_t count = ledger->counters->postings, sum;
+    tm_posting *last = &ledger->postings[max_i64(count - 1, 0)];
+    bool is_alike = count > 0 && last->offset == offset && last->kind == POSTING_OVERAGE && last->time == time &&
+                    last->account == of->account && last->feature == of->feature;
+    if (is_alike && !__builtin_add_overflow(last->value, value, &sum)) {
+        last->value = sum;
+        return;
+    }
+    ledger->postings[ledger->counters->postings++] =
+        (tm_posting){.offset = offset, .account = of->account, .time = time, .value = value, .feature = of->feature};
+}
+
+static void post_alert(const tm_ledger *ledger, const use *event, const standing *found, uint32_t kind, int64_t mark) {
+    ledger->postings[ledger->counters->postings++] = (tm_posting){
+        .offset = event->offset,
+        .account = event->account,
+        .time = event->append_ns,
+        .value = mark,
+        .feature = (uint32_t)event->feature,
+        .kind = kind,
+        .used = clamped(found->used),
+        .included = clamped(found->included),
+        .left = clamped(found->left),
+        .period = found->period,
+    };
+}
+
+/* ---------------------------------------------------------------- marks */
+
+static uint32_t percent_of(const standing *found) {
+    if (found->included == 0 || found->included >= ENDLESS) return 0;
+    wide percent = found->used * 100 / found->included;
+    return percent > UINT32_MAX ? UINT32_MAX : (uint32_t)percent;
+}
+
+/* Arm the marks again that a new window or a larger amount has put ahead of the account. */
+static void arm(tm_book *book, const standing *found, uint32_t percent, int64_t left) {
+    bool is_new = found->period_start != book->period_start;
+    if ((is_new || percent < book->percent) && percent < book->percent_high) book->percent_high = percent;
+    if (is_new || left > book->left) book->left_low = max_i64(book->left_low, left);
+}
+
+void review_book(const tm_ledger *ledger, const use *event, int64_t first, bool arms) {
+    const tm_feature *feature = &ledger->features[event->feature];
+    standing found = standing_of(ledger, first, event->account, event->feature, event->append_ns);
+    tm_book book = ledger->annexes[first].book;
+    uint32_t percent = percent_of(&found);
+    int64_t left = clamped(found.left);
+    if (book.marks == 0) {
+        book.percent_high = percent;
+        book.left_low = left;
+    } else if (arms) {
+        arm(&book, &found, percent, left);
+    }
+    for (int k = 0; k < FEATURE_MARKS_MAX; k++)
+        if (book.percent_high < feature->percents[k] && feature->percents[k] <= percent)
+            post_alert(ledger, event, &found, POSTING_PERCENT, feature->percents[k]);
+    for (int k = 0; k < FEATURE_MARKS_MAX; k++)
+        if (left < feature->belows[k] && feature->belows[k] <= book.left_low)
+            post_alert(ledger, event, &found, POSTING_BELOW, feature->belows[k]);
+    if (percent > book.percent_high) book.percent_high = percent;
+    book.left_low = min_i64(book.left_low, left);
+    book.percent = percent;
+    book.left = left;
+    book.period_start = found.period_start;
+    book.marks = (uint32_t)feature->marks;
+    /* A new window reaches no mark. But it arms marks, which a later start or expiry may reach. */
+    book.due_ns = found.turns == TIME_END ? 0 : min_i64(found.turns, found.resets);
+    if (book.due_ns) ledger->counters->due_ns = min_i64(ledger->counters->due_ns, book.due_ns);
+    if (memcmp(&book, &ledger->annexes[first].book, sizeof book) == 0) return;
+    tm_keep_grant(ledger, event->offset, first);
+    ledger->annexes[first].book = book;
+}

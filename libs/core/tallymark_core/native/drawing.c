@@ -1,0 +1,378 @@
+/* The events of metrics that draw on a feature use their accounts' grants up.
+ *
+ * Without books, an event draws on the grants that are in force when it is appended. With books it draws on those of its own
+ * time, and the account's month gets its cost. Windows follow the calendar, which Python knows: the functions here stop, and
+ * say in the counters what they need.
+ */
+#include "ledger.h"
+
+/* ---------------------------------------------------------------- what a grant has */
+
+static inline bool is_default(const tm_grant *grant) {
+    return grant->every == EVERY_DEFAULT;
+}
+
+static inline bool recurs(const tm_grant *grant) {
+    return grant->window_end < TIME_END;
+}
+
+static inline int64_t amount_of(const tm_ledger *ledger, const tm_grant *grant) {
+    return is_default(grant) ? ledger->features[grant->feature].amount : grant->amount;
+}
+
+static inline int64_t overage_max_of(const tm_ledger *ledger, const tm_grant *grant) {
+    return is_default(grant) ? ledger->features[grant->feature].overage_max
+                             : ledger->annexes[grant - ledger->grants].overage_max;
+}
+
+static inline wide left_of(int64_t amount, const tm_use *window) {
+    if (amount == UNLIMITED) return ENDLESS;
+    wide left = (wide)amount - to_wide(window->used);
+    return left > 0 ? left : 0;
+}
+
+/* Whether the row of a default allowance has the window of an instant. */
+static bool is_running(const tm_grant *own, const tm_feature *feature, int64_t now) {
+    if (own->terms) return own->terms == feature->rule && now < own->window_end;
+    return own->window_start == feature->window.start && own->window_end == feature->window.end;
+}
+
+static inline wide endless_sum(wide sum, wide more) {
+    return sum >= ENDLESS || more >= ENDLESS ? ENDLESS : sum + more;
+}
+
+static inline wide wide_amount(int64_t amount) {
+    return amount == UNLIMITED ? ENDLESS : amount;
+}
+
+static void add_to_standing(const tm_ledger *ledger, standing *found, const tm_grant *grant) {
+    int64_t amount = amount_of(ledger, grant);
+    found->is_granted = true;
+    found->left = endless_sum(found->left, left_of(amount, &grant->present));
+    found->over += to_wide(grant->present.beyond);
+    found->overage_max = endless_sum(found->overage_max, wide_amount(overage_max_of(ledger, grant)));
+    if (!recurs(grant)) return;
+    found->included = endless_sum(found->included, wide_amount(amount));
+    found->used += to_wide(grant->present.used) + to_wide(grant->present.beyond);
+    found->period_start = max_i64(found->period_start, grant->window_start);
+    if (found->period.end == 0 || grant->window_end < found->period.end)
+        found->period = (tm_interval){grant->window_start, grant->window_end};
+    if (grant->window_end < grant->expires_ns) found->resets = min_i64(found->resets, grant->window_end);
+}
+
+standing standing_of(const tm_ledger *ledger, int64_t first, uint64_t account, int64_t feature, int64_t now) {
+    const tm_feature *allowance = &ledger->features[feature];
+    standing found = {.resets = TIME_END, .turns = TIME_END};
+    const tm_grant *own = NULL; /* the default allowance */
+    bool is_replaced = false;
+    for (int64_t row = first; row >= 0; row = next_grant(ledger, row)) {
+        const tm_grant *grant = &ledger->grants[row];
+        if (is_default(grant)) {
+            own = grant;
+        } else if (is_in_force(grant, now)) {
+            is_replaced |= grant->every != EVERY_ADDED;
+            found.is_stale |= now >= grant->window_end;
+            found.turns = min_i64(found.turns, grant->expires_ns);
+            add_to_standing(ledger, &found, grant);
+        } else if (now < grant->starts_ns && grant->starts_ns < grant->expires_ns) {
+            found.turns = min_i64(found.turns, grant->starts_ns);
+        }
+    }
+    if (is_replaced || allowance->amount == NOTHING) return found;
+    if (own && is_running(own, allowance, now)) {
+        add_to_standing(ledger, &found, own);
+        return found;
+    }
+    tm_grant unused = {.feature = (uint32_t)feature, .every = EVERY_DEFAULT, .expires_ns = TIME_END};
+    unused.window_start = allowance->window.start;
+    unused.window_end = allowance->window.end;
+    found.is_stale |= allowance->has_books && has_billing_day(ledger, account);
+    add_to_standing(ledger, &found, &unused);
+    return found;
+}
+
+void tm_left(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now, int64_t *room) {
+    standing found = standing_of(ledger, tm_first_grant(ledger, account, feature), account, feature, now);
+    room[0] = !found.is_granted ? NOTHING : found.left >= ENDLESS ? UNLIMITED : clamped(found.left);
+    room[1] = found.is_stale ? now : found.resets;
+    room[2] = clamped(found.over);
+    room[3] = found.overage_max >= ENDLESS ? UNLIMITED : clamped(found.overage_max);
+}
+
+void tm_lefts(const tm_ledger *ledger, const uint64_t *accounts, const int64_t *features, int64_t count, int64_t now,
+    int64_t *rooms) {
+    for (int64_t i = 0; i < count; i++)
+        if (features[i] >= 0) tm_left(ledger, accounts[i], features[i], now, &rooms[4 * i]);
+}
+
+/* ---------------------------------------------------------------- bringing windows up to date */
+
+/* The grants that an event may draw on. */
+typedef struct {
+    int64_t first;    /* of the chain; -1: the account has no grant, and needs none */
+    int64_t own;      /* the default allowance; -1 where there is none, or a grant has taken its place */
+    int64_t in_force; /* the instant at which grants have to be in force */
+} chain;
+
+static bool needs_window(const tm_ledger *ledger, int64_t row) {
+    ledger->counters->need = row;
+    ledger->counters->need_ns = -1;
+    return false;
+}
+
+static bool has_room(const tm_ledger *ledger, int64_t length) {
+    const tm_ledger_counters *counters = ledger->counters;
+    /* Each grant changes once. Some change once more: for a new row, window or month, for overage, and for two reviews. */
+    return counters->changes + length + 8 <= ledger->changes_room && counters->grants < ledger->grants_room &&
+           !is_full(&ledger->index) && counters->months < ledger->months_room &&
+           counters->month_changes + 3 <= ledger->month_changes_room &&
+           counters->postings + 1 + 4 * (int64_t)FEATURE_MARKS_MAX <= ledger->postings_room;
+}
+
+/* Begin the feature's window in the row of a default allowance. `windows.renewed` in Python does the same. */
+static void renew_default(const tm_ledger *ledger, const use *event, int64_t row) {
+    const tm_feature *feature = &ledger->features[event->feature];
+    tm_grant *own = &ledger->grants[row];
+    tm_keep_grant(ledger, event->offset, row);
+    if (feature->has_books) {
+        tm_annex *annex = &ledger->annexes[row];
+        bool is_same_rule = own->terms == 0 || own->terms == feature->rule;
+        bool is_next = is_same_rule && own->window_start < own->window_end && own->window_end == feature->window.start;
+        annex->past = is_next ? own->present : (tm_use){0};
+        annex->past_ns = is_next ? own->window_end - own->window_start : is_same_rule ? feature->past_ns : 0;
+        annex->past_amount = is_next && own->terms ? own->amount : feature->amount;
+        own->amount = feature->amount;
+        own->terms = (uint32_t)feature->rule;
+    }
+    own->window_start = feature->window.start;
+    own->window_end = feature->window.end;
+    own->present = (tm_use){0};
+}
+
+/* Find an account's grants, each in its last window that has begun. Return false if the event has to wait: for room, or a window. */
+static bool find_chain(const tm_ledger *ledger, const use *event, chain *found) {
+    const tm_feature *feature = &ledger->features[event->feature];
+    int64_t now = event->append_ns, own = -1, length = 0;
+    *found =
+        (chain){tm_first_grant(ledger, event->account, event->feature), -1, feature->has_books ? event->time : now};
+    bool was_replaced = false, is_replaced = false;
+    for (int64_t row = found->first; row >= 0; row = next_grant(ledger, row), length++) {
+        const tm_grant *grant = &ledger->grants[row];
+        if (is_default(grant)) own = row;
+        if (is_default(grant) || now < grant->starts_ns) continue;
+        was_replaced |= grant->every != EVERY_ADDED && is_in_force(grant, found->in_force);
+        is_replaced |= grant->every != EVERY_ADDED && is_in_force(grant, now);
+        bool is_over = min_i64(now, grant->expires_ns - 1) >= grant->window_end;
+        if (is_over && (feature->has_books || is_in_force(grant, now))) return needs_window(ledger, row);
+    }
+    if (!has_room(ledger, length)) return false;
+    bool has_default = feature->amount != NOTHING && !(was_replaced && is_replaced);
+    if (own < 0 && (has_default || (feature->has_books && found->first < 0))) {
+        tm_grant made = {.account = event->account, .feature = (uint32_t)event->feature, .every = EVERY_DEFAULT};
+        made.expires_ns = TIME_END;
+        own = add_grant(ledger, event->offset, &(tm_whole_grant){.grant = made});
+        if (found->first < 0) found->first = own;
+    }
+    if (!has_default) return true;
+    if (!is_running(&ledger->grants[own], feature, now)) {
+        if (feature->has_books && has_billing_day(ledger, event->account)) return needs_window(ledger, own);
+        renew_default(ledger, event, own);
+    }
+    if (!was_replaced) found->own = own;
+    return true;
+}
+
+/* ---------------------------------------------------------------- drawing */
+
+/* A grant in the window that has an event's time. */
+typedef struct {
+    int64_t row;    /* -1: there is no such grant */
+    tm_use *window; /* NULL: the window isn't remembered */
+    int64_t amount;
+    int64_t end;
+} source;
+
+static inline bool applies(const tm_grant *grant, int64_t row, chain grants) {
+    return is_default(grant) ? row == grants.own : is_in_force(grant, grants.in_force);
+}
+
+static source source_of(const tm_ledger *ledger, int64_t row, int64_t time) {
+    tm_grant *grant = &ledger->grants[row];
+    if (time >= grant->window_start)
+        return (source){row, &grant->present, amount_of(ledger, grant), min_i64(grant->window_end, grant->expires_ns)};
+    tm_annex *annex = &ledger->annexes[row];
+    if (time >= grant->window_start - annex->past_ns)
+        return (source){row, &annex->past, annex->past_amount, grant->window_start};
+    return (source){row, NULL, amount_of(ledger, grant), 0};
+}
+
+/* Grants are drawn on in this order: the soonest end of a window or expiry first, then the oldest. */
+static bool is_before(const tm_ledger *ledger, source one, source other) {
+    if (other.row < 0) return true;
+    const tm_grant *a = &ledger->grants[one.row], *b = &ledger->grants[other.row];
+    if (one.end != other.end) return one.end < other.end;
+    return a->starts_ns != b->starts_ns ? a->starts_ns < b->starts_ns : a->offset < b->offset;
+}
+
+/* With books, overage stays with a recurring grant rather than another, and then with a soft one: so it ends with the plan's window. */
+static bool keeps_overage_before(const tm_ledger *ledger, source one, source other) {
+    if (other.row < 0) return true;
+    const tm_grant *a = &ledger->grants[one.row], *b = &ledger->grants[other.row];
+    if (ledger->features[a->feature].has_books) {
+        if (recurs(a) != recurs(b)) return recurs(a);
+        bool is_soft = overage_max_of(ledger, a) != 0;
+        if (is_soft != (overage_max_of(ledger, b) != 0)) return is_soft;
+    }
+    return is_before(ledger, one, other);
+}
+
+/* Use up grants, the first one first, and return the rest of a cost. `month` is NULL without books. */
+static wide draw(const tm_ledger *ledger, const use *event, chain grants, wide cost, tm_month *month) {
+    while (cost > 0) {
+        source next = {.row = -1}, keeper = {.row = -1}; /* the first grant that has something left; that of overage */
+        for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row)) {
+            if (!applies(&ledger->grants[row], row, grants)) continue;
+            source one = source_of(ledger, row, event->time);
+            if (!one.window) continue;
+            if (keeps_overage_before(ledger, one, keeper)) keeper = one;
+            if (left_of(one.amount, one.window) > 0 && is_before(ledger, one, next)) next = one;
+        }
+        if (keeper.row < 0) break;
+        tm_keep_grant(ledger, event->offset, next.row < 0 ? keeper.row : next.row);
+        if (next.row < 0) {
+            add_to(&keeper.window->beyond, cost);
+            break;
+        }
+        wide left = left_of(next.amount, next.window), part = cost < left ? cost : left;
+        add_to(&next.window->used, part);
+        cost -= part;
+        if (month && !recurs(&ledger->grants[next.row])) month->prepaid = clamped(month->prepaid + part);
+    }
+    return cost;
+}
+
+/* Whether a late event lies in a window that isn't remembered, of a grant without a limit. */
+static bool was_unlimited(const tm_ledger *ledger, const use *event, chain grants) {
+    for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row)) {
+        if (!applies(&ledger->grants[row], row, grants)) continue;
+        source one = source_of(ledger, row, event->time);
+        if (!one.window && one.amount == UNLIMITED) return true;
+    }
+    return false;
+}
+
+/* Note an event in its month if no grant was in force for it: no window has its overage. */
+static void note_if_bare(const tm_ledger *ledger, const use *event, chain grants, tm_month *month) {
+    for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row))
+        if (applies(&ledger->grants[row], row, grants)) return;
+    if (month->bare.end == 0) month->bare.start = event->place;
+    month->bare.end = event->place + 1;
+}
+
+/* A default allowance's row notes the feature's amount, which is its `past_amount` in the next window. */
+static void note_amount(const tm_ledger *ledger, const use *event, int64_t own) {
+    const tm_feature *feature = &ledger->features[event->feature];
+    if (own < 0 || (ledger->grants[own].amount == feature->amount && ledger->grants[own].terms)) return;
+    tm_keep_grant(ledger, event->offset, own);
+    ledger->grants[own].amount = feature->amount;
+    ledger->grants[own].terms = (uint32_t)feature->rule;
+}
+
+/* Return false if the event has to wait, as for `find_chain`. */
+static bool draw_event(const tm_ledger *ledger, use *event) {
+    const tm_feature *feature = &ledger->features[event->feature];
+    if (feature->has_books) {
+        event->time = min_i64(event->time, event->append_ns);
+    }
+    chain grants;
+    if (!find_chain(ledger, event, &grants)) return false;
+    if (!feature->has_books) {
+        draw(ledger, event, grants, event->cost, NULL);
+        return true;
+    }
+    int64_t row = month_of(ledger, event, grants.first);
+    if (row < 0) return false;
+    note_amount(ledger, event, grants.own);
+    if (feature->marks) review_book(ledger, event, grants.first, true);
+    tm_keep_month(ledger, event->offset, row);
+    tm_month *month = &ledger->months[row];
+    bool is_covered = event->time < event->append_ns && was_unlimited(ledger, event, grants);
+    wide over = is_covered ? 0 : draw(ledger, event, grants, event->cost, month);
+    if (over) note_if_bare(ledger, event, grants, month);
+    add_to(&month->included, event->cost - over);
+    add_to(&month->over, over);
+    if (over) tm_post_overage(ledger, event->offset, row, event->time, (int64_t)over);
+    if (feature->marks) review_book(ledger, event, grants.first, false);
+    return true;
+}
+
+int64_t tm_review_books(const tm_ledger *ledger, const uint64_t *accounts, int64_t first, int64_t last, int64_t feature,
+    int64_t offset, int64_t append_ns, bool arms) {
+    for (; first < last; first++) {
+        use event = {offset, append_ns, append_ns, accounts[first], feature, 0, offset};
+        chain grants;
+        if (tm_first_grant(ledger, event.account, feature) < 0) continue;
+        if (!find_chain(ledger, &event, &grants)) break;
+        review_book(ledger, &event, grants.first, arms);
+    }
+    return first;
+}
+
+/* ---------------------------------------------------------------- what events cost */
+
+/* Compare a text of a payload with a text of the ledger, in the order of prices. */
+static int compare_texts(const uint8_t *data, span text, const tm_ledger *ledger, int64_t start, int64_t end) {
+    int64_t length = text.end - text.start;
+    if (length != end - start) return length < end - start ? -1 : 1;
+    return length ? memcmp(data + text.start, ledger->texts + start, (size_t)length) : 0;
+}
+
+static int64_t rate_of_value(const uint8_t *data, span value, const tm_draw *rule, const tm_ledger *ledger) {
+    for (int64_t low = rule->first_price, high = rule->end_price; low < high;) {
+        int64_t middle = low + (high - low) / 2;
+        const tm_price *price = &ledger->prices[middle];
+        int order = compare_texts(data, value, ledger, price->start, price->end);
+        if (order == 0) return price->rate;
+        if (order < 0)
+            high = middle;
+        else
+            low = middle + 1;
+    }
+    return rule->rate;
+}
+
+static int64_t rate_of(
+    const uint8_t *data, const tm_columns *columns, int64_t event, const tm_draw *rule, const tm_ledger *ledger) {
+    if (rule->first_price == rule->end_price) return rule->rate;
+    span set = property_set_of(data, columns, properties_of(data, columns, event));
+    for (int64_t position = set.start; position < set.end;) {
+        property found = property_at(data, position);
+        if (compare_texts(data, found.key, ledger, rule->key_start, rule->key_end) == 0)
+            return rate_of_value(data, found.value, rule, ledger);
+        position = found.value.end;
+    }
+    return rule->rate;
+}
+
+int64_t tm_draw_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, int64_t first,
+    int64_t last, int64_t base_offset, int64_t append_ns, const int64_t *slots, const int64_t *kept,
+    const tm_ledger *ledger) {
+    for (int64_t i = first; i < last; i++) {
+        if (verdicts && verdicts[i] != ACCEPTED) continue;
+        const tm_draw *rule = &ledger->draws[slots[metric_of(data, columns, i)]];
+        if (rule->feature < 0) continue;
+        use event = {
+            .offset = base_offset,
+            .append_ns = append_ns,
+            .time = time_of(data, columns, i, append_ns),
+            .account = account_of(data, columns, i),
+            .feature = rule->feature,
+            .cost = (wide)rate_of(data, columns, i, rule, ledger) * (rule->counts ? 1 : value_of(data, columns, i)),
+            .place = base_offset + i,
+        };
+        if (event.cost > 0 && ledger->features[rule->feature].has_books)
+            event.cost = clamped(event.cost) - (kept ? kept[i] : 0);
+        if (event.cost > 0 && !draw_event(ledger, &event)) return i;
+    }
+    return last;
+}

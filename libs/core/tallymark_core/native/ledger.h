@@ -1,0 +1,68 @@
+/* What the parts of the ledger share: `ledger.c` has the grants, `drawing.c` uses them up, `books.c` has months and marks. */
+#ifndef TM_LEDGER_H
+#define TM_LEDGER_H
+
+#include "columns.h"
+#include "hash_index.h"
+#include "thresholds.h"
+
+#define ENDLESS ((wide)1 << 126) /* stands for UNLIMITED in sums */
+
+/* An event's use of a feature. */
+typedef struct {
+    int64_t offset; /* of the record */
+    int64_t append_ns;
+    int64_t time; /* of the event; with books no later than `append_ns` */
+    uint64_t account;
+    int64_t feature;
+    wide cost;
+    int64_t place; /* the event's own offset */
+} use;
+
+/* What an account has of a feature at an instant. */
+typedef struct {
+    bool is_granted; /* whether a grant or the default allowance is in force */
+    bool is_stale;   /* whether a window is over, so that the other fields say nothing */
+    wide left;
+    wide over;
+    wide overage_max;
+    wide included;        /* by the recurring grants, as in the next fields */
+    wide used;            /* with their overage */
+    tm_interval period;   /* the window that ends first */
+    int64_t period_start; /* of the window that began last */
+    int64_t resets;       /* when some amount is there anew */
+    int64_t turns;        /* when the next grant starts or expires */
+} standing;
+
+static inline int64_t next_grant(const tm_ledger *ledger, int64_t row) {
+    return (int64_t)ledger->grants[row].next - 1;
+}
+
+static inline bool is_in_force(const tm_grant *grant, int64_t time) {
+    return grant->starts_ns <= time && time < grant->expires_ns;
+}
+
+static inline int64_t clamped(wide number) {
+    return number > INT64_MAX ? INT64_MAX : (int64_t)number;
+}
+
+static inline void add_to(tm_total *total, wide number) {
+    *total = to_total(to_wide(*total) + number);
+}
+
+static inline bool has_billing_day(const tm_ledger *ledger, uint64_t account) {
+    return ledger->billings && tm_find_billings(ledger->billings, account, NULL, 0) > 0;
+}
+
+/* There is room for the grant, and for two changes. */
+int64_t add_grant(const tm_ledger *ledger, int64_t offset, const tm_whole_grant *whole);
+
+standing standing_of(const tm_ledger *ledger, int64_t first, uint64_t account, int64_t feature, int64_t now);
+
+/* Return the row of the month that has an event's time; -1 if the caller has to add it (`counters->need`). */
+int64_t month_of(const tm_ledger *ledger, const use *event, int64_t first);
+
+/* Do the work of `tm_review_books` for a chain whose windows all have the append time. */
+void review_book(const tm_ledger *ledger, const use *event, int64_t first, bool arms);
+
+#endif

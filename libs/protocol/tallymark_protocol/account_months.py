@@ -1,0 +1,149 @@
+"""An account's own months: from its billing day to the next one, by the clocks of its time zone. Pure.
+
+An account's **billings** follow each other. The first one cuts the period short that was running by the metric's or the feature's
+calendar, the **base**. Each later one begins where a month of the billing before it ends. So the months of an account have neither
+gap nor overlap, and no change moves a month that is over.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from tallymark_protocol.instants import Period
+from tallymark_protocol.model import MetricSchema, PeriodType
+from tallymark_protocol.period_names import OWN_KINDS, PeriodKind, PeriodSpec
+from tallymark_protocol.periods import (
+    ALL_TIME,
+    DAY_NS,
+    cycle_of,
+    date_of,
+    day_of,
+    month_of,
+    period_of,
+    resolve,
+)
+from tallymark_protocol.zones import ZoneTable
+
+Base = Callable[[int], Period]  # returns the period that has an instant
+
+MARGIN_NS: Final = 3 * DAY_NS  # more than the clocks of any two zones differ
+_AHEAD_NS: Final = 70 * DAY_NS  # months that begin so long after the present are never listed
+_MONTHLY: Final = frozenset({PeriodType.FIXED_30_DAYS, PeriodType.CALENDAR})
+
+
+class Billing(NamedTuple):
+    """A billing day and a time zone, from an instant on."""
+
+    from_ns: int
+    day: int  # 1 to 31; in a shorter month the last day
+    zone: ZoneTable
+
+
+class AccountMonths:
+    """The months of an account, given its billings in the order of time. Without billings they are the periods of the base."""
+
+    def __init__(self, billings: Sequence[Billing] = ()) -> None:
+        self.billings = billings
+        self._starts = [billing.from_ns for billing in billings]
+
+    def billing_at(self, time_ns: int) -> Billing | None:
+        """Return the billing that holds at an instant; None before the first one."""
+        number = bisect_right(self._starts, time_ns)
+        return self.billings[number - 1] if number else None
+
+    def month_at(self, time_ns: int, base: Base) -> Period:
+        """Return the month that has an instant."""
+        number = bisect_right(self._starts, time_ns) - 1
+        if number < 0:
+            return self.before_billings(base(time_ns))
+        from_ns, day, zone = self.billings[number]
+        month, first = cycle_of(time_ns, day, zone), cycle_of(from_ns, day, zone)
+        # Where only the zone has changed, the hours until the day begins there are no month of their own.
+        if (
+            number
+            and self.billings[number - 1].day == day
+            and first.end_ns - from_ns < MARGIN_NS
+            and month.start_ns <= first.end_ns
+        ):
+            return Period(from_ns, cycle_of(first.end_ns, day, zone).end_ns)
+        return Period(max(month.start_ns, from_ns), month.end_ns)
+
+    def day_at(self, time_ns: int, base: Base) -> Period:
+        """Return the day that has an instant."""
+        billing = self.billing_at(time_ns)
+        if billing is None:
+            return self.before_billings(base(time_ns))
+        day = day_of(time_ns, billing.zone)
+        return Period(max(day.start_ns, billing.from_ns), day.end_ns)
+
+    def before_billings(self, period: Period) -> Period:
+        """Return a period of the base without its part from the first billing on."""
+        return Period(period.start_ns, min([period.end_ns, *self._starts[:1]]))
+
+    def named(
+        self,
+        spec: PeriodSpec,
+        now_ns: int,
+        zone: ZoneTable,
+        base: Base | None = None,
+        near: Period = ALL_TIME,
+    ) -> list[Period]:
+        """Return the months that a period stands for.
+
+        The current and the last billing period are one month each. Any other period stands for the months whose last instant lies in it.
+        Months and dates are those of each month's own clocks, so each month of the account is in exactly one calendar month.
+
+        Args:
+            spec: the period.
+            now_ns: the present.
+            zone: whose calendar months are the base.
+            base: another base, for the current and the last billing period.
+            near: months far from this period may be left out.
+
+        Raises:
+            InvalidRequestError: as `periods.resolve`.
+        """
+        calendar_months = partial(month_of, zone=zone)
+        bounds = resolve(spec, now_ns, PeriodType.CALENDAR, 1, zone)
+        if spec.kind in OWN_KINDS:
+            month = self.month_at(now_ns, base or calendar_months)
+            if spec.kind is PeriodKind.LAST_BILLING_PERIOD:
+                month = self.month_at(month.start_ns - 1, base or calendar_months)
+            return [month]
+        start_ns, end_ns = (
+            max(bounds.start_ns, near.start_ns),
+            min(bounds.end_ns, near.end_ns, now_ns + _AHEAD_NS),
+        )
+        months = self._between(max(start_ns - MARGIN_NS, 0), end_ns + MARGIN_NS, calendar_months)
+        if spec.kind is PeriodKind.RANGE:
+            return [month for month in months if bounds.start_ns < month.end_ns <= bounds.end_ns]
+        found, last_date = [], -1
+        first_date, end_date = date_of(bounds.start_ns, zone), date_of(bounds.end_ns - 1, zone)
+        for month in months:
+            billing = self.billing_at(month.start_ns)
+            # A first month in a zone that is behind may end on an earlier date than the month before it, which may be invoiced.
+            last_date = max(last_date, date_of(month.end_ns - 1, zone if billing is None else billing.zone))
+            if first_date <= last_date <= end_date:
+                found.append(month)
+        return found
+
+    def _between(self, start_ns: int, end_ns: int, base: Base) -> Iterator[Period]:
+        while start_ns < end_ns:
+            month = self.month_at(start_ns, base)
+            yield month
+            start_ns = month.end_ns
+
+
+NO_BILLINGS: Final = AccountMonths()
+
+
+def base_of(schema: MetricSchema, zone: ZoneTable) -> Base | None:
+    """Return a metric's billing periods as a base; None where they are days, years or a lifetime, which no billing day moves."""
+    if schema.period_type not in _MONTHLY:
+        return None
+    return partial(
+        period_of, period_type=schema.period_type, billing_cycle_day=schema.billing_cycle_day, zone=zone
+    )

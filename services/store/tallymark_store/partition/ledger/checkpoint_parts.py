@@ -1,0 +1,83 @@
+"""The ledger as of the folded offset: for checkpoints, and for comparing copies.
+
+`applied` is the folded offset, and `last_ns` the append time of the record before that offset.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from tallymark_core.library import core
+from tallymark_protocol.features import decode_feature, encode_feature
+from tallymark_store.partition.ledger.postings import Postings
+from tallymark_store.partition.ledger.state import Ledger
+from tallymark_store.partition.ledger.tables import KEPT_ANNEX, MONTH, POSTING, Rows
+
+
+def ledger_parts(ledger: Ledger, applied: int, last_ns: int) -> dict[str, Rows | bytes]:
+    """Return the parts of a checkpoint that hold a ledger; none where the ledger is empty."""
+    log = [(offset, encode_feature(record)) for offset, record in ledger.feature_log if offset < applied]
+    if not log:
+        return ledger.billings.parts(applied)
+    return {
+        "ledger.features": msgspec.msgpack.encode(log),
+        "ledger.grants": ledger.tables.earlier_grants(applied),
+        "ledger.reservations": ledger.reservations.encode(applied, last_ns),
+        **_books_parts(ledger, applied),
+        **ledger.billings.parts(applied),
+    }
+
+
+def _books_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
+    if not any(record.books for offset, record in ledger.feature_log if offset < applied):
+        return {}
+    posted, waiting = ledger.postings.earlier(applied)
+    return {
+        "ledger.annexes": ledger.tables.earlier_annexes(applied),
+        "ledger.months": ledger.tables.earlier_months(applied),
+        "ledger.postings": waiting,
+        "ledger.posted": posted.to_bytes(8, "little"),
+    }
+
+
+def restored_ledger(parts: Mapping[str, Any], salt: int) -> Ledger:
+    """Return the ledger that the parts of a checkpoint hold.
+
+    Raises:
+        ValueError: the parts don't fit together.
+        RemoteProtocolError: a feature can't be read.
+    """
+    ledger = Ledger(salt)
+    ledger.billings.load(parts)
+    if "ledger.features" not in parts:
+        return ledger
+    for offset, data in msgspec.msgpack.decode(bytes(parts["ledger.features"]), type=list[tuple[int, bytes]]):
+        ledger.put_feature(decode_feature(data), offset)
+    annexes = np.asarray(parts.get("ledger.annexes", np.zeros(0, KEPT_ANNEX)))
+    months = np.asarray(parts.get("ledger.months", np.zeros(0, MONTH)))
+    postings = np.asarray(parts.get("ledger.postings", np.zeros(0, POSTING)))
+    ledger.tables.fill(np.asarray(parts["ledger.grants"]), annexes, months, postings, len(ledger.features))
+    ledger.postings = Postings(ledger.tables, int.from_bytes(parts.get("ledger.posted", b""), "little"))
+    ledger.reservations.load(bytes(parts["ledger.reservations"]))
+    return ledger
+
+
+def ledger_digest(ledger: Ledger, applied: int, last_ns: int) -> int:
+    """Return a 64-bit digest of the parts of a ledger; 0 where the ledger is empty."""
+    pieces = [encode_feature(record) for offset, record in ledger.feature_log if offset < applied]
+    of_grants = 0
+    if pieces:
+        grants = ledger.tables.earlier_grants(applied)
+        of_grants = core.digest_grants(grants, len(grants))
+        pieces.append(ledger.reservations.encode(applied, last_ns))
+    others = _books_parts(ledger, applied) | ledger.billings.parts(applied)
+    pieces += [part if isinstance(part, bytes) else part.tobytes() for part in others.values()]
+    if not pieces:
+        return 0
+    state = hashlib.blake2b(b"".join(pieces), digest_size=8).digest()
+    return (int.from_bytes(state, "little") + of_grants) & (2**64 - 1)

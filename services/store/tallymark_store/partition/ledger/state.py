@@ -1,0 +1,502 @@
+"""The ledger of one copy of a partition, and how the log's records change it."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.layouts import LedgerCounters
+from tallymark_core.library import core
+from tallymark_protocol.features import (
+    FeatureRecord,
+    Terms,
+    ended_by,
+    hold_of,
+    terms_of,
+)
+from tallymark_protocol.layout import CHUNK_ENTRY, TIME_ABSENT
+from tallymark_protocol.payload import C_CHUNK_TABLE, C_EVENTS, parse_properties
+from tallymark_protocol.periods import Period, month_of
+from tallymark_protocol.single_events import (
+    SingleEvent,
+    account_numbers,
+    metric_numbers,
+    read_event,
+    read_time,
+)
+from tallymark_store.fold import SchemaTable
+from tallymark_store.fold.rules import EXACT_GIVING_BACK, GIVING_BACK, VERSION
+from tallymark_store.partition.ledger.balances import Balance, Standing, balances_of, standing_of
+from tallymark_store.partition.ledger.billings import Billings
+from tallymark_store.partition.ledger.draws import Drawing, draw_tables, event_cost
+from tallymark_store.partition.ledger.feature_rows import FeatureRows
+from tallymark_store.partition.ledger.first_billing import move_to_billing
+from tallymark_store.partition.ledger.given_back import (
+    Amended,
+    Voided,
+    cost_of,
+    give_back,
+    give_back_with_books,
+    voided_events,
+)
+from tallymark_store.partition.ledger.grant_events import GrantEvents, read_grants
+from tallymark_store.partition.ledger.metric_uses import MetricUses, Uses
+from tallymark_store.partition.ledger.postings import PRODUCER, Postings
+from tallymark_store.partition.ledger.reservations import Held, Reservations
+from tallymark_store.partition.ledger.tables import Tables
+from tallymark_store.partition.ledger.windows import GrantWindows
+from tallymark_store.partition.ledger_changes import LedgerChange, Review, SetBilling
+from tallymark_store.partition.prepared import Bytes, Ints
+
+
+class Ledger:
+    """The features of one copy of a partition, and its accounts' grants.
+
+    Args:
+        salt: of the process's tables.
+
+    Attributes:
+        features: by their places. A deleted feature keeps its place.
+        feature_log: each FEATURE record, with its offset.
+        reservations: of the accounts.
+        billings: of the accounts.
+        tables: grants, months and postings; from the first feature on, as `postings`.
+        postings: says which postings the leader has yet to store.
+        is_unreviewed: whether some account may lack a review by the present marks; the leader clears it.
+    """
+
+    def __init__(self, salt: int = 0) -> None:
+        self.features: list[FeatureRecord] = []
+        self.feature_log: list[tuple[int, FeatureRecord]] = []
+        self.reservations = Reservations()
+        self.billings = Billings(salt)
+        self.tables: Tables
+        self.postings: Postings
+        self.is_unreviewed = False
+        self._salt = salt
+        self._rows = FeatureRows([])
+        self._metrics = MetricUses()
+        self._room: Ints = np.zeros(4, np.int64)  # what the core writes about one account
+
+    @property
+    def begins_at(self) -> int:
+        """The offset of the first FEATURE record: events behind it use features up."""
+        return self.feature_log[0][0]
+
+    # ------------------------------------------------------------ features
+
+    def place_of(self, uid: int) -> int:
+        """Return the place of a feature, -1 if the partition has none with this uid."""
+        return next((place for place, known in enumerate(self.features) if known.uid == uid), -1)
+
+    def put_feature(self, record: FeatureRecord, offset: int) -> None:
+        """Take the FEATURE record at an offset."""
+        if not self.feature_log:
+            self.tables = Tables(self._salt)
+            self.postings = Postings(self.tables)
+        self.feature_log.append((offset, record))
+        self._use_features()
+
+    def _use_features(self) -> None:
+        self.features = list({record.uid: record for _, record in self.feature_log}.values())
+        self._rows = FeatureRows(self.features)
+        self.tables.use(features=self._rows.array, billings=self.billings.native)
+        self._metrics.schema_changes = -1
+        self.is_unreviewed = True
+
+    def _look(self, schemas: SchemaTable, slots: Ints) -> Uses:
+        self.learn(schemas)
+        return self._metrics.of_payload(schemas, slots)
+
+    def has_grants(self, schemas: SchemaTable, slots: Ints) -> bool:
+        """Say whether some of a payload's metrics have grants as events."""
+        return bool(self.features) and self._look(schemas, slots).has_grants
+
+    # ------------------------------------------------------------ for the judge
+
+    def learn(self, schemas: SchemaTable) -> bool:
+        """Know all metrics of the partition; return whether there is any feature."""
+        if self.features and self._metrics.schema_changes != schemas.changes:
+            self._metrics.learn(self.features, [record for _, record in self.feature_log], schemas)
+            self.tables.use(**draw_tables(self._metrics.drawing, schemas.count)._asdict())
+        return bool(self.features)
+
+    def lacks_feature(self, schemas: SchemaTable, slots: Ints) -> bool:
+        """Say whether one of a payload's metrics neither draws on a feature that is known here, nor has its grants."""
+        return not self.features or not self._look(schemas, slots).is_complete
+
+    def drawing(self, slot: int) -> Drawing | None:
+        """Return how a metric's events use a feature up; None if they don't."""
+        return self._metrics.drawing.get(slot)
+
+    def holder_of(self, slot: int) -> int:
+        """Return the feature whose grants are a metric's events, -1 for another metric."""
+        return self._metrics.holders.get(slot, -1)
+
+    def standing(self, account: int, place: int, append_ns: int, time_ns: int) -> Standing:
+        """Return what an account has of a feature for an event of some time."""
+        self._rows.move_to(append_ns)
+        core.left(self.tables.native, account, place, append_ns, self._room)
+        left, resets_ns, over, overage_max = self._room.tolist()
+        held = self.reservations.total(account, place, append_ns) if self.reservations else 0
+        if append_ns < resets_ns and append_ns <= time_ns:
+            return Standing(left, resets_ns, over, overage_max, held)
+        # A window is over, and no event has begun the next one; or the event is late.
+        has_books = self.features[place].books is not None
+        found = standing_of(self.balances(account, place, append_ns), append_ns, time_ns, has_books=has_books)
+        return found if found.is_apart else found._replace(held=held)
+
+    def standings(
+        self, accounts: npt.NDArray[np.uint64], places: Ints, append_ns: int
+    ) -> list[Standing | None]:
+        """Return `standing` for events of the present, by one call of the core; None where `standing` has to work it out."""
+        self._rows.move_to(append_ns)
+        rooms = np.zeros((len(places), 4), np.int64)
+        core.lefts(self.tables.native, accounts, places, len(places), append_ns, rooms)
+        found = [
+            Standing(left, resets_ns, over, most) if append_ns < resets_ns else None
+            for left, resets_ns, over, most in rooms.tolist()
+        ]
+        if self.reservations:
+            for at, (account, place, one) in enumerate(
+                zip(accounts.tolist(), places.tolist(), found, strict=True)
+            ):
+                if one is not None and (held := self.reservations.total(account, place, append_ns)):
+                    found[at] = one._replace(held=held)
+        return found
+
+    def balances(self, account: int, place: int, now_ns: int) -> list[Balance]:
+        """Return what an account has of a feature at an instant, which is not before the last record."""
+        return balances_of(
+            map(self.tables.grant, self.tables.chain(account, place)), self.windows(account, place), now_ns
+        )
+
+    def windows(self, account: int, place: int) -> GrantWindows:
+        """Return the windows of an account's grants of a feature."""
+        return GrantWindows(self.features[place], self.billings.months_of(account))
+
+    def month_of(self, account: int, place: int, time_ns: int) -> Period:
+        """Return an account's month that has an instant, as the books of a feature have it."""
+        return self.billings.months_of(account).month_at(
+            time_ns, partial(month_of, zone=self.features[place].zone)
+        )
+
+    def grant_events(
+        self,
+        data: Bytes,
+        columns: Ints,
+        slots: Ints,
+        verdicts: Bytes | None,
+        append_ns: int,
+        *,
+        adds: bool = True,
+    ) -> GrantEvents:
+        """Return the accepted events of a payload's grants metrics; `adds` as for `read_grants`."""
+        return read_grants(
+            data, columns, slots, verdicts, self._metrics.holders, self.features, append_ns, adds=adds
+        )
+
+    def judge_new(self, data: Bytes, columns: Ints, found: GrantEvents, verdicts: Bytes) -> None:
+        """Refuse events that make grants without an id or an amount, or that an account has already."""
+        new = found.pattern_of >= 0
+        events, pattern_of = found.events[new], found.pattern_of[new]
+        core.judge_grants(
+            data, columns, events, pattern_of, len(events), found.patterns, self.tables.native, verdicts
+        )
+
+    def find(self, account: int, place: int, key: npt.NDArray[np.uint64]) -> int:
+        """Return the row of a grant, -1 if the account has none with this key."""
+        grants = self.tables.grants
+        return next(
+            (row for row in self.tables.chain(account, place) if (grants[row]["id"] == key).all()), -1
+        )
+
+    # ------------------------------------------------------------ taking records in
+
+    def take(
+        self,
+        data: Bytes,
+        columns: Ints,
+        schemas: SchemaTable,
+        verdicts: Bytes | None,
+        base_offset: int,
+        append_ns: int,
+        *,
+        version: int = VERSION,
+    ) -> None:
+        """Take an event batch of the log: its accepted events make grants, use them up, or void events that did.
+
+        `version` is that of the log's rules there: see `fold.rules`.
+        """
+        slots = schemas.metrics_of(data, columns).slots
+        draws, has_voids, has_grants, posts, _ = self._look(schemas, slots)
+        if posts and verdicts is None:
+            producer, sequence, *_ = CHUNK_ENTRY.unpack_from(data.data, int(columns[C_CHUNK_TABLE]))
+            if producer == PRODUCER:
+                self.postings.note_posted(base_offset, sequence)
+        gives_back, is_exact = version >= GIVING_BACK, version >= EXACT_GIVING_BACK
+        has_voids &= gives_back
+        if not draws and not has_grants and not has_voids:
+            return
+        self._rows.move_to(append_ns)
+        kept = np.zeros(columns[C_EVENTS], np.int64) if has_voids else None
+        if kept is not None:
+            # First: an event that is amended in this record may use what it gives back.
+            for voided in voided_events(data, columns, slots, verdicts, self._metrics.voids):
+                amended = self._amended(voided, data, columns, slots, append_ns)
+                stays = self._give_back(voided, amended, schemas, base_offset, append_ns, is_exact=is_exact)
+                if stays:
+                    kept[voided.amended] = stays
+        done = 0
+        if has_grants:
+            found = self.grant_events(data, columns, slots, verdicts, append_ns, adds=gives_back)
+            first = 0
+            while first < len(found.events):
+                event = int(found.events[first])
+                if draws:
+                    self._draw(data, columns, slots, verdicts, kept, done, event, base_offset, append_ns)
+                    done = event + 1
+                if found.pattern_of[first] < 0:
+                    single = read_event(data, columns, event)
+                    place = int(found.places[first])
+                    self._take_other(single, place, base_offset, append_ns, is_exact=is_exact)
+                    first += 1
+                    continue
+                end = first + 1 if draws else found.run_from(first)
+                self._make_grants(data, columns, found, first, end, base_offset, append_ns)
+                first = end
+        if draws:
+            self._draw(
+                data, columns, slots, verdicts, kept, done, int(columns[C_EVENTS]), base_offset, append_ns
+            )
+
+    def take_change(self, change: LedgerChange, offset: int, append_ns: int) -> None:
+        """Take the LEDGER record at an offset."""
+        self._rows.move_to(append_ns)
+        if isinstance(change, SetBilling):
+            self._set_billing(change, offset, append_ns)
+        elif not isinstance(change, Review):
+            if self.features:
+                self.postings.note_posted(offset, change.end)
+        elif (place := self.place_of(change.feature)) >= 0:
+            self._review(change.accounts, place, offset, append_ns)
+
+    def _set_billing(self, change: SetBilling, offset: int, append_ns: int) -> None:
+        account, is_first = change.account, not self.billings.rows_of(change.account)
+        self.billings.add(change, offset)
+        if self.features:
+            self.tables.use(billings=self.billings.native)
+        for place, record in enumerate(self.features):
+            if is_first and record.books is not None and (rows := list(self.tables.chain(account, place))):
+                move_to_billing(self.tables, rows, self.windows(account, place), change.from_ns, offset)
+                self._review([account], place, offset, append_ns)
+
+    def _draw(
+        self,
+        data: Bytes,
+        columns: Ints,
+        slots: Ints,
+        verdicts: Bytes | None,
+        kept: Ints | None,
+        first: int,
+        last: int,
+        base_offset: int,
+        append_ns: int,
+    ) -> None:
+        tables = self.tables
+        while (
+            first := core.draw_events(
+                data, columns, verdicts, first, last, base_offset, append_ns, slots, kept, tables.native
+            )
+        ) < last:
+            self._serve_need(base_offset, append_ns)
+
+    def _review(
+        self, accounts: npt.ArrayLike, place: int, offset: int, append_ns: int, *, arms: bool = True
+    ) -> None:
+        """Post alerts for the marks of a feature that accounts have reached; with `arms`, arm those again that are ahead."""
+        record = self.features[place]
+        if record.deleted or not record.feature.has_marks:
+            return
+        numbers, done = np.asarray(accounts, np.uint64), 0
+        while (
+            done := core.review_books(
+                self.tables.native, numbers, done, len(numbers), place, offset, append_ns, arms
+            )
+        ) < len(numbers):
+            self._serve_need(offset, append_ns)
+
+    def _serve_need(self, offset: int, append_ns: int) -> None:
+        """Make the window, the month or the room for which the core has stopped."""
+        tables = self.tables
+        row, time_ns = tables.counters[LedgerCounters.NEED : LedgerCounters.NEED_NS + 1].tolist()
+        tables.counters[LedgerCounters.NEED] = -1
+        if row < 0:
+            tables.enlarge()
+        elif time_ns < 0:
+            self._renew(row, offset, append_ns)
+        else:
+            month = self.month_of(
+                int(tables.grants[row]["account"]), int(tables.grants[row]["feature"]), time_ns
+            )
+            core.add_month(tables.ready(), offset, row, month.start_ns, month.end_ns)
+
+    def _renew(self, row: int, offset: int, append_ns: int) -> None:
+        """Begin the window of a grant that contains a record's append time; with books the last one, if the grant has expired."""
+        grant = self.tables.keep_grant(offset, row)
+        place = int(grant["feature"])
+        windows = self.windows(int(grant["account"]), place)
+        renewed = windows.renewed if self.features[place].books is None else windows.latest
+        windows.write(grant, renewed(grant, append_ns))
+
+    def _make_grants(
+        self,
+        data: Bytes,
+        columns: Ints,
+        found: GrantEvents,
+        first: int,
+        end: int,
+        offset: int,
+        append_ns: int,
+    ) -> None:
+        places = found.places[first:end]
+        reviewed = {
+            place: account_numbers(data, columns)[found.events[first:end][places == place]]
+            for place in sorted(set(places.tolist()))
+            if self.features[place].feature.has_marks
+        }
+        for place, accounts in reviewed.items():
+            self._review(accounts, place, offset, append_ns)
+        while first < end:
+            first = core.make_grants(
+                data,
+                columns,
+                found.events,
+                found.pattern_of,
+                first,
+                end,
+                found.patterns,
+                offset,
+                self.tables.ready(),
+            )
+        for place, accounts in reviewed.items():
+            self._review(accounts, place, offset, append_ns)
+
+    def _take_other(
+        self, event: SingleEvent, place: int, offset: int, append_ns: int, *, is_exact: bool
+    ) -> None:
+        """Take an event that changes a grant, or that begins or ends a reservation."""
+        record, properties = self.features[place], parse_properties(event.properties)
+        if ended := ended_by(properties):
+            key = key_of(event.account, record.uid, ended).tobytes()
+            self.reservations.put(offset, event.account, place, key, None)
+        elif hold := hold_of(properties):
+            key = key_of(event.account, record.uid, event.id).tobytes()
+            self.reservations.put(
+                offset, event.account, place, key, Held(hold.amount, append_ns + hold.for_ns)
+            )
+        elif (terms := terms_of(event.value, properties)) is not None and terms.changes:
+            row = self.find(event.account, place, key_of(event.account, record.uid, terms.changes))
+            if row >= 0:
+                self._review([event.account], place, offset, append_ns)
+                self._change(row, terms, offset, append_ns, is_exact=is_exact)
+                self._review([event.account], place, offset, append_ns)
+
+    def _amended(
+        self, voided: Voided, data: Bytes, columns: Ints, slots: Ints, append_ns: int
+    ) -> Amended | None:
+        """Return the event of a payload that is stored in place of a voided one, if it draws on a feature."""
+        drawing = self._metrics.drawing.get(voided.slot)
+        if (
+            voided.amended < 0
+            or drawing is None
+            or slots[metric_numbers(data, columns)[voided.amended]] != voided.slot
+        ):
+            return None
+        event, time_ns = read_event(data, columns, voided.amended), read_time(data, columns, voided.amended)
+        cost = event_cost(
+            drawing.draw, event.value, parse_properties(event.properties), counts=drawing.counts
+        )
+        return (
+            Amended(append_ns if time_ns == TIME_ABSENT else min(time_ns, append_ns), cost)
+            if event.account == voided.account
+            else None
+        )
+
+    def _give_back(
+        self,
+        voided: Voided,
+        amended: Amended | None,
+        schemas: SchemaTable,
+        offset: int,
+        append_ns: int,
+        *,
+        is_exact: bool,
+    ) -> int:
+        """Give back what a voided event had used. Return the part that stays for the amended event."""
+        cost = cost_of(voided, self.feature_log, schemas)
+        place = -1 if cost is None else self.place_of(cost.uid)
+        if cost is None or place < 0:
+            return 0
+        if amended is not None and self._metrics.drawing[voided.slot].place != place:
+            amended = None  # the metric draws on another feature by now
+        account, kept = voided.account, 0
+        self._review([account], place, offset, append_ns)
+        rows = list(self.tables.chain(account, place))
+        if cost.has_books:
+            kept = give_back_with_books(
+                self.tables,
+                rows,
+                self.windows(account, place),
+                voided,
+                cost.amount,
+                offset,
+                append_ns,
+                amended,
+            )
+        else:
+            give_back(self.tables, rows, voided, cost.amount, offset, append_ns, is_exact=is_exact)
+        self._review([account], place, offset, append_ns, arms=False)
+        return kept
+
+    def _change(self, row: int, terms: Terms, offset: int, append_ns: int, *, is_exact: bool) -> None:
+        if append_ns >= self.tables.grants[row]["window_end"]:
+            self._renew(row, offset, append_ns)
+        grant = self.tables.keep_grant(offset, row)
+        if terms.amount is not None:
+            grant["amount"] = terms.amount
+        if terms.overage_max is not None:
+            grant["overage_max"] = terms.overage_max
+        if terms.expires_ns is not None:
+            # Events used the grant until now, also where the change names an earlier end: a voided one gives back to this grant alone.
+            was_until_ns = min(int(grant["expires_ns"]), append_ns)
+            grant["expires_ns"] = max(terms.expires_ns, was_until_ns) if is_exact else terms.expires_ns
+
+    # ------------------------------------------------------------ committed records, and lost leaderships
+
+    def settle(self, end_offset: int, append_ns: int) -> None:
+        """Forget the rows as they were before the committed records below an offset; the last one was appended at `append_ns`."""
+        if self.feature_log:
+            self.reservations.settle(end_offset, append_ns)
+            self.tables.settle(end_offset)
+            self.postings.settle(end_offset)
+
+    def take_back(self, applied: int) -> None:
+        """Take back the changes of the records from an offset on."""
+        self.billings.take_back(applied)
+        if not self.feature_log:
+            return
+        self.reservations.take_back(applied)
+        self.postings.take_back(applied)
+        self.tables.take_back(applied)
+        self.feature_log = [(offset, record) for offset, record in self.feature_log if offset < applied]
+        self._use_features()
+
+
+def key_of(account: int, uid: int, identifier: bytes) -> npt.NDArray[np.uint64]:
+    """Return the key of the id of an account's grant or reservation; `uid` is the feature's."""
+    key = np.zeros(2, np.uint64)
+    core.blake2b_128(account, uid, identifier, len(identifier), key)
+    return key

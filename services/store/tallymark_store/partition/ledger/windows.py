@@ -1,0 +1,180 @@
+"""The windows of a grant at an instant: the present one, and with books the one before it.
+
+Nothing happens when a window ends. The next event that needs the grant has its row renewed, and reads work the same windows out without
+changing the row.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final, NamedTuple
+
+from tallymark_protocol import int128
+from tallymark_protocol.account_months import NO_BILLINGS, AccountMonths, Base
+from tallymark_protocol.features import EVERY, EVERY_DEFAULT, UNLIMITED, FeatureRecord, overage_max_of
+from tallymark_protocol.model import Every, PeriodType
+from tallymark_protocol.periods import ALL_TIME, Period, period_of, window_of
+from tallymark_protocol.zones import TIME_END_NS
+from tallymark_store.partition.ledger.tables import Row, number_of
+
+NOTHING: Final = -2  # the amount of a feature without a default allowance
+
+_PERIODS: Final = {"day": PeriodType.DAY, "month": PeriodType.CALENDAR, "year": PeriodType.YEAR}
+
+
+class Window(NamedTuple):
+    """A grant in one window."""
+
+    period: Period
+    amount: int  # UNLIMITED
+    used: int = 0
+    beyond: int = 0  # usage for which no grant had anything left
+
+
+class Windows(NamedTuple):
+    """What a grant remembers."""
+
+    present: Window
+    past: Window | None = None
+
+    def at(self, time_ns: int) -> Window | None:
+        """Return the window that has an instant; None where it isn't remembered."""
+        return next((one for one in self if one is not None and one.period.start_ns <= time_ns), None)
+
+
+class DefaultAllowance(NamedTuple):
+    """A feature's default allowance."""
+
+    amount: int = NOTHING
+    every: Every | None = None
+    overage_max: int = 0
+
+    @classmethod
+    def of(cls, record: FeatureRecord) -> DefaultAllowance:
+        """Return the allowance of a feature; a deleted feature has none."""
+        default = record.feature.default
+        if default is None or record.deleted:
+            return cls()
+        amount = UNLIMITED if default.amount is None else default.amount
+        return cls(amount, default.every, overage_max_of(default.limit, default.max_overage))
+
+    @property
+    def rule(self) -> int:
+        """Stands for the way in which the windows follow each other; above 0."""
+        return (*EVERY, None).index(self.every) + 1
+
+
+class GrantWindows:
+    """Works out the windows of an account's grants of a feature.
+
+    Args:
+        record: the feature.
+        months: of the account. They move daily and monthly windows of a feature with books.
+
+    Attributes:
+        default: the feature's allowance.
+    """
+
+    def __init__(self, record: FeatureRecord, months: AccountMonths = NO_BILLINGS) -> None:
+        self.default = DefaultAllowance.of(record)
+        self._zone = record.zone
+        self._has_books = record.books is not None
+        self._months = months if self._has_books else NO_BILLINGS
+
+    def default_window(self, time_ns: int) -> Period:
+        """Return the default allowance's window that has an instant, for accounts without a billing day."""
+        every = self.default.every
+        return ALL_TIME if every is None else period_of(time_ns, _PERIODS[every], 1, self._zone)
+
+    def every_of(self, grant: Row) -> Every | None:
+        """Return how often a grant's amount is there anew."""
+        every = int(grant["every"])
+        if every == EVERY_DEFAULT:
+            return self.default.every
+        found: Every | None = EVERY[every - 1] if 1 <= every <= len(EVERY) else None
+        return found
+
+    def window_at(self, grant: Row, time_ns: int) -> Period:
+        """Return the window that has an instant of a grant's term, whatever windows the grant has had."""
+        every, starts_ns = self.every_of(grant), int(grant["starts_ns"])
+        base: Base = self.default_window
+        if grant["every"] != EVERY_DEFAULT:
+            if every is None:
+                return Period(starts_ns, TIME_END_NS)
+            base = partial(window_of, starts_ns, every, zone=self._zone)
+        if every == "month":
+            return self._months.month_at(time_ns, base)
+        return self._months.day_at(time_ns, base) if every == "day" else base(time_ns)
+
+    def is_running(self, grant: Row, now_ns: int) -> bool:
+        """Return whether a grant's row has the window of an instant."""
+        if grant["every"] != EVERY_DEFAULT:
+            return bool(now_ns < grant["window_end"])
+        if grant["terms"]:
+            return bool(grant["terms"] == self.default.rule and now_ns < grant["window_end"])
+        return _period_of(grant) == self.default_window(now_ns)
+
+    def has_same_rule(self, grant: Row) -> bool:
+        """Return whether a row's windows are of the way in which they follow each other now: a default allowance can change that."""
+        return bool(grant["every"] != EVERY_DEFAULT or grant["terms"] in {0, self.default.rule})
+
+    def stored(self, grant: Row) -> Windows:
+        """Return the windows that a grant's row has."""
+        is_noted = grant["every"] != EVERY_DEFAULT or grant["terms"]
+        amount = int(grant["amount"]) if is_noted else self.default.amount
+        return Windows(
+            Window(_period_of(grant), amount, number_of(grant["used"]), number_of(grant["beyond"])),
+            _past_of(grant),
+        )
+
+    def renewed(self, grant: Row, now_ns: int) -> Windows:
+        """Return a grant's windows at an instant of its term that isn't before the row's window."""
+        known, past = self.stored(grant)
+        amount = self.default.amount if grant["every"] == EVERY_DEFAULT else known.amount
+        if self.is_running(grant, now_ns):
+            return Windows(known._replace(amount=amount), past)
+        is_same_rule = self.has_same_rule(grant)
+        has_known = is_same_rule and known.period.start_ns < known.period.end_ns <= now_ns
+        starts_ns = int(grant["starts_ns"])
+        # A window that was running when the account got its billing day has kept its end.
+        floor_ns = known.period.end_ns if has_known and self._months.billings else starts_ns
+
+        def unused(time_ns: int) -> Window:
+            period = self.window_at(grant, time_ns)
+            return Window(Period(max(period.start_ns, floor_ns), period.end_ns), amount)
+
+        present = unused(now_ns)
+        if not self._has_books or not is_same_rule or present.period.start_ns <= starts_ns:
+            return Windows(present)
+        if has_known and known.period.end_ns == present.period.start_ns:
+            return Windows(present, known)
+        return Windows(present, unused(present.period.start_ns - 1))
+
+    def latest(self, grant: Row, now_ns: int) -> Windows:
+        """Return a grant's windows at any instant: an expired grant stays in its last window, and a future one has its first."""
+        return self.renewed(grant, max(min(now_ns, int(grant["expires_ns"]) - 1), int(grant["starts_ns"])))
+
+    def write(self, grant: Row, windows: Windows) -> None:
+        """Write windows into a grant's row."""
+        present, past = windows
+        grant["window_start"], grant["window_end"] = present.period.start_ns, present.period.end_ns
+        grant["used"], grant["beyond"] = int128.to_words(present.used), int128.to_words(present.beyond)
+        if not self._has_books:
+            return
+        past = past or Window(Period(0, 0), 0)
+        grant["past_ns"], grant["past_amount"] = past.period.end_ns - past.period.start_ns, past.amount
+        grant["past_used"], grant["past_beyond"] = int128.to_words(past.used), int128.to_words(past.beyond)
+        if grant["every"] == EVERY_DEFAULT:
+            grant["amount"], grant["terms"] = present.amount, self.default.rule
+
+
+def _period_of(grant: Row) -> Period:
+    return Period(int(grant["window_start"]), int(grant["window_end"]))
+
+
+def _past_of(grant: Row) -> Window | None:
+    end_ns, length = int(grant["window_start"]), int(grant["past_ns"])
+    if not length:
+        return None
+    used, beyond = number_of(grant["past_used"]), number_of(grant["past_beyond"])
+    return Window(Period(end_ns - length, end_ns), int(grant["past_amount"]), used, beyond)

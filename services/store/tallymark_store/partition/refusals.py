@@ -1,0 +1,52 @@
+"""The takes and reservations that a leader has refused for lack of room, for whoever asks why a customer was told no.
+
+The leader's memory alone has them, within a fixed size: the last few of each account and feature, and their count, for the accounts that
+were refused last. An account that is refused again and again takes no more room than any other.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import OrderedDict
+from typing import Final, NamedTuple
+
+from tallymark_protocol import limits
+from tallymark_protocol.messages import RefusalRow, RefusalsResult
+
+_ROW: Final = struct.Struct("<4q?")  # the fields of a `RefusalRow`
+
+
+class _Refused(NamedTuple):
+    """The refusals of an account and a feature."""
+
+    number: int
+    since_ns: int
+    rows: bytes  # the newest first
+
+
+class Refusals:
+    """The refusals of one leadership, which began at `since_ns`."""
+
+    def __init__(self, since_ns: int = 0) -> None:
+        self._since_ns = since_ns  # accounts that aren't here have had no refusal after this instant
+        self._known: OrderedDict[tuple[int, int], _Refused] = (
+            OrderedDict()
+        )  # by account and feature; the longest unrefused first
+
+    def note(self, account: int, place: int, row: RefusalRow) -> None:
+        """Remember a refusal; `place` is that of its feature."""
+        number, since_ns, rows = self._known.pop((account, place), (0, self._since_ns, b""))
+        newest = _ROW.pack(
+            row.time_ns, min(row.amount, limits.VALUE_MAX), row.left, row.over, row.is_reservation
+        )
+        self._known[account, place] = _Refused(
+            number + 1, since_ns, (newest + rows)[: limits.REFUSALS_MAX * _ROW.size]
+        )
+        if len(self._known) > limits.REFUSED_ACCOUNTS_MAX:
+            _, dropped = self._known.popitem(last=False)
+            self._since_ns = max(self._since_ns, _ROW.unpack_from(dropped.rows)[0])
+
+    def of(self, account: int, place: int, feature: str) -> RefusalsResult:
+        """Return an account's refusals of a feature."""
+        number, since_ns, rows = self._known.get((account, place), (0, self._since_ns, b""))
+        return RefusalsResult(feature, number, since_ns, [RefusalRow(*row) for row in _ROW.iter_unpack(rows)])

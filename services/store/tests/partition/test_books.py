@@ -1,0 +1,412 @@
+"""Features with books beside a plain model: months, overage and alerts, through checkpoints, crashes and lost leaderships."""
+
+from __future__ import annotations
+
+import random
+from functools import partial
+
+import google_crc32c
+import msgspec
+import numpy as np
+import pytest
+
+from tallymark.answers.results import alert_of
+from tallymark_protocol import int128, limits
+from tallymark_protocol.errors import Reason
+from tallymark_protocol.features import (
+    FeatureRecord,
+    books_schemas,
+    change_event,
+    encode_feature,
+    grant_event,
+    grants_schema,
+)
+from tallymark_protocol.identifiers import encode_event_id
+from tallymark_protocol.messages import RefusalRow
+from tallymark_protocol.model import AggType, Allowance, Draw, Event, Feature
+from tallymark_protocol.period_names import current_billing_period, named_period, to_spec
+from tallymark_protocol.periods import ALL_TIME, cycle_of, day_of, from_ns, month_of
+from tallymark_protocol.schema import Part, make_record
+from tallymark_protocol.voids import copy_properties
+from tallymark_protocol.zones import TIME_END_NS, UTC, transitions
+from tallymark_store.fold.account_totals import period_stats
+from tallymark_store.partition import judge
+from tallymark_store.partition.bookkeeping import billing_change, due_review, posting_record
+from tallymark_store.partition.ledger import ledger_digest, ledger_parts, restored_ledger
+from tallymark_store.partition.ledger.billings import BILLING
+from tallymark_store.partition.ledger.months import months_of_account, months_with_usage
+from tallymark_store.partition.ledger.postings import metric_keys
+from tallymark_store.partition.ledger_changes import encode_ledger_change
+from tallymark_store.partition.refusals import Refusals
+from tallymark_store.wal import RecordKind
+
+from .. import plans_model as model
+from ..payload_builder import event, place
+from ..store_driver import BASE, DAY, Driver, metric, payload_of
+
+HOUR = DAY // 24
+AUCKLAND = transitions("Pacific/Auckland")
+TOKENS, VOIDS = (
+    metric(uid, code=code, agg_type=AggType.SUM)
+    for uid, code in ((1, "tokens"), (2, "tallymark.part.tokens"))
+)
+RATE = 2
+DEFAULTS = (None, Allowance(40, "day"), Allowance(100, "month", "soft", 30), Allowance(60, None))
+ACCOUNTS = range(3)
+
+
+def feature_of(default):
+    return Feature(
+        "api", [Draw("tokens", RATE)], default, alert_at_percent=[100, 50, 120], alert_below=[10, 45]
+    )
+
+
+class Run:
+    """A leader with a feature, and a model of each account."""
+
+    def __init__(self, seed, default, *, has_books=True):
+        self.rng, self.driver, self.now = random.Random(seed), Driver(seed=seed), BASE
+        self.feature = feature_of(default) if has_books else Feature("api", [Draw("tokens", RATE)], default)
+        self.accounts = [model.Account(self.feature) for _ in ACCOUNTS]
+        self.used = []  # events that can be voided, each with its offset, its append time and the model's note
+        self.sequence = 0
+        books = [make_record(uid, schema) for uid, schema in enumerate(books_schemas(self.feature, None), 4)]
+        self.codes = {key: record.schema.code for key, record in enumerate(books)}
+        voids = Part(VOIDS.uid, "", subtracts=True, spans=[0, TIME_END_NS])
+        self.driver.raise_rules(0, BASE)
+        for record in (
+            VOIDS,
+            msgspec.structs.replace(TOKENS, parts=[voids]),
+            make_record(3, grants_schema(self.feature, None)),
+            *books,
+        ):
+            self.driver.schema(0, record, BASE)
+        self.put_feature(1, (4, 5) if has_books else None)
+        self.driver.sync()
+
+    @property
+    def partition(self):
+        return self.driver.partitions[0]
+
+    @property
+    def ledger(self):
+        return self.partition.judged.ledger
+
+    def put_feature(self, version, books):
+        record = FeatureRecord(3, version, self.feature, [TOKENS.uid], UTC, books=books)
+        self.driver.control(0, RecordKind.FEATURE, encode_feature(record), record, self.now)
+
+    def store(self, *events, takes=False):
+        """Append events; return the verdict of the first one."""
+        rows = [
+            event(one.account_id, one.metric_code, value=one.value, time=one.timestamp, properties=one.properties,
+                  id=None if one.id is None else encode_event_id(one.id))
+            for one in events
+        ]  # fmt: skip
+        self.sequence += 1
+        payload = payload_of(rows, [(5, self.sequence, self.now, len(rows), self.sequence)])
+        data, columns = place(payload)
+        partition, metrics = self.partition, self.partition.judged.schemas.metrics_of(data, columns)
+        checksum, read = google_crc32c.value(payload), partial(self.driver.read, 0)
+        prepared = judge.prepare(
+            partition, partition.index, data, columns, checksum, metrics, self.now, read, takes=takes
+        )
+        self.driver.take(0, prepared)
+        return 0 if prepared.item.verdicts is None else prepared.item.verdicts[0]
+
+    def write(self, change):
+        self.driver.control(0, RecordKind.LEDGER, encode_ledger_change(change), change, self.now)
+
+    def post(self, most=1_000):
+        postings = self.ledger.postings
+        if postings:
+            rows = postings.waiting[:most]
+            codes = {key: self.codes[key] for key in set(metric_keys(rows).tolist())}
+            self.driver.take(
+                0, posting_record(self.partition, rows, codes, postings.posted + len(rows), self.now)
+            )
+
+    def wait(self, length_ns):
+        """Let time pass; the leader reviews each account at the instant at which it is due."""
+        end_ns = self.now + length_ns
+        while True:
+            while review := due_review(self.ledger, self.now):
+                self.write(review)
+            due = self.ledger.tables.annexes["due_ns"]
+            self.now = int(min([end_ns, *due[due > self.now]]))
+            if not (due[due > 0] <= self.now).any():
+                return
+
+    def set_billing(self, account, day, zone):
+        self.write(billing_change(self.ledger, account, day, zone, None, self.now))
+        self.now += 1_000
+
+    def month(self, account, name):
+        (row,) = months_of_account(self.ledger, account, 0, named_period(name), self.now).rows
+        return int128.from_bytes(row.included), int128.from_bytes(row.over)
+
+    # ------------------------------------------------------------ random steps
+
+    def use(self, account, *, takes):
+        rng, known = self.rng, self.accounts[account]
+        time_ns = self.now - rng.choice((0, 0, 0, 1, HOUR, DAY, 3 * DAY, 40 * DAY, 70 * DAY))
+        sent = Event(account, "tokens", rng.choice((1, 3, 10, 30)), time_ns if time_ns < self.now else None)
+        offset, has_room = self.partition.log_end, RATE * sent.value <= known.room(self.now, time_ns)
+        verdict = self.store(sent, takes=takes)
+        assert verdict == (Reason.LIMIT_REACHED if takes and not has_room else 0)
+        if not verdict:
+            known.use(self.now, time_ns, RATE * sent.value)
+            self.used.append((account, sent.value, time_ns, offset, self.now, known.note()))
+
+    def void(self):
+        account, value, time_ns, offset, stored_ns, note = self.used.pop(
+            self.rng.choice((-1, self.rng.randrange(len(self.used))))
+        )
+        assert not self.store(
+            Event(
+                account, VOIDS.schema.code, value, time_ns, copy_properties({}, 0, offset, stored_ns, "", [])
+            )
+        )
+        self.accounts[account].void(self.now, time_ns, RATE * value, note)
+
+    def grant(self, account):
+        rng, name = self.rng, f"grant {self.sequence}"
+        amount, every = rng.choice((0, 20, 50, 50, 200, 200, None)), rng.choice((None, None, "day", "month"))
+        starts_ns = self.now + rng.choice((0, 0, 0, 2 * DAY, -45 * DAY))
+        expires_ns = max(starts_ns, self.now) + rng.choice((HOUR, 3 * DAY, 50 * DAY))
+        limit, most, overage_max = rng.choice(
+            (("hard", None, 0), ("soft", 25, 25), ("soft", None, model.ENDLESS))
+        )
+        terms = {
+            "every": every,
+            "starts_at": starts_ns,
+            "expires_at": expires_ns,
+            "limit": limit,
+            "max_overage": most,
+        }
+        assert not self.store(grant_event(account, "api", amount, id=name, **terms))
+        made = model.Grant(
+            model.ENDLESS if amount is None else amount, every, starts_ns, expires_ns, overage_max
+        )
+        self.accounts[account].grant(self.now, name, made)
+
+    def change(self, account):
+        name, amount = (
+            self.rng.choice(list(self.accounts[account].grants)[-2:]),
+            self.rng.choice((10, 100, 400)),
+        )
+        assert not self.store(change_event(account, "api", name, amount=amount, id=self.sequence))
+        self.accounts[account].change(self.now, name, amount)
+
+    def lose_leadership(self):
+        """Judge records that never get committed: the ledger is as it was before them."""
+        self.driver.sync()
+        partition, before = self.partition, self.partition.digest()
+        self.store(
+            *(Event(account, "tokens", 500, self.now - late) for account in (0, 7) for late in (0, 100 * DAY))
+        )
+        self.set_billing(self.rng.choice(ACCOUNTS), 17, AUCKLAND)
+        self.post(2)
+        assert partition.digest() == before
+        partition.demote()
+        assert ledger_digest(partition.judged.ledger, partition.log_end, self.now) == ledger_digest(
+            partition.judged.ledger, partition.applied, self.now
+        )
+        assert partition.digest() == before
+        self.driver.crash(lose_all=True)
+        self.now -= 1_000
+
+    def restart(self):
+        """Start again from a new checkpoint; a store that can't read its checkpoint would fold the log instead."""
+        self.driver.sync()
+        self.driver.checkpoint(0)
+        self.driver.crash()
+        assert self.driver.found.manifests[0].offset == self.partition.log_end
+
+    def step(self):
+        rng, account = self.rng, self.rng.choice(ACCOUNTS)
+        self.wait(rng.choice((1, 1, 1, HOUR, HOUR, DAY, 9 * DAY)))
+        kind = rng.random()
+        if kind < 0.62:
+            self.use(account, takes=kind < 0.3)
+        elif kind < 0.77 and self.used:
+            self.void()
+        elif kind < 0.83 and self.accounts[account].grants:
+            self.change(account)
+        elif kind < 0.95:
+            self.grant(account)
+        elif kind < 0.97:
+            self.lose_leadership()
+        else:
+            self.restart()
+        if rng.random() < 0.6:
+            self.post(rng.choice((1, 1_000)))
+
+    def check(self):
+        self.post()
+        self.driver.sync()
+        assert not len(self.ledger.tables.postings)
+        fold = self.partition.fold
+        alerts = [alert_of(record) for record in fold.alerts.at(range(fold.alerts.count))]
+        listed = months_with_usage(self.ledger, 0, to_spec(ALL_TIME), self.now, 0).rows
+        for account, known in enumerate(self.accounts):
+            known.pass_time(self.now)
+            assert [model.alert_of(alert) for alert in alerts if alert.account_id == account] == known.alerts
+            months = {
+                row.start_ns: (int128.from_bytes(row.included), int128.from_bytes(row.over))
+                for row in listed
+                if row.account_id == account
+            }
+            assert months == {start: (month.included, month.over) for start, month in known.months.items()}
+            for start, (included, over) in months.items():
+                end = month_of(start, UTC).end_ns
+                assert included + over == sum(
+                    RATE * one[1] for one in self.used if one[0] == account and start <= one[2] < end
+                )
+                stats, _, _ = period_stats(fold, account, fold.schemas.slot_of(self.codes[0]), start)
+                assert over == (0 if stats is None else int128.from_bytes(stats.sum))
+        self.driver.check_digests()
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(12, 80))]
+)
+def test_months_overage_and_alerts_are_those_of_the_model(seed):
+    run = Run(seed, DEFAULTS[seed % len(DEFAULTS)])
+    for _ in range(200):
+        run.step()
+    run.check()
+    assert any(account.alerts for account in run.accounts)
+
+
+def test_a_large_record_has_room_for_every_month_and_posting():
+    run = Run(1, Allowance(4))
+    run.store(
+        *(Event(account, "tokens", 3, run.now - late) for late in (0, 80 * DAY) for account in range(1_500))
+    )
+    assert len(run.ledger.postings.waiting) == 1_500 * 5  # overage in two months, and three marks
+    assert run.month(1_499, "current") == (4, 2)
+
+
+def test_a_cost_is_at_most_the_largest_value():
+    run = Run(1, None)
+    run.store(Event(1, "tokens", limits.VALUE_MAX), Event(1, "tokens", limits.VALUE_MAX))
+    assert run.ledger.postings.waiting["value"].tolist() == [limits.VALUE_MAX] * 2
+    assert run.month(1, "current") == (0, 2 * limits.VALUE_MAX)
+
+
+def test_only_the_leader_stores_overage_and_alerts():
+    run = Run(1, None)
+    assert [run.store(Event(1, code)) for code in run.codes.values()] == [Reason.LEDGER_METRIC] * 2
+
+
+def test_a_feature_gets_books_with_its_grants_as_they_are():
+    """Until then checkpoints have only parts that older releases read, and soft grants are refused."""
+    run = Run(1, Allowance(100), has_books=False)
+    run.store(Event(1, "tokens", 30))
+    assert run.store(grant_event(1, "api", 5, limit="soft", id="soft")) == Reason.INVALID_GRANT
+    parts = ledger_parts(run.ledger, run.partition.log_end, run.now)
+    assert list(parts) == ["ledger.features", "ledger.grants", "ledger.reservations"]
+    assert restored_ledger(parts, 0).standing(1, 0, run.now, run.now).left == 40
+    run.feature = feature_of(Allowance(100))
+    run.put_feature(2, (4, 5))
+    run.wait(1)
+    run.store(Event(1, "tokens", 25))
+    assert run.month(1, "current") == (40, 10)
+    assert run.ledger.postings.waiting["value"].tolist() == [
+        10,
+        100,
+        10,
+    ]  # 50 % and 45 were passed before they were marks
+
+
+# ---------------------------------------------------------------- billing days
+
+
+def test_monthly_grants_move_with_the_billing_day():
+    """An unused window ends where the account's first month begins, and one that was drawn on finishes first."""
+    run = Run(1, Allowance(100))
+    run.store(grant_event(1, "api", 50, every="month", id="plan"), Event(2, "tokens", 5))
+    for account in (0, 1, 2):
+        run.set_billing(account, 17, AUCKLAND)
+    first = cycle_of(run.now, 17, AUCKLAND).end_ns
+
+    def resets(account):
+        return run.ledger.standing(account, 0, run.now, run.now).resets_ns
+
+    assert [resets(account) for account in (0, 1, 2)] == [first, first, month_of(run.now, UTC).end_ns]
+    run.store(Event(0, "tokens", 1), Event(1, "tokens", 30))
+    assert (run.month(1, "current"), run.month(2, "last")) == ((50, 10), (10, 0))
+    run.set_billing(1, 3, UTC)
+    assert resets(1) == first
+    run.now = first
+    assert (resets(0), resets(1)) == (cycle_of(first, 17, AUCKLAND).end_ns, cycle_of(first, 3, UTC).end_ns)
+    run.store(Event(1, "tokens", 10), Event(1, "tokens", 4, first - 1))
+    assert (run.month(1, "current"), run.month(1, "last")) == ((20, 0), (50, 18))
+    run.now += 100 * DAY
+    run.store(Event(2, "tokens", 1))
+    assert resets(2) == cycle_of(run.now, 17, AUCKLAND).end_ns
+    run.restart()
+    assert len(months_with_usage(run.ledger, 0, current_billing_period(), run.now, 0).rows) == 1
+    run.driver.check_digests()
+
+
+@pytest.mark.parametrize("days", [0, 3, 33])
+def test_each_month_of_a_first_billing_has_a_whole_allowance(days):
+    """Also where the plan was granted first, and the billing day holds from some days ago on."""
+    run = Run(1, None)
+    run.store(grant_event(1, "api", 100, every="month", starts_at=run.now - 50 * DAY, id="plan"))
+    day = from_ns(run.now - 2 * DAY).day
+    run.write(billing_change(run.ledger, 1, day, UTC, run.now - days * DAY if days else None, run.now))
+    run.now += HOUR
+    start_ns = run.ledger.month_of(1, 0, run.now).start_ns
+    run.store(Event(1, "tokens", 40, start_ns - 1), Event(1, "tokens", 60, start_ns))
+    assert (run.month(1, "last"), run.month(1, "current")) == ((80, 0), (100, 20))
+
+
+def test_late_takes_leave_the_present_window_to_the_others_of_their_call():
+    run = Run(1, Allowance(100, "day"))
+    run.store(
+        Event(1, "tokens", 45, run.now - DAY), Event(1, "tokens", 45), Event(1, "tokens", 10), takes=True
+    )
+    assert [run.ledger.standing(1, 0, run.now, time_ns).left for time_ns in (run.now - DAY, run.now)] == [
+        10,
+        10,
+    ]
+
+
+def test_a_daily_allowance_goes_by_the_accounts_zone():
+    run = Run(1, Allowance(10, "day"))
+    run.set_billing(1, 1, AUCKLAND)
+    run.store(Event(1, "tokens", 5))
+    assert run.ledger.standing(1, 0, run.now, run.now)[:2] == (0, day_of(run.now, AUCKLAND).end_ns)
+
+
+def test_a_million_billing_days_take_less_than_100_bytes_each():
+    rows = np.zeros(1_000_000, BILLING)
+    rows["account"], rows["day"] = np.arange(len(rows)), np.arange(len(rows)) % 31 + 1
+    billings = restored_ledger(
+        {"ledger.billings": rows, "ledger.zones": msgspec.msgpack.encode([(0, AUCKLAND)])}, 1
+    ).billings
+    assert billings.memory_bytes <= 100 * len(rows)
+    assert [one.day for one in billings.months_of(999_999).billings] == [999_999 % 31 + 1]
+
+
+# ---------------------------------------------------------------- refusals
+
+
+def test_refusals_take_fixed_memory():
+    """An account that hammers a limit drives no other out; `since` says what has been forgotten."""
+    refusals = Refusals(5)
+    refusals.note(1, 0, RefusalRow(10, 3, 2, 0, is_reservation=True))
+    for time_ns in range(11, 10_011):
+        refusals.note(2, 0, RefusalRow(time_ns, 2**80, 0, 0, is_reservation=False))
+    found = refusals.of(2, 0, "api")
+    assert (found.count, [row.time_ns for row in found.last]) == (10_000, list(range(10_010, 10_000, -1)))
+    assert refusals.of(1, 0, "api").last == [RefusalRow(10, 3, 2, 0, is_reservation=True)]
+    for account in range(3, limits.REFUSED_ACCOUNTS_MAX + 2):
+        refusals.note(account, 0, RefusalRow(20_000, 1, 0, 0, is_reservation=False))
+    assert [(one.count, one.since_ns) for one in (refusals.of(1, 0, "api"), refusals.of(2, 0, "api"))] == [
+        (0, 10),
+        (10_000, 5),
+    ]
