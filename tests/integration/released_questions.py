@@ -35,7 +35,8 @@ def questions(first: dt.datetime, hours: int) -> Iterator[tuple[Any, ...]]:
         yield "voided", 2, "seconds", 0, 0
         yield "loads", 0, "calls", 0, 0
     if hasattr(AsyncClient, "refusals"):
-        yield "months", 3, "jobs", 0, 0
+        yield "months", 9, "jobs", 0, 0
+        yield "alerts", 9, "", 0, 0
     yield "metrics", 0, "", 0, 0
 
 

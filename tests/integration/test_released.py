@@ -15,7 +15,7 @@ FOLDER = Path(__file__).parent / "released"
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in FOLDER.glob("*.json")))
 async def test_what_an_earlier_release_stored_is_answered_as_then(name: str, tmp_path: Path) -> None:
-    """The data has checkpoints, a log that goes on behind them, zones, sets, thresholds and alerts."""
+    """The data has zones, sets, thresholds and alerts. 91b62d1 and d016aed have checkpoints, and a log behind them."""
     data = tmp_path / "data"
     with tarfile.open(FOLDER / f"{name}.tar.xz") as stored:
         stored.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has none
@@ -28,5 +28,7 @@ async def test_what_an_earlier_release_stored_is_answered_as_then(name: str, tmp
                 question, expected = json.loads(line)
                 assert json.loads(json.dumps(await ask(client, *question))) == expected, question
         await server.check_digests()
+        # A store that can't read a checkpoint says so, and folds the log instead.
+        assert "checkpoint cannot be used" not in server.log.read_text()
     finally:
         await server.stop()

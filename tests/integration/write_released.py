@@ -36,6 +36,7 @@ FOLDER = Path(__file__).parent / "released"
 FIRST = dt.datetime(2026, 10, 20, tzinfo=dt.UTC)
 HOURS = 60 * 24
 ENVIRONMENT = {"TALLYMARK_WAL_SEGMENT_BYTES": str(1024 * 1024)}
+CHECKPOINTS = {"TALLYMARK_CHECKPOINT_INTERVAL_SECONDS": "0.1"}
 SCHEMAS = [
     MetricSchema(
         code="seconds",
@@ -120,18 +121,19 @@ async def sell(client: AsyncClient) -> None:
     cap = AlertThreshold(code="cap", value=1_000, retired=True)
     await client.metrics.create(MetricSchema(code="jobs", agg_type=AggType.SUM, thresholds=[cap]))
     await client.features.create(Feature("jobs", [Draw("jobs")], alert_at_percent=[100], alert_below=[5]))
-    await client.accounts.set_billing(3, day=17, time_zone="Pacific/Auckland", since="2026-01-17")
-    await client.grant(3, "jobs", 1_000, every="month", limit="soft", starts_at=FIRST, id="plan")
-    assert (await client.take(3, "jobs", 1_200)).over == 200
+    await client.accounts.set_billing(9, day=17, time_zone="Pacific/Auckland", since="2026-01-17")
+    await client.grant(9, "jobs", 1_000, every="month", limit="soft", starts_at=FIRST, id="plan")
+    assert (await client.take(9, "jobs", 1_200)).over == 200
 
 
 class Server:
     """`tallymark dev` on a data directory."""
 
-    def __init__(self, data: str) -> None:
+    def __init__(self, data: str, *, checkpoints: bool) -> None:
         command = [str(Path(sys.executable).with_name("tallymark")), "dev", "--port", "0", "--data-dir", data]
+        environment = os.environ | ENVIRONMENT | (CHECKPOINTS if checkpoints else {})
         self.process = subprocess.Popen(
-            command, env=os.environ | ENVIRONMENT, stdout=subprocess.PIPE, text=True, stdin=subprocess.DEVNULL
+            command, env=environment, stdout=subprocess.PIPE, text=True, stdin=subprocess.DEVNULL
         )
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
@@ -142,12 +144,17 @@ class Server:
         self.process.wait()
 
 
+def has_checkpoints(data: str) -> bool:
+    """Say whether a data directory has a checkpoint."""
+    return any(Path(data).glob("store/checkpoints/*/state-*"))
+
+
 async def main(name: str) -> None:
-    """Write the data. A stop in the middle leaves checkpoints, and a kill at the end leaves a log behind them."""
+    """Write the data. The first server leaves checkpoints, and the second, which is killed, a log behind them."""
     with tempfile.TemporaryDirectory() as data:
         all_events = events()
         for part, how in ((all_events[:600], signal.SIGTERM), (all_events[600:], signal.SIGKILL)):
-            server = Server(data)
+            server = Server(data, checkpoints=how is signal.SIGTERM)
             async with AsyncClient([server.address]) as client:
                 if how is signal.SIGTERM:
                     for schema in SCHEMAS:
@@ -162,11 +169,14 @@ async def main(name: str) -> None:
                 if how is signal.SIGTERM and hasattr(client, "refusals"):
                     await sell(client)
                 if how is signal.SIGKILL and hasattr(client, "refusals"):
-                    await client.take(3, "jobs", 7)
+                    await client.take(9, "jobs", 7)
                 if how is signal.SIGKILL:
                     answers = [
                         [question, await ask(client, *question)] for question in questions(FIRST, HOURS)
                     ]
+            if how is signal.SIGTERM:
+                await asyncio.sleep(3)  # many intervals of checkpoints
+                assert has_checkpoints(data)
             server.end(how)
         FOLDER.mkdir(exist_ok=True)
         with tarfile.open(FOLDER / f"{name}.tar.xz", "w:xz") as stored:
