@@ -41,7 +41,7 @@ class Bookkeeper:
         self._is_closed = False
 
     def post(self, partition: Partition) -> None:
-        """Store a partition's postings as events. What can't be stored now waits for the timer."""
+        """Store a partition's postings as events. Postings that can't be stored now wait for the timer."""
         postings = partition.judged.ledger.postings
         try:
             while postings and self._post_some(partition):
