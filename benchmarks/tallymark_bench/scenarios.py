@@ -22,7 +22,7 @@ from tallymark import (
     Period,
     current_month,
 )
-from tallymark_bench import accounts_and_keys, file_loads, measured_server, taking
+from tallymark_bench import accounts_and_keys, file_loads, measured_server, taking, voiding
 from tallymark_bench.closed_loop import Load, closed_loop
 from tallymark_bench.figures import BATCH, Figure, Options, rate
 from tallymark_bench.http_calls import HttpCalls, body_of
@@ -366,6 +366,7 @@ SCENARIOS: dict[str, Callable[[Options], AsyncIterator[Figure]]] = {
     "names": accounts_and_keys.names,
     "takes": taking.takes,
     "grants": taking.grants,
+    "voids": voiding.voids,
     "queries": queries,
     "raw": raw_reads,
     "restart": restart,

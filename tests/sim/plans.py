@@ -13,9 +13,11 @@ from typing import Any
 from services.store.tests import plans_model as model
 
 from tallymark import AggType, AsyncClient, Draw, Event, Feature, MetricSchema, StoredEvent, TallymarkError
+from tallymark.history.finding import answers
 from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.features import UNLIMITED, grants_metric, overage_metric, terms_of
 from tallymark_protocol.identifiers import decode_event_id
+from tallymark_protocol.messages import QueryEvents
 from tallymark_protocol.periods import DAY_NS
 from tallymark_protocol.voids import voided_place
 from tallymark_protocol.zones import TIME_END_NS
@@ -149,15 +151,16 @@ class Plans:
 
 async def _replayed(client: AsyncClient, account: int) -> model.Account:
     """Return the model of an account after its stored events."""
-    pages = [
-        await client.page_of_events(
-            account, 0, TIME_END_NS, metric_code=code, timeout=_TIMEOUT_S, _voided=are_copies
-        )
+    events = [
+        event
         for code, are_copies in ((grants_metric(FEATURE.code), False), (METRIC, False), (METRIC, True))
+        async for event in answers(
+            client, QueryEvents(account, 0, TIME_END_NS, code, voided=are_copies), _TIMEOUT_S
+        )
     ]
     known = model.Account(FEATURE)
     notes: dict[int, Any] = {}  # by the offset of each event that was used
-    for event in sorted((event for page in pages for event in page), key=lambda event: event.offset):
+    for event in sorted(events, key=lambda event: event.offset):
         now_ns, time_ns, cost = (
             event.stored_at_ns,
             min(event.timestamp_ns, event.stored_at_ns),

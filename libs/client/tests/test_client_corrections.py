@@ -5,41 +5,29 @@ from uuid import UUID
 
 import pytest
 
-from tallymark import InvalidRequestError, NotFoundError, OperationType
-from tallymark.answers.results import StoredEvent
-from tallymark.history.corrections import find
+from tallymark import InvalidRequestError, NotFoundError
+from tallymark.history.finding import find
+from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.limits import DEDUP_WINDOW_NS
+from tallymark_protocol.messages import EventRecord, EventsPage
 
 
 def stored(offset, event_id, *, at=0, load=""):
-    return StoredEvent(
-        account_id=7,
-        account="7",
-        metric_code="m",
-        value=1,
-        timestamp_ns=at,
-        stored_at_ns=at,
-        operation_type=OperationType.NONE,
-        properties={},
-        id=event_id,
-        partition=3,
-        offset=offset,
-        load=load,
-    )
+    return EventRecord(7, "m", 1, at, at, 0, {}, encode_event_id(event_id), 3, offset, load=load)
 
 
 class Events:
-    """A client that lists events, long after the first of them was stored."""
+    """A client of an older server, which lists all events."""
 
     def __init__(self, *events):
         self._events = events
 
-    async def list_events(self, *_, **__):
-        for event in self._events:
-            yield event
+    async def _number_of(self, account, _timeout):
+        return account
 
-    def _server_ns(self):
-        return 2 * DEDUP_WINDOW_NS
+    async def _query(self, asked, *_):
+        at = int(asked.cursor or 0)
+        return EventsPage([self._events[at]], str(at + 1) if at + 1 < len(self._events) else "")
 
 
 def found(events, **named):

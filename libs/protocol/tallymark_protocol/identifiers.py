@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import operator
 import uuid
+from contextlib import suppress
 
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError
@@ -50,6 +51,29 @@ def encode_event_id(event_id: EventId) -> bytes:
             f"an event id of {len(encoded) - 1} bytes is too long: at most {limits.EVENT_ID_BYTES_MAX - 1}"
         )
     return encoded
+
+
+def text_of_event_id(event_id: EventId) -> str:
+    """Return an id as lists and the archive show it: bytes as hexadecimal digits."""
+    return event_id.hex() if isinstance(event_id, bytes) else str(event_id)
+
+
+def event_ids_named(event_id: EventId) -> list[bytes]:
+    """Return the canonical bytes of an id; for a text also those of the other ids that are shown as this text.
+
+    A value that can't be an id names none.
+    """
+    ids: list[EventId] = [event_id]
+    if isinstance(event_id, str):
+        for parse in (bytes.fromhex, uuid.UUID, int):
+            with suppress(ValueError):
+                if text_of_event_id(other := parse(event_id)) == event_id:
+                    ids.append(other)
+    found = []
+    for one in ids:
+        with suppress(InvalidRequestError):
+            found.append(encode_event_id(one))
+    return found
 
 
 def decode_event_id(data: bytes) -> str | bytes | uuid.UUID | int:

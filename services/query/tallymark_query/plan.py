@@ -338,11 +338,12 @@ def events(request: QueryEvents, partition_count: int) -> StoreEvents:
         metric_code=request.metric_code,
         start_ns=request.start_ns,
         end_ns=request.end_ns,
-        from_offset=decode_cursor(request.cursor),
+        from_offset=max(decode_cursor(request.cursor), request.first_offset),
         limit=request.limit,
         consistency=request.consistency,
         refused=request.refused,
         end_offset=request.end_offset,
+        event_ids=request.event_ids,
     )
 
 

@@ -15,7 +15,7 @@ from tallymark_framing.turns import listed
 from tallymark_protocol.aggregations import aggregation_of
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, Reason, RemoteProtocolError
 from tallymark_protocol.features import ALERTS_PREFIX, UNLIMITED
-from tallymark_protocol.identifiers import decode_event_id
+from tallymark_protocol.identifiers import decode_event_id, text_of_event_id
 from tallymark_protocol.instants import coarse_unit, instant_of_argument, period_of_ns
 from tallymark_protocol.messages import (
     AlertRecord,
@@ -213,9 +213,7 @@ class StoredEvent(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def id_text(self) -> str:
         """The id as lists show it: bytes as hexadecimal digits, and nothing for an event without an id."""
-        if self.id is None:
-            return ""
-        return self.id.hex() if isinstance(self.id, bytes) else str(self.id)
+        return "" if self.id is None else text_of_event_id(self.id)
 
 
 class StoredEvents(list[StoredEvent]):

@@ -19,6 +19,7 @@ from tallymark.answers.results import (
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.connections.account_numbers import Account
 from tallymark.history.explanations import by_part, kind_of
+from tallymark.history.finding import answers, find
 from tallymark_protocol import limits
 from tallymark_protocol.errors import (
     InvalidRequestError,
@@ -27,11 +28,13 @@ from tallymark_protocol.errors import (
     Reason,
     UnavailableError,
 )
+from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.instants import instant_of_argument
 from tallymark_protocol.messages import (
     GroupValue,
     LoadList,
     LoadsResult,
+    QueryEvents,
     VoidsOpen,
 )
 from tallymark_protocol.model import Event, EventId
@@ -47,7 +50,6 @@ from tallymark_protocol.voids import (
     id_of_next,
     voided_properties,
 )
-from tallymark_protocol.zones import TIME_END_NS
 
 _OTHER: Final = 2  # the kind of a group's value that isn't declared
 _PAGE: Final = limits.PAGE_EVENTS_MAX
@@ -192,7 +194,9 @@ async def _stored_as(
 ) -> StoredEvent | None:
     metric, account = event.metric_code, event.account_id
     try:
-        return await find(client, account, metric, id=event_id, place=None, timeout=timeout)
+        return await find(
+            client, account, metric, id=event_id, place=None, timeout=timeout, first_offset=event.offset
+        )
     except NotFoundError:
         return None
 
@@ -334,8 +338,12 @@ async def voided(
         codes = await _parts_with_voids(client, metric_code, timeout)
     except NotAllowedError:  # a key that is bound to accounts sees no loads
         codes = [""]
+    if not codes:
+        return
+    bounds = instant_of_argument(start), instant_of_argument(end)
+    asked = QueryEvents(await client._number_of(account, timeout), *bounds, metric_code, limit=_PAGE)
     for code in codes:
-        async for one in _voided_in(client, account, metric_code, code, start, end, timeout=timeout):
+        async for one in _voided_in(client, asked, code, timeout=timeout):
             yield one
 
 
@@ -360,91 +368,15 @@ async def voided_among(
 
 
 async def _voided_in(
-    client: AsyncClusterCalls,
-    account: Account,
-    metric_code: str,
-    code: str,
-    start: Any,
-    end: Any,
-    *,
-    timeout: float | None,
+    client: AsyncClusterCalls, asked: QueryEvents, code: str, *, timeout: float | None
 ) -> AsyncIterator[Voided]:
-    """Iterate over the copies in a part; "": the client's key sees no parts, and asks for those of the metric."""
-    cursor = ""
-    while True:
-        page = await client.page_of_events(
-            account,
-            start,
-            end,
-            metric_code=code or metric_code,
-            cursor=cursor,
-            limit=_PAGE,
-            timeout=timeout,
-            _voided=not code,
-        )
-        for copy in page:
-            if not code and PLACE not in copy.properties:
-                raise UnavailableError(
-                    "a query node runs an older release, which can't list voided events so"
-                )
-            yield _voided(copy, metric_code)
-        cursor = page.next
-        if not cursor:
-            return
-
-
-async def find(
-    client: AsyncClusterCalls,
-    account: Account,
-    metric_code: str,
-    *,
-    id: EventId | None,  # noqa: A002
-    place: tuple[int, int] | None,
-    timeout: float | None,
-) -> StoredEvent:
-    """Return an event that counts by itself, by its id or its place. Ids are also known by the text in which lists of events show them.
-
-    Raises:
-        NotFoundError: the account has no such event, or its raw data is gone.
-        InvalidRequestError: the event belongs to a load, several events have the id, or neither or both of id and place are given.
-    """
-    if (id is None) == (place is None):
-        raise InvalidRequestError("name the event by its id, or by its place (partition, offset)")
-    events = client.list_events(
-        account, 0, TIME_END_NS, metric_code=metric_code, page_size=_PAGE, timeout=timeout
-    )
-    exact: list[StoredEvent] = []
-    shown: list[StoredEvent] = []  # events whose id is no text, but is shown as the given one
-    async for event in events:
-        if place is not None:
-            if (event.partition, event.offset) == tuple(place):
-                return _alone(event)
-        elif event.id == id:
-            exact.append(event)
-            # An id can come again once it is forgotten.
-            if not event.load and event.stored_at_ns > client._server_ns() - limits.DEDUP_WINDOW_NS:
-                break
-        elif event.id_text == id:
-            shown.append(event)
-    for found in (exact, shown):
-        alone = [event for event in found if not event.load]
-        if len(alone) > 1:
-            places = " or ".join(f"{event.partition}:{event.offset}" for event in alone)
-            raise InvalidRequestError(
-                f"{len(alone)} events of {metric_code!r} have the id {id!r:.80}: name one by its place, {places}"
-            )
-        if alone:
-            return alone[0]
-    for event in (*exact, *shown):
-        return _alone(event)
-    named = f"the id {id!r:.80}" if place is None else f"the place {place!r:.80}"
-    raise NotFoundError(f"{account!r:.80} has no stored event of {metric_code!r} with {named}")
-
-
-def _alone(event: StoredEvent) -> StoredEvent:
-    if event.load:
-        raise InvalidRequestError(f"the event belongs to the load {event.load!r}: replace or revert the load")
-    return event
+    """Iterate over the copies in a part of the metric that a question names; "": the client's key sees no parts."""
+    metric_code = asked.metric_code or ""
+    asked = msgspec.structs.replace(asked, metric_code=code or metric_code, voided=not code)
+    async for copy in answers(client, asked, timeout):
+        if not code and PLACE not in copy.properties:
+            raise UnavailableError("a query node runs an older release, which can't list voided events so")
+        yield _voided(copy, metric_code)
 
 
 def copy_of(event: StoredEvent, code: str, reason: str, undeclared: Sequence[str] = ()) -> Event:
@@ -474,13 +406,21 @@ async def _void_of(
     client: AsyncClusterCalls, event: StoredEvent, code: str, *, timeout: float | None
 ) -> Voided | None:
     """Return how an event was voided, also longer ago than ids are remembered."""
-    place = f"{event.partition}:{event.offset}"
     at = event.timestamp_ns
-    metric, account = event.metric_code, event.account_id
+    event_ids = [encode_event_id(id_of_copy(event.partition, event.offset))]
+    asked = QueryEvents(
+        event.account_id,
+        at,
+        at + 1,
+        event.metric_code,
+        limit=_PAGE,
+        first_offset=event.offset,
+        event_ids=event_ids,
+    )
     for part in (code, ""):
         try:
-            async for known in _voided_in(client, account, metric, part, at, at + 1, timeout=timeout):
-                if f"{known.event.partition}:{known.event.offset}" == place:
+            async for known in _voided_in(client, asked, part, timeout=timeout):
+                if (known.event.partition, known.event.offset) == (event.partition, event.offset):
                     return known
             break
         except NotAllowedError:  # a key that is bound to accounts sees no parts

@@ -376,7 +376,6 @@ class AsyncQueryCalls(AsyncIngestCalls):
         limit: int = 1_000,
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
-        _voided: bool = False,
     ) -> StoredEvents:
         """Return one page of what `list_events` iterates over; pass its `next` as `cursor` to go on."""
         check_page_size(limit)
@@ -388,7 +387,6 @@ class AsyncQueryCalls(AsyncIngestCalls):
             cursor,
             limit,
             consistency_of(consistency),
-            voided=_voided,
         )
         page: EventsPage = await self._query(message, EventsPage, timeout)
         events = StoredEvents(await listed(map(stored_event_of, page.events)))

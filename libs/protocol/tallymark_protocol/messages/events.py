@@ -93,9 +93,11 @@ class StoreEvents(Message, frozen=True, tag="store_events"):
     limit: int = 100
     consistency: Consistency = Consistency.LEADER
     refused: bool = False  # count the refused events instead; needs an account and a metric
-    # With `refused`: only events below this offset, such as the `as_of` of totals that are shown beside them. An older store
-    # counts those up to the moment of the question.
+    # Only events below this offset, such as the `as_of` of totals that are shown beside refused events.
     end_offset: int = 2**63 - 1
+    # Only events with one of these ids, in their canonical form. An id that a leader remembers for the account and the metric stands
+    # for the remembered event alone. An older store may pass over both choices, so callers check the events.
+    event_ids: list[bytes] = []
 
 
 class EventRecord(Message, frozen=True):
@@ -141,6 +143,8 @@ class QueryEvents(Message, frozen=True, tag="query_events"):
     refused: bool = False  # as in StoreEvents
     end_offset: int = 2**63 - 1  # as in StoreEvents
     voided: bool = False  # the copies that void the metric's events, in place of events
+    first_offset: int = 0  # only events from this offset on; an older query node passes over the choice
+    event_ids: list[bytes] = []  # as in StoreEvents
 
 
 class EventsPage(Message, frozen=True):

@@ -175,7 +175,7 @@ async def amend(
     given: tuple[str, ...],
 ) -> None:
     """Void an event of ACCOUNT and METRIC, and store another one in its place. Fields without an option stay as they were."""
-    from tallymark.history.corrections import find
+    from tallymark.history.finding import find
     from tallymark_protocol.scale import scale
 
     if value is None and time_ns is None and not given:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import collections
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
 from tallymark_core.library import core
-from tallymark_protocol.identifiers import encode_event_id
+from tallymark_protocol.identifiers import decode_event_id, encode_event_id, text_of_event_id
 from tallymark_protocol.messages import EventRecord
 from tallymark_protocol.payload import parse_properties
 from tallymark_store.archive.decoded_columns import (
@@ -27,6 +27,7 @@ from tallymark_store.archive.lazy_arrow import pa, pq
 from tallymark_store.queries.scan.archived_rows import (
     IntArray,
 )
+from tallymark_store.queries.scan.equal_bytes import are_equal_to
 from tallymark_store.queries.scan.event_pages import text_value
 
 if TYPE_CHECKING:
@@ -50,12 +51,20 @@ class EventsCursor:
     events of these rows, in order.
     """
 
-    def __init__(self, reader: ArchiveReader, files: OpenedFiles, wanted: Wanted, count: int) -> None:
+    def __init__(
+        self,
+        reader: ArchiveReader,
+        files: OpenedFiles,
+        wanted: Wanted,
+        count: int,
+        event_ids: Sequence[bytes],
+    ) -> None:
         self.found: list[tuple[int, EventRecord]] = []
         self._reader = reader
         self._files = files
         self._wanted = wanted
         self._left = count
+        self._event_ids = event_ids
         self._next_file = 0
         self._file: MappedFile | None = None
         self._opened: pq.ParquetFile | None = None
@@ -112,7 +121,8 @@ class EventsCursor:
             first_offset=wanted.first,
         )
         count = core.select_archived(columns.native(_NO_OFFSETS), choice, wanted.last, found)
-        hits = np.column_stack((found[:count], np.full(count, group, np.int64)))
+        found = self._with_id(group, found[:count]) if self._event_ids and count else found[:count]
+        hits = np.column_stack((found, np.full(len(found), group, np.int64)))
         hits = np.concatenate((self._hits, hits))
         hits = hits[hits[:, 0].argsort(kind="stable")][: self._left]
         self._hits = hits
@@ -123,6 +133,23 @@ class EventsCursor:
         if not self._groups:
             self._is_selecting = False
             self._left -= len(hits)
+
+    def _with_id(self, group: int, found: IntArray) -> IntArray:
+        """Return the selected rows of a row group whose ids are wanted."""
+        assert self._file is not None, "a file is being looked at"
+        assert self._opened is not None, "it is open"
+        table, rows = self._reader.read(self._file, self._opened, group, ("id", "id_kind")), found[:, 1]
+        kinds = np.broadcast_to(
+            words_of(self._reader, self._file, table, "id_kind", ID_KINDS, 1), table.num_rows
+        )
+        data, bounds = text_of(whole_column(table, "id"))
+        is_wanted = np.zeros(len(rows), np.bool_)
+        for event_id in self._event_ids:
+            text = text_of_event_id(decode_event_id(event_id)).encode()
+            is_wanted |= (kinds[rows] == event_id[0]) & are_equal_to(
+                text, data, bounds[rows], bounds[rows + 1]
+            )
+        return found[is_wanted]
 
     def _make(self) -> None:
         """Make the events of the next hits."""

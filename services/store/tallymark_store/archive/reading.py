@@ -406,11 +406,12 @@ class ArchiveView:
         first: int,
         last: int,
         count: int,
+        event_ids: Sequence[bytes] = (),
     ) -> EventsCursor:
         """See `Archived.events`."""
         starts, ends = np.array([start_ns], np.int64), np.array([end_ns], np.int64)
         wanted = Wanted(uid, account, starts, ends, first, last)
-        return EventsCursor(self._reader, self._timed(starts, ends, first, last), wanted, count)
+        return EventsCursor(self._reader, self._timed(starts, ends, first, last), wanted, count, event_ids)
 
 
 class Wanted(NamedTuple):

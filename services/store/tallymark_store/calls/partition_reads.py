@@ -31,6 +31,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.periods import current_period, period_of
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.metric_catalogs import MetricCatalog
+from tallymark_store.calls.events_by_id import narrowed
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold
@@ -147,7 +148,7 @@ class PartitionReads:
                 since_ns = partition.index.start_append_ns
                 return await self._in_steps(partition, reads.plan_refused(call, since_ns))
             case StoreEvents():
-                return await self._run(partition, lambda: reads.plan_events(call))
+                return await self._run(partition, lambda: reads.plan_events(narrowed(partition, call)))
             case StoreAlerts():
                 as_of = partition.applied
                 return msgspec.structs.replace(reads.alerts(call), as_of=as_of)

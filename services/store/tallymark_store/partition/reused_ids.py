@@ -30,10 +30,10 @@ from tallymark_protocol.payload import metric_codes, payload_of_chunk
 from tallymark_protocol.single_events import account_numbers, metric_numbers, read_whole, sent_times
 from tallymark_protocol.voids import id_of_amended, id_of_next
 from tallymark_store.fold import SchemaTable
-from tallymark_store.partition.dedup import LOOK_UP_ONLY
 from tallymark_store.partition.judge import chunk_words, counts_of
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints, Words
+from tallymark_store.partition.remembered_ids import RememberedIds
 from tallymark_store.partition.together import are_together
 from tallymark_store.wal import PartitionIndex
 
@@ -72,7 +72,8 @@ def new_usage(
     voids_uids = np.array([_voids_uid(schemas, slot) for slot in slots.tolist()], np.uint64)
     if not voids_uids.any():
         return []
-    voided = _Voided(partition, index)
+    ids = RememberedIds(partition, index)
+    voided = _Voided(partition.partition, ids)
     metrics, accounts = metric_numbers(payload, columns), account_numbers(payload, columns)
     times, codes = sent_times(payload, columns), metric_codes(payload, columns)
     chunks = chunk_words(payload, columns)
@@ -94,14 +95,14 @@ def new_usage(
         ends = outcome.base_offset + places
         is_voided = voided.before(accounts[rows], uids, originals, ends)
         events, kept = [], []
-        for at in np.flatnonzero(is_voided | (originals < voided.floor)).tolist():
+        for at in np.flatnonzero(is_voided | (originals < ids.floor)).tolist():
             row, original, end = int(rows[at]), int(originals[at]), int(ends[at])
             account, uid = int(accounts[row]), int(schemas.uids[slots[metrics[row]]])
             event_id = id_of_next(partition.partition, original)
             if is_voided[at]:
                 is_new = voided.counts_for_nothing(account, uid, int(uids[at]), original, end)
             else:
-                is_new = 0 <= voided.place_of(account, uid, event_id) < end
+                is_new = 0 <= ids.offset_of(account, uid, encode_event_id(event_id)) < end
             if is_new:
                 events.append(read_whole(payload, columns, row, codes[int(metrics[row])], event_id))
                 kept.append((int(places[at]), row))
@@ -131,24 +132,18 @@ def merged(answer: Appended, usage: NewUsage, stored: Appended) -> Appended:
 
 
 class _Voided:
-    """Finds the voids of a partition among the ids that it remembers.
+    """Finds the voids of a partition among the ids that it remembers."""
 
-    Attributes:
-        floor: the first offset whose ids are remembered without a repeat.
-    """
-
-    def __init__(self, partition: Partition, index: PartitionIndex) -> None:
-        self._number = partition.partition
-        self._ids = partition.judged.dedup
-        self._end = index.log_end
-        self.floor = partition.judged.times.floor(index, partition.judged.last_append_ns)
+    def __init__(self, number: int, ids: RememberedIds) -> None:
+        self._number = number
+        self._ids = ids
 
     def before(self, accounts: Words, uids: Words, offsets: Ints, ends: Ints) -> npt.NDArray[np.bool_]:
         """Return whether each event was voided below the end that belongs to it; `uids` are those of voided events."""
         count = len(offsets)
         lo, hi = np.empty(count, np.uint64), np.empty(count, np.uint64)
         core.copy_keys(self._number, accounts, uids, offsets, count, lo, hi)
-        copies = self._places_of(lo, hi)
+        copies = self._ids.offsets_of_keys(lo, hi)
         found: npt.NDArray[np.bool_] = (copies >= 0) & (copies < ends)
         return found
 
@@ -163,27 +158,13 @@ class _Voided:
             end: the offset of the event that came with the id. What was voided later changes nothing for a repeated chunk.
         """
         while True:
-            amended = self.place_of(account, uid, id_of_amended(self._number, offset))
+            amended = self._ids.offset_of(account, uid, encode_event_id(id_of_amended(self._number, offset)))
             if amended < 0:
                 return True
             one = np.array([account], np.uint64), np.array([voids_uid], np.uint64)
             if not self.before(*one, np.array([amended]), np.array([end]))[0]:
                 return False
             offset = amended
-
-    def place_of(self, account: int, uid: int, event_id: str) -> int:
-        """Return the offset of the event with an id; -1 where no event is remembered by it."""
-        key, encoded = np.empty(2, np.uint64), encode_event_id(event_id)
-        core.blake2b_128(account, uid, encoded, len(encoded), key)
-        return int(self._places_of(key[:1], key[1:])[0])
-
-    def _places_of(self, lo: Words, hi: Words) -> Ints:
-        """Return the offsets of the events with these keys; -1 where no event has a key."""
-        count = len(lo)
-        verdicts, places = np.zeros(count, np.uint8), np.full(count, -1, np.int64)
-        wants = np.full(count, LOOK_UP_ONLY, np.uint8)
-        self._ids.judge(lo, hi, np.zeros(count, np.uint64), wants, self._end, self.floor, verdicts, places)
-        return places
 
 
 def _voids_uid(schemas: SchemaTable, slot: int) -> int:

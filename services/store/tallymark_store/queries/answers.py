@@ -281,11 +281,12 @@ class Reads:
             metric=metric,
             start_ns=request.start_ns,
             end_ns=request.end_ns,
-            applied=self._fold.applied,
+            applied=min(self._fold.applied, max(request.end_offset, 0)),
             from_offset=request.from_offset,
             limit=request.limit,
             archived=self._archive(),
             wanted=wanted,
+            event_ids=request.event_ids,
         )
         shown = None if metric is not None else CountedEvents(self._fold.schemas, request.metric_code).shown
         as_of = self._fold.applied

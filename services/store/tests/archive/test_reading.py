@@ -209,7 +209,22 @@ def check_pages(steps: list[Any], choices: random.Random) -> None:
         dropped = log_of(steps).source
         dropped.drop(end)
         everything = {"account": None, "metric": None, "start_ns": 0, "end_ns": 2**63 - 1}
-        assert pages(log, dropped, view, **everything) == pages(log, log.source, None, **everything)
+        *listed, _ = pages(log, log.source, None, **everything)
+        assert pages(log, dropped, view, **everything) == [*listed, None]
+        ids = [b"\x01none", *(one.event_id for one in listed if one.event_id)]
+        for _ in range(4):
+            first, last = (
+                choices.randrange(log.end + 1),
+                choices.choice((log.end, choices.randrange(log.end + 1))),
+            )
+            chosen = [choices.choice(ids) for _ in range(choices.randrange(3))]
+            scan = EventsScan(
+                dropped, applied=last, from_offset=first, archived=view, event_ids=chosen, **everything
+            )
+            scan.run()
+            assert scan.events == [
+                one for one in listed if first <= one.offset < last and (not chosen or one.event_id in chosen)
+            ]
 
 
 def test_a_flipped_bit_never_gives_a_wrong_answer() -> None:

@@ -193,8 +193,9 @@ class Archived(Protocol):
         first: int,
         last: int,
         count: int,
+        event_ids: Sequence[bytes] = (),
     ) -> ArchivedEvents:
-        """Return a cursor over the first `count` wanted events, and no others; None stands for all metrics."""
+        """Return a cursor over the first `count` wanted events, and no others; None stands for all metrics, and no ids for any."""
         ...
 
 

@@ -10,10 +10,11 @@ behind the page. The next page begins there, whatever was appended meanwhile.
 from __future__ import annotations
 
 import struct
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Final
 
 import numpy as np
+import numpy.typing as npt
 
 from tallymark_core.layouts import EventParts, Record, ScanState
 from tallymark_core.library import core
@@ -28,6 +29,7 @@ from tallymark_store.queries.scan.archived_rows import (
     check_not_dropped,
     usable,
 )
+from tallymark_store.queries.scan.equal_bytes import are_equal_to
 from tallymark_store.queries.scan.raw_totals import METRIC_INDEXES, RUN_EVENTS, rows_of_intervals
 from tallymark_store.queries.scan.record_source import (
     ByteArray,
@@ -62,6 +64,7 @@ class EventsScan:
         bytes_max: int = PAGE_BYTES_MAX,
         archived: Archived | None = None,
         wanted: Collection[int] | None = None,
+        event_ids: Sequence[bytes] = (),
     ) -> None:
         """Prepare to read events timed in [start_ns, end_ns) at offsets [from_offset, applied).
 
@@ -77,6 +80,7 @@ class EventsScan:
             bytes_max: about how large it may become.
             archived: the archive, which is read below its end offset in place of the log.
             wanted: the uids of metrics, where the caller chooses theirs from the events of all; None: it wants every event.
+            event_ids: only events with one of these canonical ids, if there are any.
         """
         assert limit > 0, "a page has room for an event"
         first, last = from_offset, applied
@@ -86,7 +90,7 @@ class EventsScan:
         archived = usable(archived, source.log_start)
         split = 0 if archived is None else min(archived.end_offset, applied)
         check_covered(source, archived, first, last)
-        if start_ns < end_ns:
+        if start_ns < end_ns and first < last:
             check_not_dropped(
                 archived,
                 wanted if metric is None else [metric.uid],
@@ -105,11 +109,14 @@ class EventsScan:
                 first=first,
                 last=min(last, split),
                 count=limit + 1,
+                event_ids=event_ids,
             )
         rows = rows_between(source, max(first, split), last)
         self._cursor = RecordCursor(source, rows_of_intervals(rows, [(start_ns, max(start_ns, end_ns), 0)]))
         self._source = source
         self._limit = limit
+        self._end_offset = applied
+        self._event_ids = event_ids
         self._bytes_left = bytes_max
         self._code = np.frombuffer(metric.code.encode() if metric else b"", np.uint8)
         self._choice = core.structures["event_choice"](
@@ -120,7 +127,7 @@ class EventsScan:
             first_offset=max(from_offset, split),
         )
         self._match = np.zeros(METRIC_INDEXES, np.uint8)
-        self._hits = np.zeros((min(_HITS, limit + 1), 2), np.int64)
+        self._hits = np.zeros((_HITS if event_ids else min(_HITS, limit + 1), 2), np.int64)
         self._described = np.zeros((len(self._hits), EventParts.WORDS), np.int64)
         self._codes: dict[bytes, str] = {}  # metric codes met so far
         self._state = np.zeros(ScanState.WORDS, np.int64)
@@ -187,10 +194,11 @@ class EventsScan:
         return False
 
     def _take_hits(self, data: ByteArray, records: IntArray, hits: IntArray) -> bool:
-        """Make events of hits; return True when the page is full and the next page's first hit is known."""
+        """Make events of hits; return True when the next page's first hit is known, or the end is reached."""
         described = self._described[: len(hits)]
         core.describe_events(data, len(data), records, hits, len(hits), described)
-        for fields in described.tolist():
+        is_below = described[:, EventParts.OFFSET] < self._end_offset  # a record may reach beyond the end
+        for fields in described[is_below & self._have_id(data, described)].tolist():
             size = (
                 _EVENT_BYTES
                 + (fields[EventParts.PROPERTIES_END] - fields[EventParts.PROPERTIES_START])
@@ -202,7 +210,16 @@ class EventsScan:
                 return True
             self._bytes_left -= size
             self.events.append(self._event(data, fields))
-        return False
+        return not is_below.all()
+
+    def _have_id(self, data: ByteArray, described: IntArray) -> npt.NDArray[np.bool_]:
+        """Return for each event whether its id is wanted."""
+        found = np.full(len(described), not self._event_ids)
+        for event_id in self._event_ids:
+            found |= are_equal_to(
+                event_id, data, described[:, EventParts.ID_START], described[:, EventParts.ID_END]
+            )
+        return found
 
     def _event(self, data: ByteArray, fields: list[int]) -> EventRecord:
         (

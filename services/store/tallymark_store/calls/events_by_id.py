@@ -1,0 +1,57 @@
+"""A question for events with certain ids, narrowed to the offsets at which such events can lie.
+
+A leader remembers the id of every event from some offset on. So a remembered id needs one record to be read, and any other id
+only the events below that offset.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError
+from tallymark_protocol.identifiers import decode_event_id
+from tallymark_protocol.messages import Consistency, StoreEvents
+from tallymark_store.partition.dedup import IdFileError
+from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.remembered_ids import RememberedIds
+from tallymark_store.queries.questions import check_account
+
+_IDS_MAX: Final = 4  # of a question: one of each kind
+
+
+def narrowed(partition: Partition, call: StoreEvents) -> StoreEvents:
+    """Return a question that reads fewer events. Raises InvalidRequestError for malformed ids."""
+    _check(call.event_ids)
+    if not call.event_ids or call.account_id is None or call.consistency == Consistency.STALE:
+        return call
+    check_account(call.account_id)
+    schemas = partition.fold.schemas
+    slot = -1 if call.metric_code is None else schemas.slot_of(call.metric_code)
+    if slot < 0:
+        return call
+    ids = RememberedIds(partition, partition.index)
+    end = min(call.end_offset, partition.fold.applied)
+
+    def offsets(slots: list[int], account: int = call.account_id) -> list[int]:
+        found = ids.offsets_of(account, [schemas.record(one).uid for one in slots], call.event_ids)
+        return [offset for offset in found.tolist() if max(call.from_offset, 0) <= offset < end]
+
+    try:
+        if own := offsets([slot]):
+            return msgspec.structs.replace(call, from_offset=min(own), end_offset=max(own) + 1)
+        of_loads = offsets([one.slot for one in schemas.parts_of(slot) if not one.part.subtracts])
+    except IdFileError:
+        return call  # the events themselves have their ids; the next append deals with the damage
+    return msgspec.structs.replace(call, end_offset=min(end, max(ids.floor, max(of_loads, default=-1) + 1)))
+
+
+def _check(event_ids: list[bytes]) -> None:
+    if len(event_ids) > _IDS_MAX:
+        raise InvalidRequestError(f"a question names at most {_IDS_MAX} event ids, not {len(event_ids)}")
+    for event_id in event_ids:
+        try:
+            decode_event_id(event_id)
+        except RemoteProtocolError as error:
+            raise InvalidRequestError(error.message) from None

@@ -1,0 +1,46 @@
+"""Looking events up by the ids that a partition's leader remembers."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+
+import numpy as np
+
+from tallymark_core.library import core
+from tallymark_store.partition.dedup import LOOK_UP_ONLY
+from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.prepared import Ints, Words
+from tallymark_store.wal import PartitionIndex
+
+
+class RememberedIds:
+    """The ids of a partition as of its log's end. A lookup raises IdFileError where a file of ids is damaged.
+
+    Attributes:
+        floor: the first offset whose ids are remembered without a repeat.
+    """
+
+    def __init__(self, partition: Partition, index: PartitionIndex) -> None:
+        self._ids = partition.judged.dedup
+        self._end = index.log_end
+        self.floor = partition.judged.times.floor(index, partition.judged.last_append_ns)
+
+    def offset_of(self, account: int, uid: int, event_id: bytes) -> int:
+        """Return the offset of the event with a canonical id; -1 where no event is remembered by the id."""
+        return int(self.offsets_of(account, [uid], [event_id])[0])
+
+    def offsets_of(self, account: int, uids: Sequence[int], event_ids: Sequence[bytes]) -> Ints:
+        """Return `offset_of` for each of some metrics with each of some ids."""
+        keys = np.empty((len(uids) * len(event_ids), 2), np.uint64)
+        for key, (uid, event_id) in zip(keys, itertools.product(uids, event_ids), strict=True):
+            core.blake2b_128(account, uid, event_id, len(event_id), key)
+        return self.offsets_of_keys(keys[:, 0].copy(), keys[:, 1].copy())
+
+    def offsets_of_keys(self, lo: Words, hi: Words) -> Ints:
+        """Return the offsets of the events with these keys; -1 where no event has a key."""
+        count = len(lo)
+        verdicts, offsets = np.zeros(count, np.uint8), np.full(count, -1, np.int64)
+        wants = np.full(count, LOOK_UP_ONLY, np.uint8)
+        self._ids.judge(lo, hi, np.zeros(count, np.uint64), wants, self._end, self.floor, verdicts, offsets)
+        return offsets
