@@ -13,7 +13,6 @@ from typing import Any
 from services.store.tests import plans_model as model
 
 from tallymark import AggType, AsyncClient, Draw, Event, Feature, MetricSchema, StoredEvent, TallymarkError
-from tallymark.history.finding import answers
 from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.features import UNLIMITED, grants_metric, overage_metric, terms_of
 from tallymark_protocol.identifiers import decode_event_id
@@ -154,8 +153,8 @@ async def _replayed(client: AsyncClient, account: int) -> model.Account:
     events = [
         event
         for code, are_copies in ((grants_metric(FEATURE.code), False), (METRIC, False), (METRIC, True))
-        async for event in answers(
-            client, QueryEvents(account, 0, TIME_END_NS, code, voided=are_copies), _TIMEOUT_S
+        async for event in client._events(
+            QueryEvents(account, 0, TIME_END_NS, code, voided=are_copies), _TIMEOUT_S
         )
     ]
     known = model.Account(FEATURE)

@@ -6,10 +6,11 @@ from uuid import UUID
 import pytest
 
 from tallymark import InvalidRequestError, NotFoundError
+from tallymark.answers.results import stored_event_of
 from tallymark.history.finding import find
 from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.limits import DEDUP_WINDOW_NS
-from tallymark_protocol.messages import EventRecord, EventsPage
+from tallymark_protocol.messages import EventRecord
 
 
 def stored(offset, event_id, *, at=0, load=""):
@@ -20,14 +21,14 @@ class Events:
     """A client of an older server, which lists all events."""
 
     def __init__(self, *events):
-        self._events = events
+        self._records = events
 
     async def _number_of(self, account, _timeout):
         return account
 
-    async def _query(self, asked, *_):
-        at = int(asked.cursor or 0)
-        return EventsPage([self._events[at]], str(at + 1) if at + 1 < len(self._events) else "")
+    async def _events(self, *_):
+        for record in self._records:
+            yield stored_event_of(record)
 
 
 def found(events, **named):

@@ -5,7 +5,7 @@ from uuid import UUID
 import pytest
 
 from tallymark import AggType, AsyncClient, Event, InvalidRequestError, MetricSchema, NotFoundError
-from tallymark.history.finding import answers, find
+from tallymark.history.finding import find
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_protocol.messages import QueryEvents
@@ -99,4 +99,4 @@ async def test_wrong_places_and_ids_are_refused(client):
         await client.void(1, "jobs", place="3:17")
     for event_ids, why in (([b"\x09a"], "id"), ([b""], "can't have 0 bytes"), ([b"\x01a"] * 5, "at most 4")):
         with pytest.raises(InvalidRequestError, match=why):
-            await anext(answers(client, QueryEvents(1, 0, 2**62, "jobs", event_ids=event_ids), None))
+            await anext(client._events(QueryEvents(1, 0, 2**62, "jobs", event_ids=event_ids), None))

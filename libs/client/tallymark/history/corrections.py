@@ -19,7 +19,7 @@ from tallymark.answers.results import (
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.connections.account_numbers import Account
 from tallymark.history.explanations import by_part, kind_of
-from tallymark.history.finding import answers, find
+from tallymark.history.finding import find
 from tallymark_protocol import limits
 from tallymark_protocol.errors import (
     InvalidRequestError,
@@ -373,7 +373,7 @@ async def _voided_in(
     """Iterate over the copies in a part of the metric that a question names; "": the client's key sees no parts."""
     metric_code = asked.metric_code or ""
     asked = msgspec.structs.replace(asked, metric_code=code or metric_code, voided=not code)
-    async for copy in answers(client, asked, timeout):
+    async for copy in client._events(asked, timeout):
         if not code and PLACE not in copy.properties:
             raise UnavailableError("a query node runs an older release, which can't list voided events so")
         yield _voided(copy, metric_code)

@@ -7,18 +7,17 @@ asked for, so each event is checked here as well.
 from __future__ import annotations
 
 import operator
-from collections.abc import AsyncIterator
 from typing import Any
 
 import msgspec
 
-from tallymark.answers.results import StoredEvent, stored_event_of
+from tallymark.answers.results import StoredEvent
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.connections.account_numbers import Account
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
 from tallymark_protocol.identifiers import event_ids_named
-from tallymark_protocol.messages import EventsPage, QueryEvents
+from tallymark_protocol.messages import QueryEvents
 from tallymark_protocol.model import EventId
 from tallymark_protocol.zones import TIME_END_NS
 
@@ -59,19 +58,6 @@ async def find(
     return found
 
 
-async def answers(
-    client: AsyncClusterCalls, asked: QueryEvents, timeout: float | None
-) -> AsyncIterator[StoredEvent]:
-    """Iterate over the events of all pages of a question."""
-    while True:
-        page: EventsPage = await client._query(asked, EventsPage, timeout)
-        for record in page.events:
-            yield stored_event_of(record)
-        if not page.cursor:
-            return
-        asked = msgspec.structs.replace(asked, cursor=page.cursor)
-
-
 async def _by_place(
     client: AsyncClusterCalls, asked: QueryEvents, place: Any, timeout: float | None
 ) -> StoredEvent | None:
@@ -81,7 +67,7 @@ async def _by_place(
         raise InvalidRequestError(f"a place is a partition and an offset, not {place!r:.80}") from None
     if 0 <= offset < 2**63 - 1:
         asked = msgspec.structs.replace(asked, first_offset=offset, end_offset=offset + 1)
-        async for event in answers(client, asked, timeout):
+        async for event in client._events(asked, timeout):
             if (event.partition, event.offset) == (partition, offset):
                 return event
     return None
@@ -95,7 +81,7 @@ async def _by_id(
         return None
     exact: list[StoredEvent] = []
     shown: list[StoredEvent] = []  # events whose id is no text, but is shown as the given one
-    async for event in answers(client, msgspec.structs.replace(asked, event_ids=event_ids), timeout):
+    async for event in client._events(msgspec.structs.replace(asked, event_ids=event_ids), timeout):
         if event.id == event_id:
             exact.append(event)
         elif event.id_text == event_id:

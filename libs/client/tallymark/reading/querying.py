@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any
 
+import msgspec
+
 from tallymark.answers.results import (
     AccountTotal,
     Alerts,
@@ -347,23 +349,11 @@ class AsyncQueryCalls(AsyncIngestCalls):
 
         Raises as `query` does, also between pages.
         """
-        cursor = ""
-        while True:
-            page = await self.page_of_events(
-                account_id,
-                start,
-                end,
-                metric_code=metric_code,
-                cursor=cursor,
-                limit=page_size,
-                consistency=consistency,
-                timeout=timeout,
-            )
-            for event in page:
-                yield event
-            cursor = page.next
-            if not cursor:
-                return
+        asked = await self._events_message(
+            account_id, start, end, metric_code, "", page_size, consistency, timeout
+        )
+        async for event in self._events(asked, timeout):
+            yield event
 
     async def page_of_events(
         self,
@@ -378,8 +368,24 @@ class AsyncQueryCalls(AsyncIngestCalls):
         timeout: float | None = None,
     ) -> StoredEvents:
         """Return one page of what `list_events` iterates over; pass its `next` as `cursor` to go on."""
+        asked = await self._events_message(
+            account_id, start, end, metric_code, cursor, limit, consistency, timeout
+        )
+        return await self._events_page(asked, timeout)
+
+    async def _events_message(
+        self,
+        account_id: Account,
+        start: Any,
+        end: Any,
+        metric_code: str | None,
+        cursor: str,
+        limit: int,
+        consistency: ConsistencyLike,
+        timeout: float | None,
+    ) -> QueryEvents:
         check_page_size(limit)
-        message = QueryEvents(
+        return QueryEvents(
             await self._number_of(account_id, timeout),
             instant_of_argument(start),
             instant_of_argument(end),
@@ -388,10 +394,22 @@ class AsyncQueryCalls(AsyncIngestCalls):
             limit,
             consistency_of(consistency),
         )
-        page: EventsPage = await self._query(message, EventsPage, timeout)
+
+    async def _events_page(self, asked: QueryEvents, timeout: float | None) -> StoredEvents:
+        page: EventsPage = await self._query(asked, EventsPage, timeout)
         events = StoredEvents(await listed(map(stored_event_of, page.events)))
         events.next = page.cursor
         return events
+
+    async def _events(self, asked: QueryEvents, timeout: float | None) -> AsyncIterator[StoredEvent]:
+        """Iterate over the events of all pages of a question."""
+        while True:
+            page = await self._events_page(asked, timeout)
+            for event in page:
+                yield event
+            if not page.next:
+                return
+            asked = msgspec.structs.replace(asked, cursor=page.next)
 
     async def refused(
         self, account_id: Account, metric_code: str, start: Any, end: Any, *, timeout: float | None = None
