@@ -367,6 +367,7 @@ SCENARIOS: dict[str, Callable[[Options], AsyncIterator[Figure]]] = {
     "takes": taking.takes,
     "grants": taking.grants,
     "voids": voiding.voids,
+    "corrections": voiding.corrections,
     "queries": queries,
     "raw": raw_reads,
     "restart": restart,

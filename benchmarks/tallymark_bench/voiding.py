@@ -1,21 +1,25 @@
-"""What voiding one event costs in a small account and in a large one."""
+"""What voiding costs: one event in a small account and in a large one, and a day's repeats by the command."""
 
 from __future__ import annotations
 
 import asyncio
 import statistics
+import sys
 import time
 from collections.abc import AsyncIterator
 from typing import Final
 
 import numpy as np
 
-from tallymark import AggType, AsyncClient, Event, MetricSchema
+from tallymark import AggType, AsyncClient, DimensionFilter, Event, MetricSchema, PeriodType
 from tallymark_bench import measured_server
 from tallymark_bench.figures import BATCH, Figure, Options
-from tallymark_protocol.periods import DAY_NS
+from tallymark_protocol.instants import rfc3339
+from tallymark_protocol.periods import ALL_TIME, DAY_NS
 
 _VOIDS: Final = 40
+_REPEATS: Final = 1_700
+_DAYS: Final = 30
 _ARCHIVING_S: Final = 10.0  # for the archive to take the events and merge its files
 
 
@@ -54,3 +58,78 @@ async def _void_ms(client: AsyncClient, number: int) -> float:
     begun = time.perf_counter()
     await client.void(1, "jobs", id=f"job-{number}")
     return (time.perf_counter() - begun) * 1e3
+
+
+async def corrections(options: Options) -> AsyncIterator[Figure]:
+    """Measure the commands that void the repeats of one day in an account's month, and put them back."""
+    for where, settings in (("log", {"archive": "off"}), ("archive", {"archive_interval_seconds": 0.5})):
+        with measured_server.fresh(**settings) as server:
+            async with AsyncClient([server.address]) as client:
+                day, repeats = await _fill_month(client, options.accounts)
+                if where == "archive":
+                    await asyncio.sleep(min(options.seconds, _ARCHIVING_S))
+                chosen = (
+                    "1",
+                    "calls",
+                    "--from",
+                    rfc3339(day),
+                    "--to",
+                    rfc3339(day + DAY_NS),
+                    "--repeats",
+                    "--yes",
+                )
+                voids, reverts = [], []
+                for name in "abcde":
+                    voids.append(await _command_s(server.address, "void", *chosen, "--name", name))
+                    assert (await client.query(1, "calls", ALL_TIME)).count == options.accounts, (
+                        "the repeats are out"
+                    )
+                    reverts.append(await _command_s(server.address, "corrections", "revert", "calls", name))
+        for what, times in (("void", voids), ("revert", reverts)):
+            yield Figure(
+                name=f"{what} {repeats:,} repeats of a day, {options.accounts:,} events a month in the {where}",
+                figure=f"{statistics.median(times):.2f} s",
+                wanted="< 2 s",
+                note=f"the whole command, median of {len(times)}; the longest {max(times):.2f} s",
+            )
+
+
+async def _fill_month(client: AsyncClient, count: int) -> tuple[int, int]:
+    """Store one account's events of 30 days, and some of one day again. Return the day's start, and how many events came again."""
+    await client.metrics.create(
+        MetricSchema(
+            code="calls",
+            agg_type=AggType.SUM,
+            period_type=PeriodType.LIFETIME,
+            filters=[DimensionFilter(key="region")],
+        )
+    )
+    start = (time.time_ns() // DAY_NS - _DAYS) * DAY_NS
+    times = (start + np.arange(count) * (_DAYS * DAY_NS // count)).tolist()
+    day = start + _DAYS // 2 * DAY_NS
+    again = [number for number, at in enumerate(times) if day <= at < day + DAY_NS][:_REPEATS]
+    for prefix, numbers in (("call", range(count)), ("replayed", again)):
+        for first in range(0, len(numbers), BATCH):
+            await client.ingest(
+                [
+                    Event(1, "calls", one % 7, times[one], {"region": f"r{one % 3}"}, id=f"{prefix}-{one}")
+                    for one in numbers[first : first + BATCH]
+                ]
+            )
+    return day, len(again)
+
+
+async def _command_s(address: str, *arguments: str) -> float:
+    begun = time.perf_counter()
+    command = await asyncio.create_subprocess_exec(
+        sys.executable,
+        "-m",
+        "tallymark_node.main",
+        *arguments,
+        "--server",
+        address,
+        stdout=asyncio.subprocess.DEVNULL,
+    )
+    if await command.wait():
+        raise RuntimeError(f"tallymark {' '.join(arguments)} has failed")
+    return time.perf_counter() - begun

@@ -5,6 +5,7 @@ import itertools
 from collections.abc import Iterator
 from typing import Any
 
+import tallymark
 from tallymark import AsyncClient, Period
 
 ACCOUNTS = range(1, 9)
@@ -37,6 +38,11 @@ def questions(first: dt.datetime, hours: int) -> Iterator[tuple[Any, ...]]:
     if hasattr(AsyncClient, "refusals"):
         yield "months", 9, "jobs", 0, 0
         yield "alerts", 9, "", 0, 0
+    if hasattr(tallymark, "Correction"):
+        for code in ("peak", "seconds", "invoiced"):
+            yield "corrections", 0, code, 0, 0
+        yield "adjustments", 0, "invoiced", 0, 0
+        yield "accounts", 0, "", 0, 0
     yield "metrics", 0, "", 0, 0
 
 
@@ -74,6 +80,14 @@ async def ask(client: AsyncClient, kind: str, account: int, code: str, start: in
         return sorted([[v.event.value, v.event.timestamp_ns, v.reason] async for v in found_voided])
     if kind == "loads":
         return [[load.name, load.state.value] for load in await client.loads.list(code)]
+    if kind == "corrections":
+        return [[c.name, c.events, c.reverted_at is None] for c in await client.corrections.list(code)]
+    if kind == "adjustments":
+        lines = await client.adjustments.list(code, settled=True)
+        return [[a.id, a.change.account_id, a.change.difference, a.reference] for a in lines]
+    if kind == "accounts":
+        joins, erasures = await client.accounts.joins(), await client.accounts.erasures()
+        return [[[j.account, j.into] for j in joins], [[e.account_id, e.is_finished] for e in erasures]]
     assert kind == "metrics"
     return sorted(
         [s.code, s.agg_type.name, s.time_zone, len(s.thresholds)] for s in await client.metrics.list()

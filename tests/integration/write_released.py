@@ -3,7 +3,8 @@
 usage: python tests/integration/write_released.py NAME
 
 Run it once for each release that stores something in a new way, from a checkout of that release (copy this file and
-`released_questions.py` there). It writes released/NAME.tar.xz and released/NAME.json beside itself.
+`released_questions.py` there). It writes released/NAME.tar.xz and released/NAME.json beside itself. With a NAME that ends
+in "-erased", an account is erased; such a store drops its log, so the test can't count the log again.
 """
 
 import asyncio
@@ -18,6 +19,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
+import msgspec
 from released_questions import ask, questions
 
 from tallymark import (
@@ -126,6 +128,40 @@ async def sell(client: AsyncClient) -> None:
     assert (await client.take(9, "jobs", 1_200)).over == 200
 
 
+async def put_right(client: AsyncClient, name: str, account: int) -> None:
+    """Void a day of everybody's peaks, amend an account's seconds, and adjust a sealed total."""
+    day = (FIRST + dt.timedelta(days=account), FIRST + dt.timedelta(days=account + 3))
+    await client.corrections.apply(await client.corrections.preview("peak", day), name, reason="a probe")
+    doubled = await client.corrections.preview(
+        "seconds",
+        (FIRST, FIRST + dt.timedelta(hours=HOURS)),
+        account=account,
+        where={"region": "eu"},
+        factor=2,
+    )
+    await client.corrections.apply(doubled, name, author="ada")
+    invoiced = await client.corrections.preview("invoiced", (FIRST, day[1]), account=account)
+    await client.corrections.apply(invoiced, name)
+
+
+async def change_accounts(client: AsyncClient) -> None:
+    """Make corrections, of which one is reverted and one is settled; join two accounts."""
+    schema = MetricSchema(code="invoiced", agg_type=AggType.SUM, period_type=PeriodType.CALENDAR)
+    await client.metrics.create(schema)
+    assert (await client.ingest([Event(account, "invoiced", account, FIRST) for account in range(1, 9)])).ok
+    await client.metrics.update(msgspec.structs.replace(schema, grace_seconds=0))
+    await put_right(client, "first", 4)
+    await client.corrections.revert("peak", "first")
+    await client.adjustments.settle("invoiced", credit_note="CN-1")
+    await client.accounts.join(6, into=5)
+
+
+async def erase(client: AsyncClient) -> None:
+    """Erase an account."""
+    assert (await client.ingest([Event("leaver", "peak", 7, FIRST, {"job": "last"}, id="last")])).ok
+    assert (await client.accounts.erase("leaver", wait=60)).is_finished
+
+
 class Server:
     """`tallymark dev` on a data directory."""
 
@@ -168,6 +204,12 @@ async def main(name: str) -> None:
                     await correct(client)
                 if how is signal.SIGTERM and hasattr(client, "refusals"):
                     await sell(client)
+                if how is signal.SIGTERM and hasattr(client, "corrections"):
+                    await change_accounts(client)
+                if how is signal.SIGTERM and name.endswith("-erased"):
+                    await erase(client)
+                if how is signal.SIGKILL and hasattr(client, "corrections"):
+                    await put_right(client, "second", 7)
                 if how is signal.SIGKILL and hasattr(client, "refusals"):
                     await client.take(9, "jobs", 7)
                 if how is signal.SIGKILL:

@@ -29,6 +29,8 @@ SECURITY_BLOCKS = blocks_of((ROOT / "docs" / "security.md").read_text(encoding="
 CREDITS_BLOCKS = blocks_of((ROOT / "docs" / "limits-and-credits.md").read_text(encoding="utf-8"))
 PLANS_BLOCKS = blocks_of((ROOT / "docs" / "plans.md").read_text(encoding="utf-8"))
 CORRECTIONS_BLOCKS = blocks_of((ROOT / "docs" / "corrections.md").read_text(encoding="utf-8"))
+JOINS_BLOCKS = blocks_of((ROOT / "docs" / "joined-accounts.md").read_text(encoding="utf-8"))
+PERSONAL_BLOCKS = blocks_of((ROOT / "docs" / "personal-data.md").read_text(encoding="utf-8"))
 FILES_BLOCKS = blocks_of((ROOT / "docs" / "files.md").read_text(encoding="utf-8"))
 DEPLOY_BLOCKS = blocks_of((ROOT / "docs" / "deploy.md").read_text(encoding="utf-8"))
 CSV = "customer,at,route\n7,2026-01-31T10:00:00Z,/users\n8,2026-01-31T10:00:01Z,/jobs\n"
@@ -74,8 +76,21 @@ def test_links_lead_somewhere() -> None:
         PLANS_BLOCKS,
         FILES_BLOCKS,
         CORRECTIONS_BLOCKS,
+        JOINS_BLOCKS,
+        PERSONAL_BLOCKS,
     ],
-    ids=["readme", "sdk", "http", "security", "credits", "plans", "files", "corrections"],
+    ids=[
+        "readme",
+        "sdk",
+        "http",
+        "security",
+        "credits",
+        "plans",
+        "files",
+        "corrections",
+        "joins",
+        "personal",
+    ],
 )
 async def test_every_snippet_runs_in_order(blocks: list[tuple[str, str]], tmp_path: Path) -> None:
     """All snippets of a page run from top to bottom against one server; snippets that start a server are left out."""

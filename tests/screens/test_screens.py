@@ -282,6 +282,23 @@ async def test_a_load_is_applied_and_an_event_voided(node):
         assert page.errors == []
 
 
+async def test_support_sees_a_correction_and_reverts_it(node):
+    """The account's screen has the correction, and the adjustment that it has made to a sealed total."""
+    async with AsyncClient(node.address, key=ADMIN) as client, browser() as page:
+        schema = await client.metrics.get("tokens")
+        await client.metrics.update(msgspec.structs.replace(schema, grace_seconds=0))
+        day = Period.between(NOON, NOON + dt.timedelta(1))
+        preview = await client.corrections.preview("tokens", day, account="acme", where={"model": "large"})
+        await client.corrections.apply(preview, "a replay", reason=SCRIPT, author="ada")
+        await page.go(f"http://{node.api_address}/#/accounts/acme/tokens?period=2026-11")
+        assert f"{SCRIPT}\tada" in await page.text_with("voids, in force")
+        assert "-1,234,567.5\ta replay\topen" in await page.text_with("Adjustments of sealed totals")
+        await page.click("Revert")
+        await page.click("Yes, revert")
+        assert "\t1,234,567.5\tend of a replay\topen" in await page.text_with("end of a replay")
+        assert page.errors == []
+
+
 async def test_a_sender_says_what_it_has_not_reported(tmp_path):
     """The usage of an account without a customer stands out, and a paused sender reports nothing until it is resumed."""
     account = StripeAccount(time.time_ns)
@@ -372,3 +389,17 @@ async def test_an_accounts_plan_is_shown_by_its_own_month(node):
         assert "later →" in await page.text_with("0 from")
         await page.click("later →")
         await page.text_with("623")
+
+
+async def test_the_screens_of_joined_accounts_name_each_other(node):
+    """The account that stays has the usage of both, and says whose events its total has."""
+    async with AsyncClient(node.address, key=ADMIN) as client, browser() as page:
+        await client.accounts.join("rival", into="acme")
+        await page.go(f"http://{node.api_address}/#/accounts/rival?period=2026-11")
+        await page.text_with("Its usage counts for acme")
+        await page.go(f"http://{node.api_address}/#/accounts/acme?period=2026-11")
+        await page.text_with("Its totals have the usage of rival")
+        await page.text_with("2,469,136")
+        await page.go(f"http://{node.api_address}/#/accounts/acme/tokens?period=2026-11")
+        await page.text_with(" of rival")
+        assert page.errors == []

@@ -8,6 +8,7 @@ a little apart.
 from __future__ import annotations
 
 import random
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -68,7 +69,9 @@ class _WholeAccount(Call):
         return account.seen()
 
 
-def restored_cluster(simulation: Any, target: MemoryTarget, partitions: int) -> Cluster:
+def restored_cluster(
+    simulation: Any, target: MemoryTarget, partitions: int, erased: Collection[int] = ()
+) -> Cluster:
     """Return a cluster that has the backup in a target, and doesn't run yet."""
     rng = random.Random(simulation.rng.getrandbits(64))
     cluster = Cluster(simulation, rng, partitions=partitions, stores=1, gateways=1, callers=0, prefix=PREFIX)
@@ -86,6 +89,7 @@ def restored_cluster(simulation: Any, target: MemoryTarget, partitions: int) -> 
             node_id=store.name,
             rng=rng,
             segment_bytes=64 * 1024,
+            erased=erased,
         ).restore()
     disk._memory.locks.clear()
     store.disk = disk

@@ -95,6 +95,7 @@ class CallSimulation:
             stores=options.stores or rng.choice((1, 3)),
             gateways=rng.choice((1, 2)),
             callers=rng.randint(2, 4),
+            settings=self._store_settings(),
         )
         self.etcd, self.processes = cluster.etcd, cluster.processes  # for `Faults`
         self.slow_syncs = rng.choice((0.0, 0.0, 0.05))
@@ -107,6 +108,10 @@ class CallSimulation:
         self.role_faults = RoleFaults(self, self._new_rng())
         self.scripts: list[Script] = []
         self.operator: Operator | None = None  # takes a backup
+
+    def _store_settings(self) -> dict[str, Any]:
+        """Return the settings in which the stores differ from the usual ones."""
+        return {}
 
     def _new_rng(self) -> random.Random:
         return random.Random(self.rng.getrandbits(64))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Mapping
 from typing import Any, TypeVar
 
 import msgspec
@@ -29,6 +30,7 @@ class Cluster:
         simulation: the run: its world, network, wires and trace, and `found`, which is told of defects.
         rng: draws everything.
         prefix: begins the names of all processes.
+        settings: of the stores, in place of the usual ones.
 
     Attributes:
         processes: the stores, by name.
@@ -45,6 +47,7 @@ class Cluster:
         gateways: int,
         callers: int,
         prefix: str = "",
+        settings: Mapping[str, Any] | None = None,
     ) -> None:
         self.partition_count = partitions
         self.processes: dict[str, Process] = {}
@@ -60,6 +63,7 @@ class Cluster:
             wal=WalConfig(segment_bytes=64 * 1024),
             checkpoint_interval_s=rng.choice((0.5, 600.0)),
         )
+        config = msgspec.structs.replace(config, **(settings or {}))
         for number in range(stores):
             self._add_store(f"{prefix}s{number + 1}", config)
         self.gateways = [self.add_role(Gateway, f"gateway{number}") for number in range(gateways)]

@@ -38,6 +38,8 @@ from .trace import Trace
 
 _SLOW: Final = (
     "tallymark_store.archive.",
+    "tallymark_store.correcting.recounts",
+    "tallymark_store.correcting.work",
     "tallymark_store.fold.",
     "tallymark_store.queries.answers",
     "tallymark_store.queries.stepped_reads",

@@ -21,6 +21,7 @@
 
 from tallymark import _former_paths
 from tallymark.answers.books import Billing, FeatureUsage, Refusal, Refusals
+from tallymark.answers.corrections import Adjustment, Correction, CorrectionEffect, TotalChange
 from tallymark.answers.entitlements import Entitlement, GrantState, Taken
 from tallymark.answers.failures import IngestError
 from tallymark.answers.receipt import Original, Receipt, Rejection
@@ -49,17 +50,22 @@ from tallymark.blocking import (
     Senders,
     Webhooks,
 )
+from tallymark.blocking.parts import Adjustments, Corrections
 from tallymark.client import AsyncClient
 from tallymark.cluster.accounts import AsyncAccounts, NamedAccount
+from tallymark.cluster.erasures import Erasure
 from tallymark.cluster.features import AsyncFeatures
+from tallymark.cluster.joins import Join
 from tallymark.cluster.keys import AsyncKeys, Key, Keys
 from tallymark.cluster.load_repeats import LoadRepeats
 from tallymark.cluster.loads import AsyncLoads, Load, LoadVersion
 from tallymark.cluster.metrics import AsyncMetrics, Backfilled
 from tallymark.cluster.senders import AsyncSenders, Backlog, Sender, Unclear
 from tallymark.cluster.webhooks import AsyncWebhooks, DeadLetter, DeadLetters, Webhook
+from tallymark.history.adjustments import AsyncAdjustments
 from tallymark.history.corrections import Voided
 from tallymark.history.explanations import Explanation, Line
+from tallymark.history.named_corrections import AsyncCorrections
 from tallymark.history.statements import Statement
 from tallymark.limits.reservations import AsyncReservation
 from tallymark.reading.alerts import AlertSubscription, AsyncAlerts
@@ -108,6 +114,8 @@ __all__ = [
     "OTHER",
     "AccountTotal",
     "Accounts",
+    "Adjustment",
+    "Adjustments",
     "AggType",
     "Alert",
     "AlertSubscription",
@@ -116,8 +124,10 @@ __all__ = [
     "Allowance",
     "AlreadyExistsError",
     "AsyncAccounts",
+    "AsyncAdjustments",
     "AsyncAlerts",
     "AsyncClient",
+    "AsyncCorrections",
     "AsyncFeatures",
     "AsyncKeys",
     "AsyncLoads",
@@ -135,12 +145,16 @@ __all__ = [
     "BlockingLoads",
     "BreakdownRow",
     "Client",
+    "Correction",
+    "CorrectionEffect",
+    "Corrections",
     "DeadLetter",
     "DeadLetters",
     "DeliveryMode",
     "DimensionFilter",
     "Draw",
     "Entitlement",
+    "Erasure",
     "Event",
     "EventSource",
     "Explanation",
@@ -150,6 +164,7 @@ __all__ = [
     "GrantState",
     "IngestError",
     "InvalidRequestError",
+    "Join",
     "Key",
     "Keys",
     "LimitReachedError",
@@ -184,6 +199,7 @@ __all__ = [
     "StoredEvents",
     "Taken",
     "TallymarkError",
+    "TotalChange",
     "Totals",
     "UnavailableError",
     "Unclear",

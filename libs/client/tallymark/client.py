@@ -23,7 +23,9 @@ from tallymark.connections.credentials import Tls, identity_for
 from tallymark.connections.gateways import Gateways
 from tallymark.events.sender import Sender
 from tallymark.events.unresolved import UnresolvedEvents
+from tallymark.history.adjustments import AsyncAdjustments
 from tallymark.history.correcting import AsyncCorrectionCalls
+from tallymark.history.named_corrections import AsyncCorrections
 from tallymark.limits.limiting import AsyncLimitCalls
 from tallymark.limits.reservations import Aggregations
 from tallymark.limits.unanswered_takes import UnansweredTakes
@@ -87,6 +89,8 @@ class AsyncClient(AsyncLimitCalls, AsyncCorrectionCalls):
         self._aggregations = Aggregations(self.metrics.list)
         self.features = AsyncFeatures(self)
         self.loads = AsyncLoads(self)
+        self.corrections = AsyncCorrections(self)
+        self.adjustments = AsyncAdjustments(self)
         self.alerts = AsyncAlerts(self)
         self.webhooks = AsyncWebhooks(self)
         self.senders = AsyncSenders(self)

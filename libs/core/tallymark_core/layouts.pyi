@@ -297,6 +297,17 @@ class Memo:
     COMBINATION: int
     WORDS: int
 
+class CountedMember:
+    ACCOUNT: int
+    START: int
+    METRIC: int
+    LO: int
+    HI: int
+    TIME: int
+    OFFSET: int
+    IS_MEMBER: int
+    WORDS: int
+
 class Batch:
     PAYLOAD: int
     PAYLOAD_BYTES: int
@@ -693,6 +704,8 @@ class Scan:
     ROW_INDEX_SIZE: int
     UNIQUES: int
     UNIQUE_ROOM: int
+    SKIPPED: int
+    SKIPPED_COUNT: int
     STATE: int
     WORDS: int
 

@@ -215,6 +215,9 @@ class Signatures:
         self, judge: Address, metrics: Address, moment: Address, payload: Address, length: int, /
     ) -> int: ...
     def find_value(self, dimensions: Pointer, text: Pointer, length: int, owner: int, /) -> int: ...
+    def find_combination(
+        self, dimensions: Pointer, metric: int, width: int, set: Pointer, length: int, offset: int, /
+    ) -> int: ...
     def intern_value(
         self, dimensions: Pointer, text: Pointer, length: int, owner: int, since: int, /
     ) -> int: ...
@@ -239,6 +242,10 @@ class Signatures:
         memo_length: int,
         /,
     ) -> int: ...
+    def replace_cells(
+        self, cells: Pointer, first: int, count: int, schemas: Pointer, dimensions: Pointer, fold: Pointer, /
+    ) -> int: ...
+    def replace_members(self, members: Pointer, count: int, fold: Pointer, /) -> None: ...
     def place_run(
         self, data: Pointer, size: int, batches: Pointer, count: int, columns: Pointer, /
     ) -> int: ...
@@ -284,6 +291,18 @@ class Signatures:
         ledger: Pointer,
         /,
     ) -> int: ...
+    def draw_cost(
+        self,
+        ledger: Pointer,
+        account: int,
+        feature: int,
+        cost: int,
+        time: int,
+        place: int,
+        offset: int,
+        append_ns: int,
+        /,
+    ) -> bool: ...
     def review_books(
         self,
         ledger: Pointer,

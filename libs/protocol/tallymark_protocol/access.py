@@ -10,13 +10,19 @@ import enum
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
+from tallymark_protocol.correction_terms import subject_of
 from tallymark_protocol.errors import NotAllowedError, TallymarkError
 from tallymark_protocol.features import GRANTS_PREFIX, grants_metric
 from tallymark_protocol.loads import is_part, part_prefix
 from tallymark_protocol.messages import (
+    AccountErase,
     AccountForget,
+    AccountJoin,
     AccountList,
     AccountNumbers,
+    AccountSeparate,
+    AdjustmentList,
+    AdjustmentSettle,
     AlertsFetch,
     BillingGet,
     BillingMonths,
@@ -28,7 +34,14 @@ from tallymark_protocol.messages import (
     ClusterRecover,
     ClusterReplace,
     ClusterStatus,
+    CorrectionApply,
+    CorrectionCall,
+    CorrectionList,
+    CorrectionPreview,
+    CorrectionRevert,
     Entitlement,
+    ErasureGet,
+    ErasureList,
     FeatureCreate,
     FeatureDelete,
     FeatureList,
@@ -36,6 +49,8 @@ from tallymark_protocol.messages import (
     FeatureMonthsList,
     FeatureUpdate,
     GetTopology,
+    JoinList,
+    JoinSettle,
     KeyCreate,
     KeyList,
     KeyRenewTokens,
@@ -105,6 +120,13 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     AccountNumbers: frozenset({Right.INGEST, Right.READ, Right.MANAGE, Right.CREDIT}),
     AccountList: frozenset({Right.READ}),
     AccountForget: frozenset({Right.MANAGE}),
+    AccountErase: frozenset({Right.MANAGE}),
+    ErasureGet: frozenset({Right.MANAGE}),
+    ErasureList: frozenset({Right.MANAGE}),
+    AccountJoin: frozenset({Right.MANAGE}),
+    AccountSeparate: frozenset({Right.MANAGE}),
+    JoinSettle: frozenset({Right.MANAGE}),
+    JoinList: frozenset({Right.READ, Right.MANAGE}),
     MetricCreate: frozenset({Right.MANAGE}),
     MetricUpdate: frozenset({Right.MANAGE}),
     MetricDelete: frozenset({Right.MANAGE}),
@@ -135,6 +157,12 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     LoadDiscard: frozenset({Right.MANAGE}),
     LoadList: frozenset({Right.READ, Right.MANAGE}),
     VoidsOpen: frozenset({Right.MANAGE}),
+    CorrectionPreview: frozenset({Right.MANAGE}),
+    CorrectionApply: frozenset({Right.MANAGE}),
+    CorrectionRevert: frozenset({Right.MANAGE}),
+    AdjustmentSettle: frozenset({Right.MANAGE}),
+    CorrectionList: frozenset({Right.READ, Right.MANAGE}),
+    AdjustmentList: frozenset({Right.READ, Right.MANAGE}),
     MetricBegins: frozenset({Right.MANAGE}),
     WebhookCreate: frozenset({Right.MANAGE}),
     WebhookList: frozenset({Right.MANAGE}),
@@ -164,7 +192,13 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
 _OF_CUSTOMERS: Final = (QueryTotals, QueryRealtime, AccountNumbers, Entitlement, FeatureMonths, BillingGet)
 _FOR_ALL: Final = (  # these calls concern all accounts and all metrics
     AccountList,
+    AccountErase,
+    ErasureGet,
+    ErasureList,
     AccountForget,
+    AccountJoin,
+    AccountSeparate,
+    JoinSettle,
     WebhookCreate,
     WebhookList,
     WebhookDelete,
@@ -200,6 +234,7 @@ _FOR_ALL_ACCOUNTS: Final = (
     LoadRevert,
     LoadDiscard,
     LoadList,
+    JoinList,
     FeatureCreate,
     FeatureUpdate,
     FeatureDelete,
@@ -229,10 +264,15 @@ def check(grants: Grants, call: Call) -> None:
     if isinstance(call, QueryAccounts | QueryTotals | QuerySums) and is_part(call.metric_code):
         needed |= {Right.MANAGE}  # whoever makes a load sees what it has
     check_right(grants, *needed)
+    if isinstance(call, AccountJoin | AccountSeparate | JoinSettle):
+        for right in (Right.READ, Right.CREDIT):  # the caller reads what is left of credits, and moves it
+            check_right(grants, right)
     if isinstance(call, AccountNumbers) and call.registers:
         check_right(grants, Right.INGEST, Right.MANAGE, Right.CREDIT)
     if grants.is_customer and not isinstance(call, _OF_CUSTOMERS):
         raise NotAllowedError("a customer token reads its account's totals, and nothing else")
+    if isinstance(call, CorrectionCall):
+        check_subject(grants, *subject_of(call))
     if grants.accounts is not None:
         if isinstance(call, QueryTotals | QueryRealtime | QueryEvents | QueryAlerts):
             check_shown(call.metric_code or "")
@@ -243,6 +283,14 @@ def check(grants: Grants, call: Call) -> None:
         if isinstance(call, (*_FOR_ALL, BillingSet)):
             raise NotAllowedError("the key is bound to metrics, and this call concerns others as well")
         _check_metrics(grants, call)
+
+
+def check_subject(grants: Grants, code: str, account: int | None) -> None:
+    """Refuse a caller the corrections of a metric for an account, or for all accounts (None). Raises NotAllowedError."""
+    if account is None and grants.accounts is not None:
+        raise NotAllowedError("the key is bound to accounts: name one of them")
+    check_accounts(grants, [] if account is None else [account])
+    check_metrics(grants, [code])
 
 
 def check_shown(code: str) -> None:

@@ -48,6 +48,12 @@ def account_of(text: str) -> int | str:
     return text
 
 
+def plain_number(text: str) -> int | None:
+    """Return the number that a text is in decimal, also the number of a name; None for any other text."""
+    is_decimal = text.isascii() and text.isdecimal() and len(text) <= 20
+    return int(text) if is_decimal and int(text) <= limits.ACCOUNT_ID_MAX else None
+
+
 def encode_name(name: str) -> bytes:
     """Return a name's bytes.
 
@@ -78,6 +84,14 @@ def first_number(name: bytes) -> int:
 def home_of(name: bytes, partition_count: int) -> int:
     """Return the partition whose leader registers a name, and in which all usage of its account lies."""
     return partition_of(first_number(name), partition_count)
+
+
+def partition_of_text(text: str, partition_count: int) -> int:
+    """Return the partition of a number in decimal, or the home of a name. Raises InvalidRequestError for other texts."""
+    number = plain_number(text)
+    if number is None:
+        return home_of(encode_name(text), partition_count)
+    return partition_of(number, partition_count)
 
 
 def numbers_of(name: bytes, partition_count: int) -> Iterator[int]:

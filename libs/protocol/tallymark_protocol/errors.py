@@ -50,7 +50,7 @@ class ErrorCode(enum.IntEnum):
     UNKNOWN_METRIC = 32
     METRIC_EXISTS = 33
     NOT_FOUND = 34
-    EVENTS_DROPPED = 35  # the raw events that the request needs were dropped after their retention
+    EVENTS_DROPPED = 35  # the raw events that the request needs were dropped after their retention, or erased
     KEY_EXISTS = 36
     LIMIT_REACHED = 37
     FEATURE_EXISTS = 38
@@ -252,6 +252,12 @@ def error_from_wire(
     return kind(message, code=known, retriable=retriable, details=details)
 
 
+def erased_account(error: TallymarkError) -> int | None:
+    """Return the account whose erasure is the cause of an error; None for any other error."""
+    found = error.details.get("erased_account") if error.code == ErrorCode.EVENTS_DROPPED else None
+    return found if isinstance(found, int) else None
+
+
 def to_wire(error: BaseException) -> WireError:
     """Return the `WireError` for any exception.
 
@@ -304,6 +310,7 @@ class Reason(enum.IntEnum):
     NO_FEATURE = 37  # of events that take: their metric draws on no feature
     REFUSED_TOGETHER = 38  # another event of its chunk is refused, and the chunk's events stand together
     LEDGER_METRIC = 39  # its metric has the overage or the alerts of a feature
+    ACCOUNT_ERASED = 40
 
     @property
     def rejected(self) -> bool:
@@ -348,6 +355,7 @@ _SENTENCES: dict[int, str] = {
     Reason.NO_FEATURE: "no feature says how much of its metric the account may use",
     Reason.REFUSED_TOGETHER: "it is stored together with other events or not at all, and one of these is refused",
     Reason.LEDGER_METRIC: "its metric has the overage or the alerts of a feature, which only the service itself stores",
+    Reason.ACCOUNT_ERASED: "its account was erased, and takes no events",
 }
 
 

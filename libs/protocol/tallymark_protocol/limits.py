@@ -94,6 +94,10 @@ PARTS_MAX = 1_000  # loads that count for a metric
 PARTS_KNOWN_MAX = 10_000  # with those that count in sealed periods alone
 LOAD_NAME_BYTES_MAX = 128
 LOAD_VERSIONS_MAX = 8  # staged versions of a load; the oldest one goes first
+CORRECTIONS_MAX = 100_000  # of a partition
+CORRECTION_EVENTS_MAX = 1_000_000  # that one correction covers in a partition
+CORRECTED_EVENTS_MAX = 20_000_000  # that the corrections in force cover in a partition
+CORRECTION_NAME_BYTES_MAX = 128  # also of its author, and of the reference that settles an adjustment
 REASON_BYTES_MAX = 1_024  # why an event was voided
 GRACE_SECONDS_MAX = 10 * 366 * 86_400  # ten years
 RETAIN_RAW_DAYS_MAX = 36_600  # a hundred years
@@ -114,3 +118,5 @@ COORDINATOR_LEASES_MAX = 10_000
 # Kept for watchers that are behind; a watcher further behind must list again.
 COORDINATOR_HISTORY_EVENTS_MAX = 4_096
 COORDINATOR_LEASE_SECONDS_MAX = 86_400
+
+ERASURES_MAX = 50_000  # of a cluster; each erasure takes about 100 bytes of the coordinator

@@ -6,6 +6,7 @@ The copy is an event of a hidden metric, a part. Its properties are those of the
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -17,6 +18,7 @@ AMENDED: Final = "tallymark.amended"  # another event is stored in place of the 
 AMENDS: Final = "amends "
 UNDECLARED: Final = "tallymark.undeclared."  # a value in place of one that wasn't declared, with a number
 WAS: Final = "tallymark.was."  # has the value that wasn't declared, by the same number
+_DERIVED_ID: Final = re.compile(r"(?:amends|again) [0-9]+:([0-9]{1,18})(?: by |$)")
 
 
 class VoidedPlace(NamedTuple):
@@ -32,9 +34,15 @@ def id_of_copy(partition: int, offset: int) -> str:
     return f"{partition}:{offset}"
 
 
-def id_of_amended(partition: int, offset: int) -> str:
-    """Return the id of the event that is stored in place of an amended one."""
-    return f"{AMENDS}{id_of_copy(partition, offset)}"
+def id_of_amended(partition: int, offset: int, correction: str = "") -> str:
+    """Return the id of the event that is stored in place of an amended one, by `amend` or by a correction with a name."""
+    return f"{AMENDS}{id_of_copy(partition, offset)}{correction and f' by {correction}'}"
+
+
+def offset_in_id(event_id: str) -> int:
+    """Return the offset of the event whose own id an id of `id_of_amended` or `id_of_next` stands for; -1 for other ids."""
+    found = _DERIVED_ID.match(event_id)
+    return int(found[1]) if found else -1
 
 
 def id_of_next(partition: int, offset: int) -> str:

@@ -321,6 +321,8 @@ async def register(
             knows_loads=True,
             knows_prices=True,
             knows_plans=True,
+            knows_erasures=True,
+            knows_joins=True,
         )
         value = msgspec.msgpack.encode(node)
         await coordinator.put(node_key(role, node_id), value, lease=lease)

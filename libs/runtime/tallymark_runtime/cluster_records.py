@@ -76,6 +76,8 @@ class Node(msgspec.Struct, frozen=True):
     knows_sources_first: bool = False  # whether it reads the sources of metrics before it leads
     knows_prices: bool = False  # whether its release knows rates that depend on a dimension
     knows_plans: bool = False  # whether its release knows books, billing days and retired thresholds
+    knows_erasures: bool = False  # whether its release erases accounts
+    knows_joins: bool = False  # whether its release adds the usage of joined accounts
 
 
 class Units(msgspec.Struct, frozen=True):

@@ -16,6 +16,7 @@ import msgspec
 
 from tallymark_alerts.alert_source import AlertSource
 from tallymark_alerts.counters import AlertsCounters
+from tallymark_alerts.erasures import Erasures
 from tallymark_alerts.lost_leaders import LostLeaders
 from tallymark_alerts.senders import SENDER_CALLS, Senders, SendersConfig
 from tallymark_alerts.stores import AskedStores
@@ -125,6 +126,7 @@ class AlertsService(HandlerBase):
             rng,
             self.webhooks.owners.falls_here,
         )
+        self._erasures = Erasures(coordinator, config.partition_count, self._forget_name)
         self._server = FrameServer(self, self._welcome, limits=SERVER_LIMITS, guard=guard)
 
     async def start(self) -> None:
@@ -135,11 +137,13 @@ class AlertsService(HandlerBase):
         self.address = self._config.advertise or bound
         await self.webhooks.start()
         await self.senders.start()
+        await self._erasures.start()
 
     async def close(self) -> None:
         """Answer the open calls, write the progress of webhooks, then stop. Call it once."""
         self.source.end_waits()
         await self._server.close()
+        await self._erasures.close()
         await self.senders.close()
         await self.webhooks.close()
         await self.source.close()
@@ -148,6 +152,13 @@ class AlertsService(HandlerBase):
 
     def _on_news(self, partition: int) -> None:
         self.tail.on_news(partition)
+
+    def _forget_name(self, account_id: int) -> None:
+        for window in self.source.windows.values():
+            window.forget_name(account_id)
+        for endpoint in self.webhooks.owners.endpoints.values():
+            if endpoint.outbox is not None:
+                endpoint.outbox.forget_name(account_id)
 
     def _welcome(self) -> Welcome:
         return Welcome(
@@ -191,6 +202,7 @@ class AlertsService(HandlerBase):
             self.counters.answers += 1
             self.counters.delivered += len(batch.alerts)
             return batch
+        await self._erasures.check(call)
         if isinstance(call, WEBHOOK_CALLS):
             return await self.webhooks.answer(call)
         if isinstance(call, SENDER_CALLS):

@@ -13,6 +13,8 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Final, TypeVar
 
+import msgspec
+
 from tallymark_alerts.matching import Filter
 from tallymark_protocol.messages import AlertRecord
 
@@ -105,6 +107,12 @@ class Window:
             _cut(self._by_account, account, self.start)
         for metric in {record.metric_code for record in gone}:
             _cut(self._by_metric, metric, self.start)
+
+    def forget_name(self, account_id: int) -> None:
+        """Take an account's name out of its records."""
+        for position in self._by_account.get(account_id, ()):
+            place = position - self.start
+            self._records[place] = msgspec.structs.replace(self._records[place], account="")
 
     def record(self, position: int) -> AlertRecord:
         """Return the record at a position in [start, end)."""

@@ -65,6 +65,10 @@ class UsageParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     ] = None
     limit: Annotated[int, Meta(ge=0, le=limits.PAGE_MAX, description="Of accounts.")] = 100
     whole: values.Whole = "false"
+    alone: Annotated[
+        Literal["true", "false"],
+        Meta(description="Count the events that were sent to the account, whichever accounts are joined."),
+    ] = "false"
 
 
 async def usage(around: Surroundings, call: Call) -> Answer:
@@ -76,7 +80,7 @@ async def usage(around: Surroundings, call: Call) -> Answer:
     period = period_of(params.period, params.start, params.end, latest)
     if params.time_zone is not None and params.by is None:
         raise InvalidRequestError("time_zone cuts the rows of a series: give it together with by")
-    filters = call.filters or None
+    filters, alone = call.filters or None, params.alone == "true"
     client = around.client
     account = asked_account(call)
     named = msgspec.UNSET if params.account is None else params.account
@@ -99,6 +103,7 @@ async def usage(around: Surroundings, call: Call) -> Answer:
             unit=params.by,
             time_zone=params.time_zone,
             filters=filters,
+            alone=alone,
         )
         rows = (
             _row(
@@ -112,15 +117,21 @@ async def usage(around: Surroundings, call: Call) -> Answer:
         return Answer(200, await with_rows(Usage(metric=params.metric, account=named, rows=[]), "rows", rows))
     if params.by:
         series = await client.series(
-            account, params.metric, period, unit=params.by, time_zone=params.time_zone, filters=filters
+            account,
+            params.metric,
+            period,
+            unit=params.by,
+            time_zone=params.time_zone,
+            filters=filters,
+            alone=alone,
         )
         used = [number for number, (_, item) in enumerate(series) if item.count or not has_open_series]
         found_series = series[used[0] : used[-1] + 1] if used else []
         rows = (_row(item, shown, period=interval(bounds)) for bounds, item in found_series)
         return Answer(200, await with_rows(Usage(metric=params.metric, account=named, rows=[]), "rows", rows))
-    asked = client.query(account, params.metric, period, filters=filters)
+    asked = client.query(account, params.metric, period, filters=filters, alone=alone)
     largest = []
-    if account is None and params.limit:
+    if account is None and params.limit and not alone:
         best = client.top_accounts(params.metric, period, limit=params.limit, filters=filters)
         found, ranking = await asyncio.gather(asked, best)
         largest = [_row(item.value, shown, account=item.account) for item in ranking]

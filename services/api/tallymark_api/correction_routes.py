@@ -64,6 +64,7 @@ class LineOut(msgspec.Struct, frozen=True, kw_only=True):
     load: str | msgspec.UnsetType = msgspec.UNSET
     total: str | None
     count: int
+    account: str | msgspec.UnsetType = msgspec.UNSET  # a joined account, to which the events were sent
 
 
 class ExplanationOut(msgspec.Struct, frozen=True, kw_only=True):
@@ -177,6 +178,7 @@ def _explained(found: Explanation, account: str) -> ExplanationOut:
                 load=line.load or msgspec.UNSET,
                 total=values.text_of(line.value.total),
                 count=line.value.count,
+                account=line.account or msgspec.UNSET,
             )
             for line in found.lines
         ],

@@ -191,6 +191,13 @@ class EventOut(msgspec.Struct, frozen=True, kw_only=True):
     voided: Annotated[bool | msgspec.UnsetType, Meta(description="True: no total has the event.")] = (
         msgspec.UNSET
     )
+    correction: Annotated[
+        str | msgspec.UnsetType, Meta(description="The correction that has voided the event.")
+    ] = msgspec.UNSET
+    copy_of: Annotated[
+        str | msgspec.UnsetType,
+        Meta(description="The event is a copy of one of this metric: don't send it again."),
+    ] = msgspec.UNSET
 
 
 class Events(msgspec.Struct, frozen=True):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 import msgspec
 
 from tallymark import MetricSchema
@@ -74,3 +76,12 @@ class MetricBook:
     def counting_events_of(self, code: str) -> list[str]:
         """Return the codes of the metrics that count another metric's events as well."""
         return [other for other, source in self._sources.of_metrics() if source.metric == code]
+
+    async def second_metrics(self, codes: Container[str]) -> list[MetricSchema]:
+        """Return those of some metrics that count another one's events, each with its source. Raises as `lookup`."""
+        sources = [(code, source) for code, source in self._sources.of_metrics() if code in codes]
+        return [
+            msgspec.structs.replace(schema, source=source)
+            for code, source in sources
+            if (schema := await self.lookup(code))
+        ]

@@ -9,6 +9,7 @@ from msgspec import Meta
 
 from tallymark import Alert, StoredEvent
 from tallymark.history.corrections import voided_among
+from tallymark.history.second_metrics import copies_among
 from tallymark_api import limits, values
 from tallymark_api.asking import interval
 from tallymark_api.cursors import positions_of, text_of_positions
@@ -49,17 +50,24 @@ async def list_events(around: Surroundings, call: Call) -> Answer:
         metric_code=params.metric,
         cursor=params.cursor,
         limit=params.limit,
+        corrected=True,
         timeout=limits.CALL_SECONDS,
     )
     decimals = await _decimals(around, params, {event.metric_code for event in page})
     voided = await voided_among(around.client, account, page, timeout=limits.CALL_SECONDS)
+    schemas = await around.metrics.second_metrics({event.metric_code for event in page})
+    copies = await copies_among(around.client, page, schemas, timeout=limits.CALL_SECONDS)
     shown = (
-        event_out(event, decimals, is_voided=(event.partition, event.offset) in voided) for event in page
+        event_out(event, decimals, is_voided=place in voided, copy_of=copies.get(place, ""))
+        for event in page
+        for place in [(event.partition, event.offset)]
     )
     return Answer(200, await with_rows(Events([], page.next or None), "events", shown))
 
 
-def event_out(event: StoredEvent, decimals: dict[str, int | None], *, is_voided: bool = False) -> EventOut:
+def event_out(
+    event: StoredEvent, decimals: dict[str, int | None], *, is_voided: bool = False, copy_of: str = ""
+) -> EventOut:
     """Return an event as documents have it."""
     value: Any = event.value
     return EventOut(
@@ -74,6 +82,8 @@ def event_out(event: StoredEvent, decimals: dict[str, int | None], *, is_voided:
         place=f"{event.partition}:{event.offset}",
         load=event.load or msgspec.UNSET,
         voided=is_voided or msgspec.UNSET,
+        copy_of=copy_of or msgspec.UNSET,
+        correction=event.correction or msgspec.UNSET,
     )
 
 

@@ -42,13 +42,14 @@ LAGO = {"transaction_id": "1", "external_subscription_id": "acme", "code": "requ
 METRIC = {"code": "gb", "aggregation": "sum"}
 FEATURE = {"code": "plan", "draws": [{"metric": "gb"}]}
 OF_PLAN = {"account": "acme", "feature": "plan", "id": "1"}
+CHOICE = {"account": "acme", "period": "all", "id_prefix": "none"}
 NOWHERE = "ftp://127.0.0.1/"  # refused after the key was looked at
 
 
 class Rule(NamedTuple):
     """Who may make a route's request about `acme` and `gb`, and the SDK's call for the same."""
 
-    rights: str  # their initials: ingest, read, manage, credit, admin; one is needed
+    rights: str  # their initials: ingest, read, manage, credit, admin; one is needed, or with "+" each
     # Which keys of a narrower scope are enough. "a": for the account; "m": for the metric; "c": a customer's token. Their capitals: those of
     # other accounts and metrics, where the answer names nothing else.
     scopes: str
@@ -87,6 +88,12 @@ RULES = {
     "DELETE /v1/accounts/{account}": Rule(
         "m", "", "/v1/accounts/nobody", None, lambda c: c.accounts.forget("nobody")
     ),
+    "GET /v1/joins": Rule("rm", "mM", "", None, lambda c: c.accounts.joins()),
+    "POST /v1/joins": Rule("m+r+c", "", "", {"account": 1, "into": 2}, lambda c: c.accounts.join(1, into=2)),
+    "POST /v1/joins/separate": Rule("m+r+c", "", "", {"account": 1}, lambda c: c.accounts.separate(1)),
+    "POST /v1/erasures": Rule("m", "", "", {"account": "nobody"}, lambda c: c.accounts.erase("nobody")),
+    "GET /v1/erasures": Rule("m", "", "", None, lambda c: c.accounts.erasures()),
+    "GET /v1/erasures/{account}": Rule("m", "", "/v1/erasures/7", None, lambda c: c.accounts.erasure(7)),
     "GET /v1/metrics/{code}/loads": Rule(
         "rm", "m", "/v1/metrics/gb/loads", None, lambda c: c.loads.list("gb")
     ),
@@ -114,6 +121,36 @@ RULES = {
         "",
         {"account": "acme", "metric": "gb", "id": "b", "value": 7},
         lambda c: c.amend("acme", "gb", id="b", value=7),
+    ),
+    "POST /v1/metrics/{code}/corrections/preview": Rule(
+        "m",
+        "am",
+        "/v1/metrics/gb/corrections/preview",
+        CHOICE,
+        lambda c: c.corrections.preview("gb", ALL, account="acme"),
+    ),
+    "POST /v1/metrics/{code}/corrections": Rule(
+        "m", "am", "/v1/metrics/gb/corrections", CHOICE | {"name": "x"}
+    ),
+    "GET /v1/metrics/{code}/corrections": Rule(
+        "rm",
+        "am",
+        "/v1/metrics/gb/corrections?account=acme",
+        None,
+        lambda c: c.corrections.list("gb", account="acme"),
+    ),
+    "POST /v1/metrics/{code}/corrections/{name}/revert": Rule(
+        "m", "am", "/v1/metrics/gb/corrections/x/revert?account=acme"
+    ),
+    "GET /v1/metrics/{code}/adjustments": Rule(
+        "rm",
+        "am",
+        "/v1/metrics/gb/adjustments?account=acme",
+        None,
+        lambda c: c.adjustments.list("gb", account="acme"),
+    ),
+    "POST /v1/metrics/{code}/adjustments/settle": Rule(
+        "m", "am", "/v1/metrics/gb/adjustments/settle", {"ids": None, "account": "acme", "invoice": "1"}
     ),
     "GET /v1/explain": Rule(
         "rm", "am", "?account=acme&metric=gb", None, lambda c: c.explain("acme", "gb", ALL)
@@ -292,7 +329,8 @@ async def created(node):
 
 def is_covered(key, rule):
     """Return whether a key is enough for a request."""
-    return not set(key.rights).isdisjoint(rule.rights) and (not key.scope or key.scope in rule.scopes)
+    has_rights = all(not set(key.rights).isdisjoint(needed) for needed in rule.rights.split("+"))
+    return has_rights and (not key.scope or key.scope in rule.scopes)
 
 
 def over_http(connection, route, rule, key):

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from tallymark_protocol import limits
-from tallymark_protocol.account_names import encode_name, home_of
+from tallymark_protocol.account_names import encode_name, home_of, partition_of_text
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -20,7 +20,6 @@ from tallymark_protocol.errors import (
     sentence,
     to_wire,
 )
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import (
     AccountForget,
     AccountInfo,
@@ -62,7 +61,7 @@ class AccountNames:
                 return await self.list(call)
             case AccountForget():
                 home = home_of(encode_name(call.name), self._partition_count)
-                forgotten: AccountsResult = await self._asked(
+                forgotten: AccountsResult = await self.ask_leader(
                     home, StoreForgetName(home, call.name), AccountsResult
                 )
                 return forgotten
@@ -86,7 +85,7 @@ class AccountNames:
             for home, positions in homes.items()
         ]
         answers = await asyncio.gather(
-            *(self._asked(question.partition, question, NamesResult) for question in questions),
+            *(self.ask_leader(question.partition, question, NamesResult) for question in questions),
             return_exceptions=True,
         )
         numbers = [0] * len(call.names)
@@ -123,7 +122,7 @@ class AccountNames:
         """Return named accounts of all partitions, in the order of their names' bytes. Raises TallymarkError."""
         pages = await asyncio.gather(
             *(
-                self._asked(
+                self.ask_leader(
                     number, StoreNameList(number, call.prefix, call.after, call.limit), AccountsResult
                 )
                 for number in range(self._partition_count)
@@ -134,11 +133,10 @@ class AccountNames:
 
     def _home(self, name: str) -> int:
         """Return a name's home; for a number in text the partition of the number."""
-        if name.isdecimal() and name.isascii() and len(name) <= 20 and int(name) <= limits.ACCOUNT_ID_MAX:
-            return partition_of(int(name), self._partition_count)
-        return home_of(encode_name(name), self._partition_count)
+        return partition_of_text(name, self._partition_count)
 
-    async def _asked(self, partition: int, question: Call, kind: type[Any]) -> Any:
+    async def ask_leader(self, partition: int, question: Call, kind: type[Any]) -> Any:
+        """Ask a partition's leader about accounts, once. Raises TallymarkError, which is retriable if the leader has left."""
         try:
             return await self._ask(partition, question, kind)
         except UnavailableError as error:

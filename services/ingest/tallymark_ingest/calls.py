@@ -13,8 +13,11 @@ from tallymark_framing.identity import identity_of
 from tallymark_ingest.account_names import ACCOUNT_CALLS, AccountNames
 from tallymark_ingest.books_calls import BooksCalls
 from tallymark_ingest.cluster_admin import ClusterAdmin
+from tallymark_ingest.correction_calls import pass_on
+from tallymark_ingest.erasure_admin import ErasureAdmin
 from tallymark_ingest.feature_admin import FEATURE_CALLS, FeatureAdmin
 from tallymark_ingest.gateway import Gateway
+from tallymark_ingest.join_admin import JoinAdmin
 from tallymark_ingest.key_admin import KEY_CALLS, KeyAdmin
 from tallymark_ingest.load_admin import LOAD_CALLS, LoadAdmin
 from tallymark_ingest.metrics_admin import MetricsAdmin
@@ -36,10 +39,14 @@ from tallymark_protocol.messages import (
     ClusterRecover,
     ClusterReplace,
     ClusterStatus,
+    CorrectionCall,
     Entitlement,
     EntitlementResult,
+    ErasureCall,
     FeaturesResult,
+    JoinCall,
     KeyToken,
+    LeftResult,
     LoadApply,
     LoadRevert,
     Message,
@@ -59,6 +66,7 @@ from tallymark_protocol.messages import (
     RefusalsResult,
     SourcesKnown,
     StoreEntitlement,
+    StoreLeft,
     StoreMetric,
     StoreSources,
     TakeWithdraw,
@@ -107,11 +115,28 @@ class GatewayCalls:
         self._loads = LoadAdmin(coordinator, clock, rng)
         self._accounts = AccountNames(config.partition_count, self._ask_leader)
         self._books = BooksCalls(coordinator, clock, config.partition_count, self._ask_leader)
+        self._joins = JoinAdmin(
+            coordinator,
+            clock,
+            rng,
+            config.partition_count,
+            self._ask_leader,
+            lambda: [*config.query, *map(stores.nodes.inside, stores.nodes.addresses("query"))],
+        )
+        self._erasures = ErasureAdmin(
+            coordinator,
+            clock,
+            config.partition_count,
+            ask_leader=self._accounts.ask_leader,
+            ask_store=self._ask_left,
+            list_url=config.erasure_list,
+        )
         self._access = guard.access
         self._keys = KeyAdmin(
             coordinator,
             clock,
             self._accounts.registered,
+            check_accounts=self._erasures.check_unerased,
             cluster_mark=lambda: identity_of(asyncio.get_running_loop()).mark,
             has_admin_key=lambda: guard.access is not None and guard.access.has_admin_key,
         )
@@ -151,6 +176,10 @@ class GatewayCalls:
                 self._core.metrics_revision = max(self._core.metrics_revision, self._features.revision)
                 await self._tell_stores(StoreSources(0, self._features.revision))
             return self._shown_features(connection, features)
+        if isinstance(call, JoinCall):
+            return await self._joins.answer(call, self._grants(connection))
+        if isinstance(call, ErasureCall):
+            return await self._erasures.answer(call)
         if isinstance(call, MetricBegins):
             return await self._begins(call)
         if isinstance(call, LOAD_CALLS):
@@ -162,6 +191,9 @@ class GatewayCalls:
             return await withdraw(
                 call, self._partition_count, self._ask_leader, self._loads, self._commit_metrics
             )
+        if isinstance(call, CorrectionCall):
+            covered = self._grants(connection).metrics
+            return await pass_on(call, self._partition_count, self._ask_leader, self._loads, covered)
         if isinstance(call, Entitlement):
             partition = partition_of(call.account_id, self._partition_count)
             question = StoreEntitlement(partition, call.account_id, call.feature)
@@ -202,6 +234,12 @@ class GatewayCalls:
         peers = [self._stores.get(address) for address in self._stores.nodes.addresses("store")]
         calls = [peer.call(question, SourcesKnown, timeout_s=ASK_S) for peer in peers if peer is not None]
         await asyncio.gather(*calls, return_exceptions=True)
+
+    async def _ask_left(self, address: str, question: StoreLeft) -> LeftResult:
+        peer = self._stores.get(address)
+        if peer is None:
+            raise UnavailableError("this gateway has no connection to the store yet")
+        return await peer.call(question, LeftResult, timeout_s=ASK_S)
 
     async def _begins(self, call: MetricBegins) -> BeginsResult:
         """Say from which offsets on partitions count for a metric, by themselves and by its source."""

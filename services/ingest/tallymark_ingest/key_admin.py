@@ -65,6 +65,7 @@ class KeyAdmin:
         coordinator: keeps the keys.
         clock: stamps them.
         numbers_of: returns the numbers of accounts.
+        check_accounts: refuses accounts that no key may be bound to; None: there are none.
         cluster_mark: returns the marks of this node; see `Node.mark`.
         has_admin_key: returns whether a key is left that may do everything.
     """
@@ -75,12 +76,14 @@ class KeyAdmin:
         clock: Clock,
         numbers_of: NumbersOf,
         *,
+        check_accounts: Callable[[list[int]], Awaitable[None]] | None = None,
         cluster_mark: Callable[[], str] = str,
         has_admin_key: Callable[[], bool] = bool,
     ) -> None:
         self._coordinator = coordinator
         self._clock = clock
         self._numbers_of = numbers_of
+        self._check_accounts = check_accounts
         self._cluster_mark = cluster_mark
         self._has_admin_key = has_admin_key
 
@@ -148,6 +151,8 @@ class KeyAdmin:
             created_ns=now_ns,
             expires_ns=call.expires_ns,
         )
+        if self._check_accounts is not None:
+            await self._check_accounts(list(record.accounts))
         key = KEYS + call.name.encode()
         result = await self._coordinator.txn(
             [absent(key)], [Put(key, msgspec.msgpack.encode(record))], [Get(key)]

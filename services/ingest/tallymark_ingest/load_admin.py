@@ -106,11 +106,15 @@ class LoadAdmin:
                 f"{call.metric_code!r} is a record that Tallymark keeps itself: it has no loads, and its events stay"
             )
         if isinstance(call, VoidsOpen):
-            codes = await self._corrected_with(call.metric_code)
+            second = await self.second_metrics(call.metric_code)
+            codes = [
+                call.metric_code,
+                *(code for code, schema in second.items() if schema.aggregation.adds_up),
+            ]
             opened = [await self._changed(VoidsOpen(code)) for code in codes]
             for code in codes:
                 await self._follow(code)
-            return LoadsResult(opened)
+            return LoadsResult(opened, [code for code in second if code not in codes])
         check_load_name(call.name)
         return LoadsResult([await self._changed(call)])
 
@@ -134,19 +138,16 @@ class LoadAdmin:
             f"the metric {call.metric_code!r} is being changed by another administrator at the same time"
         )
 
-    async def _corrected_with(self, code: str) -> list[str]:
-        """Return a metric, and those that count its events as well, or once did."""
-        codes = [code]
-        for other, schema in (await self._counting(code)).items():
-            if schema.aggregation.adds_up:
-                codes.append(other)
+    async def second_metrics(self, code: str) -> dict[str, MetricSchema]:
+        """Return the metrics that count a metric's events as well, or once did."""
+        found = await self._counting(code)
         former = former_sources_prefix(code)
         for item in (await self._coordinator.range(former)).items:
             other = item.key.removeprefix(former).decode()
             metric = await self._coordinator.get(metric_key(other))
-            if other not in codes and metric is not None and metric_of(metric).schema.aggregation.adds_up:
-                codes.append(other)
-        return codes
+            if other != code and metric is not None:
+                found.setdefault(other, metric_of(metric).schema)
+        return found
 
     async def _counting(self, code: str) -> dict[str, MetricSchema]:
         """Return the metrics that count a metric's events as well."""

@@ -82,6 +82,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     query: list[str] = []
     alerts: list[str] = []
     topology_refresh_s: int = 30
+    erasure_list: str = ""  # the folder or bucket that gets the numbers of erased accounts; empty: none
     core: GatewayConfig = GatewayConfig()
     server: ServerLimits = ServerLimits()
     unimeter: UnimeterConfig = UnimeterConfig()

@@ -16,6 +16,7 @@ from tallymark_node import output
 from tallymark_node.cli.recount import Recount
 from tallymark_protocol.aggregations import aggregation_of
 from tallymark_protocol.instants import to_ns
+from tallymark_store.fold.erased import ERASED_TEXT
 
 _ATTEMPTS: Final = 5
 _MANIFEST: Final = "MANIFEST.json"
@@ -58,43 +59,63 @@ class _Part(NamedTuple):
     total: int | None
 
 
-def differences_from_archive(statement: dict[str, Any], folder: Path) -> list[str]:
+def differences_from_archive(
+    statement: dict[str, Any], folder: Path, corrected: Path | None = None
+) -> list[str]:
     """Return what differs between a statement and the events in an archive's files: "events", "total", or a part's name.
+
+    `corrected` is a file with the output of `tallymark events --json`. Events that name a correction there don't count.
 
     Raises:
         InvalidRequestError: the folder has no archive, or lacks some of its files.
     """
+    out = set() if corrected is None else _taken_out(corrected)
     for _ in range(_ATTEMPTS - 1):
         try:
-            return _differences(statement, folder)
+            return _differences(statement, folder, out)
         except FileNotFoundError:
             continue  # a server has merged the file with others meanwhile
     try:
-        return _differences(statement, folder)
+        return _differences(statement, folder, out)
     except FileNotFoundError as error:
         raise InvalidRequestError(
             f"the archive lacks the file {error.filename}: copy it there from the archive's home"
         ) from None
 
 
-def _differences(statement: dict[str, Any], folder: Path) -> list[str]:
+def _taken_out(listed: Path) -> set[tuple[int, int]]:
+    """Return the places of the corrected events in a list. Raises InvalidRequestError."""
+    try:
+        with listed.open("rb") as lines:
+            events = (json.loads(line) for line in lines if line.strip())
+            return {(event["partition"], event["offset"]) for event in events if event.get("correction")}
+    except (ValueError, KeyError, AttributeError, TypeError):
+        raise InvalidRequestError(f"{listed} is no output of `tallymark events --json`") from None
+
+
+def _differences(statement: dict[str, Any], folder: Path, out: set[tuple[int, int]]) -> list[str]:
     aggregation = aggregation_of(AggType[statement["aggregation"].upper()])
     ordered = {
         int(key): (int(offset), int(since)) for key, (offset, since) in statement.get("ordered", {}).items()
     }
     parts = _parts(statement, adds_up=aggregation.adds_up)
     whole, voided = Recount(aggregation, ordered), Recount(aggregation, ordered)
-    by_part = {uid: Recount(aggregation, ordered) for uid in parts}
-    for uid, event in _events(folder, int(statement["account_id"]), list(parts)):
-        part = parts[uid]
-        if any(start <= event.timestamp_ns < end for start, end in part.ranges):
-            (voided if part.is_voided else whole).take(event)
-            by_part[uid].take(event)
+    by_part = {key: Recount(aggregation, ordered) for key in parts}
+    for account, ranges in _accounts(statement).items():
+        for uid, event in _events(folder, account, [uid for one, uid in parts if one == account]):
+            part = parts[account, uid]
+            if (
+                (event.partition, event.offset) not in out
+                and _is_in(ranges, event)
+                and _is_in(part.ranges, event)
+            ):
+                (voided if part.is_voided else whole).take(event)
+                by_part[account, uid].take(event)
     found = [
         part.name
-        for uid, part in parts.items()
-        if by_part[uid].count != part.events
-        or (aggregation.adds_up and output.total(aggregation, by_part[uid]) != part.total)
+        for key, part in parts.items()
+        if by_part[key].count != part.events
+        or (aggregation.adds_up and output.total(aggregation, by_part[key]) != part.total)
     ]
     total = output.total(aggregation, whole)
     if total is not None and aggregation.adds_up:
@@ -106,21 +127,38 @@ def _differences(statement: dict[str, Any], folder: Path) -> list[str]:
     return found
 
 
-def _parts(statement: dict[str, Any], *, adds_up: bool) -> dict[int, _Part]:
-    """Return the parts of a statement by the uids under which the archive has their events."""
+def _is_in(ranges: list[tuple[int, int]], event: ArchivedEvent) -> bool:
+    return any(start <= event.timestamp_ns < end for start, end in ranges)
+
+
+def _accounts(statement: dict[str, Any]) -> dict[int, list[tuple[int, int]]]:
+    """Return by account the ranges in which its events count in a statement, the statement's own account first."""
+    own = statement["account_id"]
+    found = statement.get("accounts", {own: [[statement["from"], statement["to"]]]})
+    return {
+        int(account): [(to_ns(start), to_ns(end)) for start, end in found[account]]
+        for account in sorted(found, key=lambda account: (account != own, int(account)))
+    }
+
+
+def _parts(statement: dict[str, Any], *, adds_up: bool) -> dict[tuple[int, int], _Part]:
+    """Return the parts of a statement by the account and the uid under which the archive has their events."""
     period = to_ns(statement["from"]), to_ns(statement["to"])
     found = {
-        int(statement["metric_uid"]): _Part("events", is_voided=False, ranges=[period], events=0, total=0)
+        (account, int(statement["metric_uid"])): _Part(
+            "events", is_voided=False, ranges=[period], events=0, total=0
+        )
+        for account in _accounts(statement)
     }
     for line in statement["lines"]:
-        uid = int(line["metric_uid"])
+        key = int(line.get("account_id", statement["account_id"])), int(line["metric_uid"])
         ranges = [(to_ns(start), to_ns(end)) for start, end in line.get("counts_in", [])] or [period]
         name = " ".join(filter(None, (line["kind"], line["load"])))
-        known = found.get(uid, _Part(name, line["kind"] == "voided", ranges, 0, 0))
+        known = found.get(key, _Part(name, line["kind"] == "voided", ranges, 0, 0))
         total = None
         if adds_up:
             total = (known.total or 0) + int(line["total"])
-        found[uid] = known._replace(ranges=ranges, events=known.events + int(line["events"]), total=total)
+        found[key] = known._replace(ranges=ranges, events=known.events + int(line["events"]), total=total)
     return found
 
 
@@ -137,6 +175,10 @@ def _events(folder: Path, account: int, uids: list[int]) -> Iterator[tuple[int, 
     ):
         for row in batch.to_pylist():
             value = row["value"]
+            if (row["value_text"] or "").startswith(ERASED_TEXT):
+                raise InvalidRequestError(
+                    f"account {account} was erased, so the archive lacks its strings: verify the statement with a server"
+                )
             if row["value_text"] is not None:
                 value = int(row["value_text"]) if row["value_kind"] == "uint64" else row["value_text"]
             yield (

@@ -91,6 +91,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     # While a store is busy, archiving waits until so much log has gathered, or a quarter of log_bytes_max; 0: archiving never
     # waits.
     archive_lag_bytes_max: int = 2 * 1024**3
+    # Where gateways list the numbers of erased accounts, which `tallymark restore` erases again: a folder, or a URL such as
+    # "s3://bucket/folder". Empty: no list is kept.
+    erasure_list: str = ""
     # Memory for data that can also lie on disk: cells and sets, remembered event ids, alert records. 0: half of the memory of
     # the machine or container; -1: no bound.
     memory_bytes: int = 0

@@ -21,7 +21,7 @@ from tallymark_node.cli.backup import backup, restore
 from tallymark_node.cli.cluster import cluster
 from tallymark_node.cli.common import DEFAULT_TIMEOUT, Options, global_options
 from tallymark_node.cli.compare import compare
-from tallymark_node.cli.corrections import amend, explain, void, voided
+from tallymark_node.cli.corrections import corrections, explain, voided
 from tallymark_node.cli.events import events
 from tallymark_node.cli.export import export
 from tallymark_node.cli.features import entitlement, features, grant
@@ -36,6 +36,7 @@ from tallymark_node.cli.statements import statement
 from tallymark_node.cli.tls import tls
 from tallymark_node.cli.usage import top, usage
 from tallymark_node.cli.verify import verify
+from tallymark_node.cli.voiding import amend, void
 from tallymark_node.cli.webhooks import webhooks
 
 
@@ -68,6 +69,7 @@ for command in (
     void,
     voided,
     amend,
+    corrections,
     statement,
     export,
     compare,

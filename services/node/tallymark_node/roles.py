@@ -72,6 +72,7 @@ def gateway_config(settings: Settings, partition_count: int, listen: str) -> ing
         partition_count=partition_count,
         listen=listen,
         advertise=settings.advertise,
+        erasure_list=settings.erasure_list,
         core=GatewayConfig(
             pending_bytes_max=settings.pending_bytes_max, coalesce_ns_max=int(settings.coalesce_ms * 1e6)
         ),

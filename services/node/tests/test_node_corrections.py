@@ -534,3 +534,17 @@ def test_equal_events_of_two_metrics_stay_two_events(client):
     assert totals() == [5, 20]
     client.void("acme", "equal.both", id="c")
     assert totals() == [5, 15]
+
+
+def test_lists_mark_the_copies_of_a_second_metric(client, metric, tally, api):
+    """The second metric's own event, which has no id either, is no copy."""
+    second = f"{metric}.count"
+    client.metrics.create(MetricSchema(code=second, source=EventSource(metric=metric)))
+    client.ingest([Event("copied", metric, 5, id="a"), Event("copied", metric, 5)])
+    client.ingest([Event("copied", second)])
+    listed = [json.loads(line) for line in tally("--json", "events", "copied").stdout.splitlines()]
+    assert [one.get("copy_of") for one in listed] == [None, None, metric, metric, None]
+    assert [
+        one.get("copy_of") for one in api("GET", f"/v1/events?account=copied&metric={second}")[1]["events"]
+    ] == [metric, metric, None]
+    assert "(copy of" in tally("events", "copied").stdout

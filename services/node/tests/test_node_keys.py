@@ -31,7 +31,7 @@ from tallymark_protocol.account_names import first_number
 from tallymark_protocol.codec import encode
 from tallymark_protocol.errors import ErrorCode, TallymarkError
 from tallymark_protocol.keys import TokenClaims, digest_of
-from tallymark_protocol.messages import Call, FrameType, GetTopology, KeyToken
+from tallymark_protocol.messages import Call, FrameType, GetTopology, KeyToken, QueryJoins
 from tallymark_protocol.periods import current_month
 from tallymark_runtime.access import Access, Caller, Guard, KeyCatalog, KeyRecord
 from tallymark_runtime.clock import ManualClock
@@ -117,7 +117,7 @@ async def test_no_message_gets_through_without_a_key_that_covers_it(node):
 def test_every_message_has_its_right_or_is_for_nodes():
     """A new message is refused to all callers with keys until somebody gives it a right."""
     nodes = {kind for kind in typing.get_args(Call) if kind.__name__.startswith(("Store", "Coordinator"))}
-    assert set(_RIGHTS) | nodes | {GetTopology} == set(typing.get_args(Call))
+    assert set(_RIGHTS) | nodes | {GetTopology, QueryJoins} == set(typing.get_args(Call))
     assert not set(_RIGHTS) & nodes
 
 

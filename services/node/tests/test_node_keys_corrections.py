@@ -97,3 +97,26 @@ async def test_the_command_corrects_with_the_right_to_manage(node):
         assert found.exit_code == 0, found.output
         assert "acme" not in found.output.splitlines()[0]
         assert len(found.output.splitlines()) == 4
+
+
+async def test_named_corrections_need_the_right_to_manage(node):
+    """A bound key reads the corrections of its account alone, and no key without `manage` changes a total."""
+    async with AsyncClient(node.address, key=await made(node, "manage")) as manager:
+        for account in ("acme", "rival"):
+            preview = await manager.corrections.preview("gb", ALL, account=account, id_prefix=f"{account} 3")
+            await manager.corrections.apply(preview, f"of {account}")
+        preview = await manager.corrections.preview("gb", ALL, account="acme", id_prefix="acme 4")
+    for key in (await made(node, "read"), await made(node, "read", accounts=["acme"])):
+        async with AsyncClient(node.address, key=key) as other:
+            assert [one.name for one in await other.corrections.list("gb", account="acme")] == ["of acme"]
+            with pytest.raises(NotAllowedError, match="`manage`"):
+                await other.corrections.apply(preview, "more")
+            with pytest.raises(NotAllowedError, match="`manage`"):
+                await other.corrections.revert("gb", "of acme", account="acme")
+    async with AsyncClient(node.address, key=key) as bound:
+        for account in ("rival", None):
+            with pytest.raises(NotAllowedError):
+                await bound.corrections.list("gb", account=account)
+            with pytest.raises(NotAllowedError):
+                await bound.corrections.preview("gb", ALL, account=account)
+    assert [await total(node, account) for account in ("acme", "rival")] == [9, 9]

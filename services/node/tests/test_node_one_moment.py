@@ -49,7 +49,7 @@ def test_each_partition_knows_the_metric_of_a_staged_load(server):
     """Else a partition where the load doesn't count yet would look like one without accounts, and its accounts would be left out."""
 
     async def counting(client):
-        return [counted async for _, counted in client._pages_of_totals("fresh", ALL_TIME)]
+        return [page.counting async for page in client._pages_of_totals("fresh", ALL_TIME)]
 
     with Client([server]) as client:
         client.metrics.create(MetricSchema(code="fresh", agg_type=AggType.SUM))

@@ -2,6 +2,7 @@
 
 import asyncio
 import datetime as dt
+import http.server
 import json
 import sys
 import threading
@@ -21,9 +22,14 @@ from tallymark import (
     MetricSchema,
     NotFoundError,
     PeriodType,
+    last_month,
 )
+from tallymark.history.single_corrections import correct
+from tallymark_alerts.senders import spans
 from tallymark_alerts.senders.spans import DELAY_NS
 from tallymark_protocol import limits
+from tallymark_protocol.messages import Amendment
+from tallymark_protocol.periods import ALL_TIME
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "alerts" / "tests" / "senders"))
 from stripe_account import HOUR, KEY, METER, StripeAccount, StripeServer
@@ -352,3 +358,96 @@ def test_senders_over_http(api, client, stripe):
     assert api("POST", f"{path}/settle", {"identifier": "x", "taken": True})[0] == 400
     assert made["id"] in {one["id"] for one in api("GET", "/v1/senders")[1]["senders"]}
     assert (api("DELETE", path)[0], api("GET", path)[0]) == (204, 404)
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_a_join_moves_nothing_that_was_reported(client, stripe, is_stored):
+    """Later reports name the customer of the account that stays: its name, or the one that is stored for it."""
+    account, url = stripe
+    code, old, customer = f"joined{is_stored}", f"cus_old{is_stored}", f"cus_new{is_stored}"
+    new, at = "stays" if is_stored else customer, NOW_NS - 2 * HOUR
+
+    def reported():
+        return account.totals[old, at], account.totals[customer, at]
+
+    client.metrics.create(MetricSchema(code=code, agg_type=AggType.SUM))
+    client.ingest([Event(old, code, 1, at), Event(new, code, 20, at)])
+    if is_stored:
+        client.senders.set_customers({new: customer})
+    sender = client.senders.create(code, kind="stripe", url=url, secret=KEY, event_name=METER, start=at)
+    wait_for(lambda: reported() == (1, 20))
+    client.accounts.join(old, into=new)
+    client.ingest(Event(old, code, 300, at))
+    wait_for(lambda: sum(reported()) >= 321)
+    assert reported() == (1, 320)
+    client.accounts.separate(old)
+    client.ingest(Event(old, code, 4_000, at))
+    wait_for(lambda: sum(reported()) >= 4_321)
+    assert reported() == (4_001, 320)
+    client.senders.delete(sender.id)
+
+
+def test_cloud_events_of_a_joined_account_name_the_account_that_stays(client):
+    """By its name and by its number."""
+    reports = []
+
+    class Receiver(http.server.BaseHTTPRequestHandler):
+        def do_POST(self):
+            reports.append(json.loads(self.rfile.read(int(self.headers["content-length"]))))
+            self.send_response(200)
+            self.send_header("content-length", "0")
+            self.end_headers()
+
+    client.metrics.create(MetricSchema(code="named"))
+    client.ingest(Event("leaves", "named", timestamp=NOW_NS - HOUR))
+    number = client.account_number("remains", registers=True)
+    client.accounts.join("leaves", into="remains")
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Receiver) as receiver:
+        threading.Thread(target=receiver.serve_forever).start()
+        try:
+            url = f"http://127.0.0.1:{receiver.server_port}/usage"
+            sender = client.senders.create("named", kind="cloudevents", url=url, start=START)
+            wait_for(lambda: reports)
+            client.senders.delete(sender.id)
+        finally:
+            receiver.shutdown()
+    assert (reports[0]["subject"], reports[0]["data"]["account_id"]) == ("remains", str(number))
+
+
+def _report(client, stripe, code, **options):
+    return client.senders.create(
+        code, kind="stripe", url=stripe[1], event_name=METER, secret=KEY, start=START, **options
+    )
+
+
+def test_a_correction_moves_usage_below_an_equal_sum(client, stripe):
+    """The account's sum and number of events stay, and only its hours change."""
+    client.metrics.create(MetricSchema(code="shifted", agg_type=AggType.SUM, decimals=2))
+    client.ingest(Event("cus_shifted", "shifted", 5, timestamp=NOW_NS - 4 * HOUR))
+    sender = _report(client, stripe, "shifted")
+    wait_for(lambda: stripe[0].totals["cus_shifted", NOW_NS - 4 * HOUR] == 5)
+    (event,) = client.list_events("cus_shifted", 0, NOW_NS, metric_code="shifted")
+    client._wait(correct(client._async, event, Amendment(time_ns=NOW_NS - 3 * HOUR), "", None))
+    wait_for(lambda: [stripe[0].totals["cus_shifted", NOW_NS - hours * HOUR] for hours in (4, 3)] == [0, 5])
+    client.senders.delete(sender.id)
+
+
+def test_a_sender_settles_adjustments_and_reports_them(client, stripe, monkeypatch):
+    """An adjustment that a credit note has is left alone."""
+    monkeypatch.setattr(spans, "DELAY_NS", -HOUR)  # the present hour is reported
+    schema = MetricSchema(code="peak", agg_type=AggType.MAX, decimals=2, period_type=PeriodType.CALENDAR)
+    client.metrics.create(schema)
+    at = client.query("cus_peak", "peak", last_month()).period.start_ns
+    client.ingest([Event("cus_peak", "peak", value, at, id=str(value)) for value in (7, 80, 900)])
+    client.metrics.update(msgspec.structs.replace(schema, grace_seconds=0))
+    for value in ("900", "80"):
+        client.corrections.apply(client.corrections.preview("peak", ALL_TIME, id_prefix=value), value)
+    client.adjustments.settle("peak", client.adjustments.list("peak")[0].id, credit_note="CN-1")
+    sender = _report(client, stripe, "tallymark.adjustments.peak", report_time="start")
+    wait_for(
+        lambda: (
+            [amount for (customer, _), amount in stripe[0].sums().items() if customer == "cus_peak"] == [-73]
+        )
+    )
+    assert [one.reference for one in client.adjustments.list("peak", settled=True)] == ["CN-1", sender.id]
+    client.senders.delete(sender.id)

@@ -344,6 +344,7 @@ def events(request: QueryEvents, partition_count: int) -> StoreEvents:
         refused=request.refused,
         end_offset=request.end_offset,
         event_ids=request.event_ids,
+        corrected=request.corrected,
     )
 
 

@@ -1,7 +1,7 @@
 """A query node: it answers questions by asking the stores that have the partitions concerned.
 
-The node keeps caches only: the metrics, and the stores to ask, both followed from the coordinator (`asking`). `plan`
-knows what a question means and how answers merge.
+The node keeps caches only: the metrics, the joins of accounts, and the stores to ask, all followed from the coordinator (`asking`). `plan`
+knows what a question means and how answers merge; `joined_reads` answers for the accounts that joins concern.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from tallymark_protocol.errors import (
     TallymarkError,
     UnavailableError,
 )
+from tallymark_protocol.joins import Joins, is_joinable
 from tallymark_protocol.messages import (
     PROTOCOL_VERSION,
     AlertsResult,
@@ -31,10 +32,12 @@ from tallymark_protocol.messages import (
     EventsPage,
     EventsResult,
     FrameType,
+    JoinsResult,
     Message,
     QueryAccounts,
     QueryAlerts,
     QueryEvents,
+    QueryJoins,
     QueryRealtime,
     QueryResult,
     QuerySums,
@@ -49,10 +52,12 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.schema import MetricRecord
 from tallymark_query import plan
 from tallymark_query.counters import QueryCounters
+from tallymark_query.joined_reads import JoinedReads
 from tallymark_runtime.access import OPEN, Guard
 from tallymark_runtime.asking import Asking
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.coordinator import Coordinator
+from tallymark_runtime.join_records import JoinCatalog
 from tallymark_runtime.metric_catalogs import MetricCatalog, UnitsCatalog
 from tallymark_runtime.transport import FrameServer, HandlerBase, ServerConnection, call_deadline
 
@@ -89,6 +94,7 @@ class QueryService(HandlerBase):
         self._rng = rng
         self._metrics = MetricCatalog(coordinator)
         self._units = UnitsCatalog(coordinator)
+        self._joins = JoinCatalog(coordinator)
         self._asking = Asking(coordinator, config.node_id, rng)
         self._server = FrameServer(self, self._welcome, guard=guard)
         self._passed_on = 0  # questions under way without a task
@@ -97,6 +103,7 @@ class QueryService(HandlerBase):
         """Learn the cluster's state, then listen."""
         await self._metrics.start()
         await self._units.start()
+        await self._joins.start()
         await self._asking.start()
         bound = await self._server.start(self._config.listen)
         self.address = self._config.advertise or bound
@@ -106,6 +113,7 @@ class QueryService(HandlerBase):
         await self._server.close()
         await self._metrics.close()
         await self._units.close()
+        await self._joins.close()
         await self._asking.close()
 
     def _welcome(self) -> Welcome:
@@ -135,7 +143,11 @@ class QueryService(HandlerBase):
         if type(call) is not QueryRealtime or self._passed_on >= PASSED_ON_MAX or _is_customer(connection):
             return super().on_call_now(connection, request_id, call, deadline)
         record = self._metrics.get(call.metric_code)
-        if record is None or record.uid not in self._units.known:
+        if (
+            record is None
+            or record.uid not in self._units.known
+            or call.account_id in self._joins.joins.accounts
+        ):
             return False
         record = self._units.with_units(record)
         try:
@@ -204,61 +216,18 @@ class QueryService(HandlerBase):
         count = self._config.partition_count
         match call:
             case QueryRealtime():
-                while True:
-                    record = await self._metric(call.metric_code)
-                    asked = plan.realtime(call, count)
-                    realtime = await self._asking.ask(asked.partition, asked, RealtimeResult)
-                    if await self._is_same_metric(record, [realtime]):
-                        return plan.realtime_result(asked.partition, record, realtime)
-                    call = _at_leader(call)
+                return await self._realtime(call)
             case QueryTotals():
-                zone = call.zone
-                while True:
-                    record = await self._metric(call.metric_code)
-                    question, period = plan.totals(call, record, self._clock.now_ns(), count)
-                    if not question.buckets:  # an empty period, such as the month to date at its first moment
-                        return plan.totals_result(
-                            question, period, record, TotalsResult([], 0, question.partition)
-                        )
-                    answer = await self._asking.ask(question.partition, question, TotalsResult)
-                    if not await self._is_same_metric(record, [answer]):
-                        call = _at_leader(call)
-                    elif answer.own_period is not None:
-                        call = plan.in_own_period(call, *answer.own_period)
-                    else:
-                        return _cut_by(zone, plan.totals_result(question, period, record, answer))
+                return await self._totals(call)
             case QueryTop():
-                while True:
-                    record = await self._metric(call.metric_code)
-                    questions, period = plan.top(call, record, self._clock.now_ns(), count)
-                    answers = await asyncio.gather(
-                        *(self._asking.ask(q.partition, q, TotalsResult) for q in questions)
-                    )
-                    if await self._is_of_one_state(call, record, answers):
-                        return plan.merge_top(call, period, record, answers)
-                    call = _at_leader(call)
+                return await self._top(call)
             case QuerySums():
-                while True:
-                    record = await self._metric(call.metric_code)
-                    questions, period = plan.sums(call, record, self._clock.now_ns(), count)
-                    if not questions[0].buckets:
-                        return await plan.merge_sums(questions[0], period, record, plan.SummedRows(), [])
-                    summed = plan.SummedRows()
-                    answers = await asyncio.gather(*(self._sums_of(q, summed) for q in questions))
-                    if await self._is_of_one_state(call, record, answers):
-                        merged = await plan.merge_sums(questions[0], period, record, summed, answers)
-                        return _cut_by(call.zone, merged)
-                    call = _at_leader(call)
+                return await self._sums(call)
             case QueryAccounts():
-                while True:
-                    record = await self._metric(call.metric_code)
-                    question, period = plan.accounts(call, record, self._clock.now_ns(), count)
-                    answer = await self._asking.ask(question.partition, question, TotalsResult)
-                    if answer.rows and not answer.is_listed:
-                        raise UnavailableError("a store runs an older release, which can't list accounts")
-                    if await self._is_same_metric(record, [answer]):
-                        return plan.totals_result(question, period, record, answer)
-                    call = _at_leader(call)
+                return await self._accounts(call)
+            case QueryJoins():
+                await self._joins.wait_revision(call.revision)
+                return JoinsResult([])
             case QueryEvents():
                 if call.metric_code is not None:
                     await self._metric(call.metric_code)
@@ -285,6 +254,120 @@ class QueryService(HandlerBase):
                         await self._check_ahead(asked_page)
                 return plan.merge_alerts(call, wanted, pages)
         return await super().on_call(connection, call)
+
+    async def _realtime(self, call: QueryRealtime) -> QueryResult:
+        while True:
+            record = await self._metric(call.metric_code)
+            asked = plan.realtime(call, self._config.partition_count)
+            answer = await self._asking.ask(asked.partition, asked, RealtimeResult)
+            if await self._is_same_metric(record, [answer]):
+                result = plan.realtime_result(asked.partition, record, answer)
+                joined = self._joined(self._joins.joins, record, call.account_id)
+                if joined is None:
+                    return result
+                question = StoreTotals(
+                    asked.partition,
+                    call.metric_code,
+                    call.account_id,
+                    result.buckets,
+                    consistency=call.consistency,
+                )
+                found = await joined.account(question, call.account_id)
+                if found is None:
+                    return result
+                if await self._is_same_metric(record, found.answers):
+                    return found.result(result)
+            call = _at_leader(call)
+
+    async def _totals(self, call: QueryTotals) -> QueryResult:
+        zone = call.zone
+        while True:
+            record = await self._metric(call.metric_code)
+            question, period = plan.totals(call, record, self._clock.now_ns(), self._config.partition_count)
+            if not question.buckets:  # an empty period, such as the month to date at its first moment
+                return plan.totals_result(question, period, record, TotalsResult([], 0, question.partition))
+            answer = await self._asking.ask(question.partition, question, TotalsResult)
+            if not await self._is_same_metric(record, [answer]):
+                call = _at_leader(call)
+                continue
+            if answer.own_period is not None:
+                call = plan.in_own_period(call, *answer.own_period)
+                continue
+            result = _cut_by(zone, plan.totals_result(question, period, record, answer))
+            joins = self._joins.joins
+            joined = None if call.alone else self._joined(joins, record, call.account_id)
+            found = None if joined is None else await joined.account(question, call.account_id, answer)
+            if found is not None:
+                if call.by_part and call.alone is None:
+                    raise InvalidRequestError(
+                        "a join concerns the account, and this client's release knows no joins: update the client",
+                        code=ErrorCode.UNSUPPORTED_VERSION,
+                    )
+                if not await self._is_same_metric(record, found.answers):
+                    call = _at_leader(call)
+                    continue
+                result = found.result(result)
+            is_for_statement = call.by_part and call.consistency is Consistency.QUORUM and not call.alone
+            if not is_for_statement or await self._joins.is_final(joins):
+                return result
+            await _pause("accounts are being joined or separated: call again")
+
+    async def _top(self, call: QueryTop) -> QueryResult:
+        while True:
+            record = await self._metric(call.metric_code)
+            questions, period = plan.top(call, record, self._clock.now_ns(), self._config.partition_count)
+            joined = self._joined(self._joins.joins, record)
+            if joined is None:
+                answers = await asyncio.gather(
+                    *(self._asking.ask(q.partition, q, TotalsResult) for q in questions)
+                )
+            else:
+                answers = await joined.ranking(questions)
+            if await self._is_of_one_state(call, record, answers):
+                return plan.merge_top(call, period, record, answers)
+            call = _at_leader(call)
+
+    async def _sums(self, call: QuerySums) -> QueryResult:
+        while True:
+            record = await self._metric(call.metric_code)
+            questions, period = plan.sums(call, record, self._clock.now_ns(), self._config.partition_count)
+            summed = plan.SummedRows()
+            if not questions[0].buckets:
+                return await plan.merge_sums(questions[0], period, record, summed, [])
+            answers: list[TotalsResult] = []
+            joined = self._joined(self._joins.joins, record)
+            if joined is not None:
+                questions, answers = await joined.sums(questions, summed)
+            answers += await asyncio.gather(*(self._sums_of(q, summed) for q in questions))
+            if await self._is_of_one_state(call, record, answers):
+                return _cut_by(
+                    call.zone, await plan.merge_sums(questions[0], period, record, summed, answers)
+                )
+            call = _at_leader(call)
+
+    async def _accounts(self, call: QueryAccounts) -> QueryResult:
+        while True:
+            record = await self._metric(call.metric_code)
+            question, period = plan.accounts(call, record, self._clock.now_ns(), self._config.partition_count)
+            joins = self._joins.joins
+            joined = None if call.alone else self._joined(joins, record)
+            if joined is None:
+                answers = [await self._asking.ask(question.partition, question, TotalsResult)]
+            else:
+                answers = await joined.page(question)
+            if answers[0].rows and not answers[0].is_listed:
+                raise UnavailableError("a store runs an older release, which can't list accounts")
+            if await self._is_same_metric(record, answers):
+                result = plan.totals_result(question, period, record, answers[0])
+                return msgspec.structs.replace(result, joins=joins.version) if joins.version else result
+            call = _at_leader(call)
+
+    def _joined(self, joins: Joins, record: MetricRecord, account: int | None = None) -> JoinedReads | None:
+        """Return what reads a metric by some joins; None where no join concerns the metric, or the account."""
+        is_concerned = bool(joins.accounts) if account is None else account in joins.accounts
+        if not is_concerned or not is_joinable(record.schema.code):
+            return None
+        return JoinedReads(self._asking, self._config.partition_count, joins, record)
 
     async def _sums_of(self, question: StoreTotals, found: plan.SummedRows) -> TotalsResult:
         """Add the rows of a partition to those of the others, and return the rest of its answer."""
@@ -330,11 +413,9 @@ class QueryService(HandlerBase):
             return False
         if call.consistency is Consistency.STALE or len({one.counting for one in answers} - {0}) < 2:
             return True
-        if call_deadline() - asyncio.get_running_loop().time() < 4 * RETRY_S:
-            raise UnavailableError(
-                f"a load of {call.metric_code!r} counts in some partitions and not yet in others: call again"
-            )
-        await asyncio.sleep(RETRY_S)
+        await _pause(
+            f"a load of {call.metric_code!r} counts in some partitions and not yet in others: call again"
+        )
         return False
 
     async def _is_same_metric(
@@ -352,6 +433,13 @@ class QueryService(HandlerBase):
         if max(uids) <= record.uid:
             await asyncio.sleep(RETRY_S)
         return False
+
+
+async def _pause(why: str) -> None:
+    """Wait before a question is asked again. Raises UnavailableError, with `why`, where the call's time is over."""
+    if call_deadline() - asyncio.get_running_loop().time() < 4 * RETRY_S:
+        raise UnavailableError(why)
+    await asyncio.sleep(RETRY_S)
 
 
 def _is_customer(connection: ServerConnection) -> bool:

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+import importlib
+from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tallymark_runtime import reserved_disk
 from tallymark_runtime.cluster_records import Node
+from tallymark_runtime.erasures import ErasureCatalog
 from tallymark_runtime.lease import LeaseKeeper, LeaseThread
 from tallymark_runtime.zone_data import ZoneKeeper
 from tallymark_store import memory_budget
+from tallymark_store.archive.archiving import Archiving
 from tallymark_store.calls.dispatch import Calls
 from tallymark_store.calls.entitlements import EntitlementCalls
+from tallymark_store.calls.erasures import ErasureCalls
 from tallymark_store.calls.names import NameCalls
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.calls.reads import ReadCalls
@@ -22,6 +26,7 @@ from tallymark_store.checkpoints.checkpointer import Checkpointer
 from tallymark_store.checkpoints.id_budget import IdBudget
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.pins import Pins
+from tallymark_store.checkpoints.purging import Purger
 from tallymark_store.checkpoints.spilling import Spilling
 from tallymark_store.config import StoreConfig, replica_config
 from tallymark_store.copies.backups import Backups
@@ -29,6 +34,8 @@ from tallymark_store.copies.hosting import Copies
 from tallymark_store.copies.loans import Loans
 from tallymark_store.copies.placement import Placement
 from tallymark_store.copies.snapshots import Snapshots
+from tallymark_store.correcting.calls import CorrectionCalls
+from tallymark_store.correcting.work import Tools
 from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.store import Definitions, Store, StoreData
 from tallymark_store.fold.rules import NEVER
@@ -54,7 +61,7 @@ class StoreParts(NamedTuple):
     coordination: Coordination
     lease: LeaseKeeper
     leased_keys: LeasedKeys
-    archiver: Archiver | None  # None: there is no archive
+    archiving: Archiving
     home_threads: (
         OwnThreads | None
     )  # wait for the archive's home; None: there is no home, or a port has its threads
@@ -66,7 +73,20 @@ class StoreParts(NamedTuple):
     backups: Backups
     spilling: Spilling
     checkpointer: Checkpointer
+    purger: Purger
     calls: Calls
+
+    @property
+    def archiver(self) -> Archiver | None:
+        """The archiver; None while there is no archive."""
+        return self.archiving.archiver
+
+
+class Erasures(NamedTuple):
+    """The erasures that the coordinator has."""
+
+    catalog: ErasureCatalog
+    requested: dict[int, list[int]]  # their accounts by partition, in the order in which they came
 
 
 def compose(
@@ -74,9 +94,11 @@ def compose(
     ports: Ports,
     opened: Opened,
     definitions: Definitions,
+    erasures: Erasures,
     *,
     address: str,
     failed: asyncio.Event,
+    spawn: Callable[[Coroutine[Any, Any, None]], object],
 ) -> StoreParts:
     """Make the parts of a store. Nothing of it runs yet.
 
@@ -85,8 +107,10 @@ def compose(
         ports: the surroundings.
         opened: the data directory.
         definitions: the metrics and features.
+        erasures: those that the coordinator has, now and later.
         address: "host:port" by which others reach this store.
         failed: set when the log has failed.
+        spawn: runs a coroutine until the store stops.
     """
     clock, offload, identity, recovered = ports.clock, ports.offload, opened.identity, opened.recovered
     partition_count = opened.cluster.partition_count
@@ -128,6 +152,8 @@ def compose(
             knows_sources_first=True,
             knows_prices=True,
             knows_plans=True,
+            knows_erasures=True,
+            knows_joins=True,
         ),
         sources=definitions.sources,
         lease=lease,
@@ -135,16 +161,29 @@ def compose(
         news=news,
     )
     home_threads = None
-    if config.archive and config.archive_url and ports.aside is None:
+    if config.archive_url and ports.aside is None:
         home_threads = OwnThreads(_HOME_THREADS, "archive-home")
-    archiver = _make_archiver(config, ports, opened, store, home_threads) if config.archive else None
-    loans = Loans(store, manifests, pins, clock, archiver=archiver, offload=offload)
+    # Since its first erasure a store has archived, whatever the setting says, and its log lacks the archived events.
+    has_erased = bool(erasures.requested) or any(one.fold.erased.end for one in recovered.partitions.values())
+    archiving = Archiving(drops_log=config.recycle or has_erased)
+    if config.archive or has_erased:
+        archiving.archiver = _make_archiver(config, ports, opened, store, home_threads)
+
+    async def make_archiver() -> Archiver:
+        await offload(importlib.import_module, "tallymark_store.archive.archiver")  # takes long
+        return _make_archiver(config, ports, opened, store, home_threads)
+
+    def run_archiver(archiver: Archiver) -> None:
+        for work in (archiver.archives.open_all(), *_work_of(archiver)):
+            spawn(work)
+
+    loans = Loans(store, manifests, pins, clock, archiving=archiving, offload=offload)
     snapshots = Snapshots(
         store,
         manifests,
         loans,
         clock,
-        archiver=archiver,
+        archiving=archiving,
         config=replica_config(config),
         salt=opened.salt,
         dedup_window_ns=opened.cluster.dedup_window_ns,
@@ -160,7 +199,7 @@ def compose(
         new_copy_id=ports.new_id,
         report=ports.report,
     )
-    backups = Backups(store, opened.disk, loans, archiver=archiver, new_token=ports.new_id, offload=offload)
+    backups = Backups(store, opened.disk, loans, archiving=archiving, new_token=ports.new_id, offload=offload)
     spilling = Spilling(
         store.partitions,
         checkpoints,
@@ -183,9 +222,20 @@ def compose(
         interval_s=config.checkpoint_interval_s,
         events_max=config.checkpoint_events,
         id_budget=IdBudget(id_bytes),
-        recycle=config.recycle,
-        archiver=archiver,
+        archiving=archiving,
         expire=loans.expire,
+        offload=offload,
+    )
+    purger = Purger(
+        store,
+        erasures.requested,
+        archiving,
+        checkpointer,
+        manifests,
+        make_archiver=make_archiver,
+        run_archiver=run_archiver,
+        is_receiving=snapshots.is_receiving,
+        report=ports.report,
         offload=offload,
     )
     read_threads = None if ports.aside is not None else OwnThreads(_READ_THREADS, "reads")
@@ -193,7 +243,7 @@ def compose(
         store,
         definitions.metrics,
         clock,
-        archiver=archiver,
+        archiving=archiving,
         offload=offload,
         aside=read_threads or ports.aside or offload,
     )
@@ -203,7 +253,7 @@ def compose(
         coordination=coordination,
         lease=lease,
         leased_keys=leased_keys,
-        archiver=archiver,
+        archiving=archiving,
         home_threads=home_threads,
         read_threads=read_threads,
         manifests=manifests,
@@ -219,6 +269,7 @@ def compose(
         backups=backups,
         spilling=spilling,
         checkpointer=checkpointer,
+        purger=purger,
         calls=Calls(
             store,
             ReadCalls(store, reads, definitions.metrics, clock, lease),
@@ -234,6 +285,8 @@ def compose(
             definitions.sources,
             EntitlementCalls(store, lease),
             WithdrawalCalls(store, ports.rng),
+            CorrectionCalls(Tools(store, reads, offload, ports.rng), lease),
+            ErasureCalls(store, *erasures, purger, partition_count=partition_count),
         ),
     )
 
@@ -292,8 +345,8 @@ def running_work(
         work.append(parts.spilling.run())
     if opened.histories.waiting:
         work.append(opened.histories.settle(store))
-    if archiver is not None:
-        work.append(archiver.run())
-        if archiver.keeper is not None:
-            work.append(archiver.keeper.run())
-    return work
+    return work if archiver is None else work + _work_of(archiver)
+
+
+def _work_of(archiver: Archiver) -> list[Coroutine[Any, Any, None]]:
+    return [archiver.run(), *([] if archiver.keeper is None else [archiver.keeper.run()])]

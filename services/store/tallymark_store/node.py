@@ -11,11 +11,13 @@ from collections.abc import Hashable
 from typing import Final
 
 from tallymark_protocol.errors import UnavailableError
+from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import Call, Message
 from tallymark_protocol.schema import MetricRecord
+from tallymark_runtime.erasures import Erasure, ErasureCatalog
 from tallymark_runtime.metric_catalogs import FeatureCatalog, MetricCatalog, SourceCatalog
 from tallymark_store import memory_budget
-from tallymark_store.composition import StoreParts, compose, running_work
+from tallymark_store.composition import Erasures, StoreParts, compose, running_work
 from tallymark_store.config import StoreConfig
 from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.second_metrics import SecondMetrics
@@ -43,6 +45,9 @@ class StoreNode:
         self.catalog = MetricCatalog(ports.coordinator, self._on_metric_change)
         self.sources = SourceCatalog(ports.coordinator, self._on_sources)
         self.features = FeatureCatalog(ports.coordinator, self._on_features)
+        self._erasures = Erasures(ErasureCatalog(ports.coordinator, self._on_erasure), {})
+        self._erased: set[int] = set()  # the accounts of `_erasures`
+        self._has_erasure = asyncio.Event()
         self._second_metrics = SecondMetrics()
         self.parts: StoreParts | None = None
         self._config = config
@@ -63,6 +68,25 @@ class StoreNode:
         ):  # a leader writes what is known into its partitions when it begins to serve
             self.parts.store.on_features()
 
+    def _on_erasure(self, account: int, _: Erasure) -> None:
+        assert self._opened is not None, "erasures are followed once the number of partitions is known"
+        if account not in self._erased:
+            self._erased.add(account)
+            number = partition_of(account, self._opened.cluster.partition_count)
+            self._erasures.requested.setdefault(number, []).append(account)
+            self._has_erasure.set()
+
+    async def _erase(self, parts: StoreParts) -> None:
+        """Carry out erasures, from the first one on: a store without any has no work with them."""
+        await self._has_erasure.wait()
+        self._background.spawn(parts.calls.erasures.run())
+        await parts.purger.run()
+
+    @property
+    def erasures(self) -> ErasureCatalog:
+        """The erasures that the coordinator has."""
+        return self._erasures.catalog
+
     # ------------------------------------------------------------ start and end
 
     async def start(self, address: str) -> None:
@@ -81,9 +105,20 @@ class StoreNode:
                 "archive_url is set, but archiving is off: nothing goes there, and nothing is read from there"
             )
         opened = self._opened = await open_data(config, ports)
-        await asyncio.gather(self.catalog.start(), self.sources.start(), self.features.start())
+        await asyncio.gather(
+            self.catalog.start(), self.sources.start(), self.features.start(), self.erasures.start()
+        )
         definitions = Definitions(self.catalog, self.sources, self.features, self._second_metrics)
-        parts = self.parts = compose(config, ports, opened, definitions, address=address, failed=self.failed)
+        parts = self.parts = compose(
+            config,
+            ports,
+            opened,
+            definitions,
+            self._erasures,
+            address=address,
+            failed=self.failed,
+            spawn=self._background.spawn,
+        )
         parts.copies.adopt(opened.foundings, opened.outdated)
         await check_revision(ports.coordinator, parts.store.partitions.values())
         if parts.archiver is not None:
@@ -95,8 +130,11 @@ class StoreNode:
         await parts.coordination.start()
         for work in running_work(config, ports, opened, parts):
             self._background.spawn(work)
+        self._background.spawn(self._erase(parts))
         if config.replication_factor == 1:
             await self._wait_leading(parts)
+            # A restored server shows no erased account, even for a moment.
+            await parts.calls.erasures.log_due()
         if any(partition.judged.rules.restored_ns >= 0 for partition in parts.store.partitions.values()):
             ports.report(
                 "a restore was not ended: periods that were open at the backup are not sealed. Send again what came after the "
@@ -151,6 +189,7 @@ class StoreNode:
         await self.catalog.close()
         await self.sources.close()
         await self.features.close()
+        await self.erasures.close()
         if parts is not None:
             await parts.coordination.close()
             await parts.leased_keys.close()

@@ -199,6 +199,8 @@ class StoredEvent(msgspec.Struct, frozen=True, kw_only=True):
     partition: int
     offset: int
     load: str = ""  # the name of the load that the event belongs to
+    correction: str = ""  # the name of a correction that has taken the event out of the totals
+    replaced_by: int = -1  # the offset of the event that this correction has stored in its place
 
     @property
     def timestamp(self) -> dt.datetime:
@@ -402,6 +404,8 @@ def stored_event_of(record: EventRecord) -> StoredEvent:
         stored_at_ns=record.append_time_ns,
         operation_type=OperationType(record.operation),
         load=record.load,
+        correction=record.correction,
+        replaced_by=record.replaced_by,
         properties=record.properties,
         id=None if record.event_id is None else decode_event_id(record.event_id),
         partition=record.partition,

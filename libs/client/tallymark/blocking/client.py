@@ -23,8 +23,10 @@ from tallymark.blocking.alerts import BlockingAlerts
 from tallymark.blocking.deriving import BlockingCalls, blocking, iterating, like
 from tallymark.blocking.parts import (
     Accounts,
+    Adjustments,
     BlockingKeys,
     BlockingLoads,
+    Corrections,
     Features,
     Metrics,
     Senders,
@@ -81,6 +83,8 @@ class Client(BlockingCalls):
         self.metrics = Metrics(self, self._async.metrics)
         self.features = Features(self, self._async.features)
         self.loads = BlockingLoads(self, self._async.loads)
+        self.corrections = Corrections(self, self._async.corrections)
+        self.adjustments = Adjustments(self, self._async.adjustments)
         self.alerts = BlockingAlerts(self, self._async.alerts)
         self.webhooks = Webhooks(self, self._async.webhooks)
         self.senders = Senders(self, self._async.senders)

@@ -13,6 +13,8 @@ from tallymark.cluster.loads import AsyncLoads
 from tallymark.cluster.metrics import AsyncMetrics
 from tallymark.cluster.senders import AsyncSenders
 from tallymark.cluster.webhooks import AsyncWebhooks
+from tallymark.history.adjustments import AsyncAdjustments
+from tallymark.history.named_corrections import AsyncCorrections
 
 T = TypeVar("T")
 
@@ -59,6 +61,12 @@ class Accounts(Part):
     list = iterating(AsyncAccounts.list)
     page = blocking(AsyncAccounts.page)
     forget = blocking(AsyncAccounts.forget)
+    erase = blocking(AsyncAccounts.erase)
+    erasure = blocking(AsyncAccounts.erasure)
+    erasures = blocking(AsyncAccounts.erasures)
+    join = blocking(AsyncAccounts.join)
+    separate = blocking(AsyncAccounts.separate)
+    joins = blocking(AsyncAccounts.joins)
     set_billing = blocking(AsyncAccounts.set_billing)
     billing = blocking(AsyncAccounts.billing)
 
@@ -79,6 +87,23 @@ class BlockingLoads(Part):
     @like(AsyncLoads.new_mark)
     def new_mark(self) -> str:
         return self._begin(AsyncLoads.new_mark)
+
+
+class Corrections(Part):
+    """The corrections of metrics: `client.corrections` of a `Client`. `AsyncCorrections` says what corrections are."""
+
+    preview = blocking(AsyncCorrections.preview)
+    apply = blocking(AsyncCorrections.apply)
+    revert = blocking(AsyncCorrections.revert)
+    get = blocking(AsyncCorrections.get)
+    list = blocking(AsyncCorrections.list)
+
+
+class Adjustments(Part):
+    """The changes of sealed totals: `client.adjustments` of a `Client`."""
+
+    list = blocking(AsyncAdjustments.list)
+    settle = blocking(AsyncAdjustments.settle)
 
 
 class Webhooks(Part):

@@ -9,6 +9,8 @@ from typing import Any, Final
 import msgspec
 
 from tallymark.answers.books import Billing, billing_of
+from tallymark.cluster.erasures import AsyncErasureCalls
+from tallymark.cluster.joins import AsyncJoinCalls
 from tallymark.connections.account_numbers import Account, explained
 from tallymark.connections.calling import AsyncCalls
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
@@ -34,7 +36,7 @@ class NamedAccount(msgspec.Struct, frozen=True, kw_only=True):
     account_id: int  # the number under which the account's usage lies
 
 
-class AsyncAccounts:
+class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
     """The accounts: `client.accounts`. An account with a name is listed from its first event on.
 
     Every call takes `timeout`, in seconds, and raises `UnavailableError` if the service couldn't answer within it.
@@ -111,7 +113,7 @@ class AsyncAccounts:
         """Forget a name, and return the account that had it. Its usage stays under its number.
 
         The name is gone from the service's answers at once; and from logs, checkpoints and backups as these are replaced.
-        If events of the name come again, the account gets its number back.
+        If events of the name come again, the account gets its number back. `erase` removes more, and for good.
 
         Raises:
             NotFoundError: no account has this name.

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
+from tallymark.answers.results import StoredEvent
+from tallymark.cluster.erasures import unless_erased
 from tallymark.reading.querying import AsyncQueryCalls
 from tallymark_protocol.errors import InvalidRequestError, NotAllowedError, NotFoundError
 from tallymark_protocol.model import MetricSchema
@@ -31,9 +34,11 @@ async def check_decimals(
         return
     try:
         for row in await client.top_accounts(before.code, ALL_TIME, limit=_ACCOUNTS, timeout=timeout):
-            page = await client.page_of_events(
-                row.account_id, 0, TIME_END_NS, metric_code=before.code, limit=_EVENTS, timeout=timeout
-            )
+            page: Iterable[StoredEvent] = ()
+            with unless_erased():
+                page = await client.page_of_events(
+                    row.account_id, 0, TIME_END_NS, metric_code=before.code, limit=_EVENTS, timeout=timeout
+                )
             for event in page:
                 if _is_of_file(event.id):
                     raise InvalidRequestError(

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from tallymark.answers.results import StoredEvent
+from tallymark.cluster.erasures import unless_erased
 from tallymark.reading.querying import AsyncQueryCalls
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.periods import ALL_TIME
@@ -70,11 +71,15 @@ async def repeats(
                 if not cursor:
                     return
 
+    async def look_unless_erased(account: int) -> None:
+        with unless_erased():
+            await look(account)
+
     accounts = [row.account_id async for row in client.list_totals(code, ALL_TIME, timeout=timeout)]
     try:
         async with asyncio.TaskGroup() as group:  # the first call that fails ends the others
             for account in accounts:
-                group.create_task(look(account))
+                group.create_task(look_unless_erased(account))
     except ExceptionGroup as raised:
         raise raised.exceptions[0] from None
     events = [event for some in found for event in some]

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from numbers import Real
 from typing import Any, Final, Protocol
 
 from tallymark.connections.account_numbers import Account, NameBook
 from tallymark.connections.gateways import Gateways, backoff_seconds
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError, UnavailableError
-from tallymark_protocol.identifiers import check_account_id
+from tallymark_protocol.identifiers import check_account_id, partition_of
 from tallymark_protocol.messages import Message
 
 TIMEOUT_SECONDS_MAX: Final = 86_400.0
@@ -110,6 +110,14 @@ class AsyncCalls:
         if not isinstance(account, str):
             return check_account_id(account)
         return await self.account_number(account, timeout=timeout)
+
+    async def _partitions(self, account: int | None, timeout: float | None) -> Sequence[int]:
+        """Return the partition of an account; for None, all partitions."""
+        await self._gateways.wait_up(self._deadline(timeout))
+        topology = self._gateways.topology
+        assert topology is not None, "a gateway has answered"
+        count = topology.partition_count
+        return range(count) if account is None else [partition_of(account, count)]
 
     async def _registered(self, names: Collection[str], timeout: float | None) -> dict[str, int]:
         """Register names of accounts, and return their numbers."""

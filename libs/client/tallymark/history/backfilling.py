@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from tallymark.answers.results import StoredEvent
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
+from tallymark.cluster.erasures import unless_erased
 from tallymark.cluster.metrics import Backfilled
 from tallymark.history.corrections import may_be_twin, voided
 from tallymark_protocol.errors import (
@@ -54,32 +55,39 @@ async def backfill(client: AsyncClusterCalls, metric_code: str, *, timeout: floa
     load = await client.loads.begin(metric_code, name, timeout=timeout)
     events = accounts = 0
     async for account in _accounts(client, counted, timeout):
-        batch: list[Event] = []
-        found = client.list_events(
-            account, 0, TIME_END_NS, metric_code=counted, page_size=_PAGE, timeout=timeout
-        )
-        before = events
-        voids = {
-            (one.event.partition, one.event.offset)
-            async for one in voided(client, account, counted, 0, TIME_END_NS, timeout=timeout)
-        }
-        own = client.list_events(
-            account, 0, TIME_END_NS, metric_code=metric_code, page_size=_PAGE, timeout=timeout
-        )
-        counted_here = _Counted(own, is_count=not schema.aggregation.has_values)
-        async for event in found:
-            if event.offset >= begins.source_offsets[event.partition]:
-                break
-            if event.load or (event.partition, event.offset) in voids:
-                continue
-            if event.offset >= begins.offsets[event.partition] and await counted_here.has(event):
-                continue
-            batch.append(_copy(event, load.code))
-            if len(batch) == _PAGE:
-                events += await _send(client, batch, timeout, is_again=is_again)
-                batch = []
-        events += await _send(client, batch, timeout, is_again=is_again)
-        accounts += events > before
+        with unless_erased():  # an erased account has no events to copy, and takes none
+            batch: list[Event] = []
+            found = client.list_events(
+                account, 0, TIME_END_NS, metric_code=counted, page_size=_PAGE, timeout=timeout
+            )
+            before = events
+            voids = {
+                (one.event.partition, one.event.offset)
+                async for one in voided(client, account, counted, 0, TIME_END_NS, timeout=timeout)
+            }
+            own = client.list_events(
+                account,
+                0,
+                TIME_END_NS,
+                metric_code=metric_code,
+                page_size=_PAGE,
+                corrected=True,
+                timeout=timeout,
+            )
+            counted_here = _Counted(own, is_count=not schema.aggregation.has_values)
+            async for event in found:
+                if event.offset >= begins.source_offsets[event.partition]:
+                    break
+                if event.load or (event.partition, event.offset) in voids:
+                    continue
+                if event.offset >= begins.offsets[event.partition] and await counted_here.has(event):
+                    continue
+                batch.append(_copy(event, load.code))
+                if len(batch) == _PAGE:
+                    events += await _send(client, batch, timeout, is_again=is_again)
+                    batch = []
+            events += await _send(client, batch, timeout, is_again=is_again)
+            accounts += events > before
     again = await _begins(client, metric_code, counted, timeout=timeout)
     if again.source_revision != begins.source_revision:
         raise _changed(metric_code)
@@ -116,8 +124,8 @@ def _changed(metric_code: str) -> UnavailableError:
 
 async def _accounts(client: AsyncClusterCalls, code: str, timeout: float | None) -> AsyncIterator[int]:
     """Iterate over the accounts of a metric, whichever of its loads count meanwhile."""
-    async for page, _ in client._pages_of_totals(code, ALL_TIME, timeout=timeout):
-        for row in page:
+    async for page in client._pages_of_totals(code, ALL_TIME, timeout=timeout, alone=True):
+        for row in page.totals:
             yield row.account_id
 
 

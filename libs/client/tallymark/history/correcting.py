@@ -39,7 +39,7 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
 
         Args:
             account_id: the account, by number or by name.
-            metric_code: a metric that counts or sums.
+            metric_code: the metric. One that is no count and no sum is counted again, by a correction that is named after the event's place.
             id: the event's id; or
             place: its partition and offset, as in `StoredEvent`.
             reason: why, for those who read the account's history.
@@ -94,7 +94,7 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         timeout: float | None = None,
     ) -> AsyncIterator[Voided]:
         """Return an account's voided events timed in `[start, end)`, with the reasons."""
-        return corrections.voided(self, account_id, metric_code, start, end, timeout=timeout)
+        return corrections.all_voided(self, account_id, metric_code, start, end, timeout=timeout)
 
     def list_billed(
         self,

@@ -20,8 +20,12 @@ from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.connections.account_numbers import Account
 from tallymark.history.explanations import by_part, kind_of
 from tallymark.history.finding import find
+from tallymark.history.named_corrections import whole_value
+from tallymark.history.single_corrections import correct, taken_out
 from tallymark_protocol import limits
+from tallymark_protocol.correction_terms import check_reason, sealed_error
 from tallymark_protocol.errors import (
+    ErrorCode,
     InvalidRequestError,
     NotAllowedError,
     NotFoundError,
@@ -31,6 +35,7 @@ from tallymark_protocol.errors import (
 from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.instants import instant_of_argument
 from tallymark_protocol.messages import (
+    Amendment,
     GroupValue,
     LoadList,
     LoadsResult,
@@ -64,6 +69,8 @@ class Voided(msgspec.Struct, frozen=True, kw_only=True):
     is_new: bool = False  # whether this call has voided it; False: an earlier one had
     # Metrics that count the event among those from before their creation: `backfill` leaves it out there.
     counted_before: list[str] = []
+    # Second metrics that keep the event: they have to be counted again, and their raw events are gone, or the key doesn't cover them.
+    kept_by: list[str] = []
 
 
 async def void(
@@ -85,11 +92,29 @@ async def void(
             if after is None and id is not None:
                 after = await _after_void(client, first, timeout=timeout)
                 first = after or first
-            if after is None:
-                return found.known
+            if after is None:  # the call that has voided the event may have been cut off
+                kept_by = await _void_recounted(
+                    client, event, found.recounted, found.known.reason, timeout=timeout
+                )
+                return msgspec.structs.replace(found.known, kept_by=kept_by)
             event = after
-        if await _store(client, found.events, timeout=timeout):
-            return Voided(event=event, reason=reason, is_new=True, counted_before=found.counted_before)
+        if not found.events:
+            effect = await correct(client, event, None, reason, timeout)
+            # Another correction may have stored an event in its place meanwhile.
+            if (
+                effect
+                and (await _as_now(client, event, is_by_id=id is not None, timeout=timeout)).offset
+                == event.offset
+            ):
+                return Voided(
+                    event=event,
+                    reason=effect.terms.reason,
+                    is_new=effect.is_new,
+                    counted_before=effect.uncorrected,
+                )
+        elif done := await _store(client, event, found, found.events, reason, timeout=timeout):
+            return done
+        event = await _as_now(client, event, is_by_id=id is not None, timeout=timeout)
     raise _contended(event)
 
 
@@ -122,10 +147,22 @@ async def amend(
             value=event.value if value is None else value,
             timestamp=event.timestamp_ns if time is None else instant_of_argument(time),
             properties={key: text for key, text in right.items() if text is not None},
+            operation_type=event.operation_type,
             id=id_of_amended(event.partition, event.offset),
         )
         if found.known is not None:
+            await _void_recounted(client, event, found.recounted, found.known.reason, timeout=timeout)
             return await _amended_before(client, event, amended, found.known, timeout=timeout)
+        if event.correction:
+            raise InvalidRequestError(
+                f"the correction {event.correction!r} has taken the event at {event.partition}:{event.offset} out: amend the event in its place, "
+                "or send a new event"
+            )
+        if not found.events:
+            if done := await _amend_by_correction(client, event, amended, reason, timeout=timeout):
+                return done
+            event = await _as_now(client, event, is_by_id=id is not None, timeout=timeout)
+            continue
         # A void at the same time has other copies under these ids: the leader stores its events or these.
         copies = [
             msgspec.structs.replace(copy, properties={**(copy.properties or {}), AMENDED: "yes"})
@@ -138,18 +175,86 @@ async def amend(
             for twin in found.twins
             if not await _counts_for(client, metric_code, twin.metric_code, timeout=timeout)
         ]
-        if await _store(client, [amended, *copies, *beside], timeout=timeout):
-            return Voided(event=event, reason=reason, is_new=True, counted_before=found.counted_before)
+        if done := await _store(client, event, found, [amended, *copies, *beside], reason, timeout=timeout):
+            return done
+        event = await _as_now(client, event, is_by_id=id is not None, timeout=timeout)
     raise _contended(event)
 
 
-async def _store(client: AsyncClusterCalls, events: list[Event], *, timeout: float | None) -> bool:
-    """Store the events of a correction; return whether they are new. Otherwise another call has corrected the event meanwhile."""
+async def _store(
+    client: AsyncClusterCalls,
+    event: StoredEvent,
+    found: _Copies,
+    events: list[Event],
+    reason: str,
+    *,
+    timeout: float | None,
+) -> Voided | None:
+    """Store the events that void or amend an event; None where another call has corrected it meanwhile."""
     receipt = await client._store_together(events, timeout)
     for refused in receipt.rejected:
         if refused.reason is not Reason.REFUSED_TOGETHER:
             raise refusal(refused.reason, refused.message)
-    return receipt.n_stored > 0
+    if not receipt.n_stored:
+        return None
+    kept_by = await _void_recounted(client, event, found.recounted, reason, timeout=timeout)
+    return Voided(
+        event=event, reason=reason, is_new=True, counted_before=found.counted_before, kept_by=kept_by
+    )
+
+
+async def _void_recounted(
+    client: AsyncClusterCalls, event: StoredEvent, codes: Sequence[str], reason: str, *, timeout: float | None
+) -> list[str]:
+    """Have corrections take a voided event out of second metrics. Return the metrics that keep it."""
+    kept_by = []
+    for code in codes:
+        try:
+            if (twin := await _twin(client, event, code, timeout=timeout)) is not None:
+                await correct(client, twin, None, reason, timeout)
+        except (InvalidRequestError, NotAllowedError):
+            kept_by.append(code)
+    return kept_by
+
+
+async def _as_now(
+    client: AsyncClusterCalls, event: StoredEvent, *, is_by_id: bool, timeout: float | None
+) -> StoredEvent:
+    """Return an event with the correction that has taken it out meanwhile; for an id, the event in its place."""
+    offset = event.offset
+    while True:
+        event = await find(
+            client,
+            event.account_id,
+            event.metric_code,
+            id=None,
+            place=(event.partition, offset),
+            timeout=timeout,
+        )
+        if not is_by_id or (offset := event.replaced_by) < 0:
+            return event
+
+
+async def _amend_by_correction(
+    client: AsyncClusterCalls, event: StoredEvent, amended: Event, reason: str, *, timeout: float | None
+) -> Voided | None:
+    if _says(amended) == _says(event):  # a repeated call finds the event that the first call has stored
+        return Voided(event=event, reason=reason)
+    right = dict.fromkeys(event.properties) | amended.properties
+    amendment = Amendment(
+        None if amended.value == event.value else whole_value(amended.value),
+        None,
+        None if amended.timestamp == event.timestamp_ns else whole_value(amended.timestamp),
+        {key: text for key, text in right.items() if text != event.properties.get(key)},
+    )
+    effect = await correct(client, event, amendment, reason, timeout)
+    return (
+        None
+        if effect is None
+        else Voided(
+            event=event, reason=effect.terms.reason, is_new=effect.is_new, counted_before=effect.uncorrected
+        )
+    )
 
 
 async def _amended_before(
@@ -218,32 +323,44 @@ class _Copies(NamedTuple):
     """What voids an event."""
 
     known: Voided | None  # how it was voided before
-    events: list[Event]  # one for the event's metric, and one for each that counts its events as well
+    # One for the event's metric, and one for each that counts its events as well; none where a correction has to do it.
+    events: list[Event]
     counted_before: list[str]
     twins: list[StoredEvent]  # the events of other metrics that are voided with it
+    recounted: Sequence[str] = ()  # second metrics whose event a correction has to take out
 
 
 async def _copies(
     client: AsyncClusterCalls, event: StoredEvent, reason: str, *, timeout: float | None
 ) -> _Copies:
     """Return the copies that void an event, also where it counts for other metrics."""
-    opened: LoadsResult = await client._call(VoidsOpen(event.metric_code), LoadsResult, timeout)
+    check_reason(reason)
+    try:
+        opened: LoadsResult = await client._call(VoidsOpen(event.metric_code), LoadsResult, timeout)
+    except InvalidRequestError as error:
+        if error.code != ErrorCode.INVALID_SCHEMA:
+            raise
+        return _Copies(None, [], [], [])  # nothing can be subtracted from the metric
     own, *others = opened.loads
     known = await _void_of(client, event, own.code, timeout=timeout)
     if known is not None:
-        return _Copies(known, [], [], [])
-    undeclared = await _undeclared(client, event, timeout=timeout)
+        return _Copies(known, [], [], [], opened.recounted)
+    if event.correction:
+        return _Copies(None, [], [], [])
+    undeclared, recounted = await _undeclared(client, event, timeout=timeout), list(opened.recounted)
     events, before, twins = [copy_of(event, own.code, reason, undeclared)], [], []
     for other in others:
         twin = await _twin(client, event, other.metric_code, timeout=timeout)
         if twin is None:
             if await _counts_for(client, event.metric_code, other.metric_code, timeout=timeout):
                 before.append(other.metric_code)
+        elif twin.correction:
+            recounted.append(other.metric_code)
         elif await _void_of(client, twin, other.code, timeout=timeout) is None:
             undeclared = await _undeclared(client, twin, timeout=timeout)
             events.append(copy_of(twin, other.code, reason, undeclared))
             twins.append(twin)
-    return _Copies(None, events, before, twins)
+    return _Copies(None, events, before, twins, recounted)
 
 
 async def _counts_for(client: AsyncClusterCalls, code: str, second: str, *, timeout: float | None) -> bool:
@@ -262,7 +379,9 @@ async def _twin(
 
     async def equal_events(code: str) -> list[StoredEvent]:
         at = event.timestamp_ns
-        found = client.list_events(event.account_id, at, at + 1, metric_code=code, timeout=timeout)
+        found = client.list_events(
+            event.account_id, at, at + 1, metric_code=code, corrected=True, timeout=timeout
+        )
         equal = [
             one
             async for one in found
@@ -333,7 +452,7 @@ async def voided(
     *,
     timeout: float | None,
 ) -> AsyncIterator[Voided]:
-    """Iterate over an account's voided events; see `AsyncClient.list_voided`."""
+    """Iterate over an account's events that copies have voided."""
     try:
         codes = await _parts_with_voids(client, metric_code, timeout)
     except NotAllowedError:  # a key that is bound to accounts sees no loads
@@ -345,6 +464,25 @@ async def voided(
     for code in codes:
         async for one in _voided_in(client, asked, code, timeout=timeout):
             yield one
+
+
+async def all_voided(
+    client: AsyncClusterCalls,
+    account: Account,
+    metric_code: str,
+    start: Any,
+    end: Any,
+    *,
+    timeout: float | None,
+) -> AsyncIterator[Voided]:
+    """Iterate over `voided`, and then over the events that corrections have taken out."""
+    async for one in voided(client, account, metric_code, start, end, timeout=timeout):
+        yield one
+    bounds = instant_of_argument(start), instant_of_argument(end)
+    async for event, reason in taken_out(
+        client, QueryEvents(await client._number_of(account, timeout), *bounds, metric_code), timeout
+    ):
+        yield Voided(event=event, reason=reason)
 
 
 async def voided_among(
@@ -359,7 +497,7 @@ async def voided_among(
     for event in events:
         if not event.load:
             times.setdefault(event.metric_code, []).append(event.timestamp_ns)
-    found = set()
+    found = {(event.partition, event.offset) for event in events if event.correction}
     for code, at in times.items():
         with suppress(NotFoundError, NotAllowedError):  # a deleted metric, or a key that sees events alone
             async for one in voided(client, account, code, min(at), max(at) + 1, timeout=timeout):
@@ -381,8 +519,6 @@ async def _voided_in(
 
 def copy_of(event: StoredEvent, code: str, reason: str, undeclared: Sequence[str] = ()) -> Event:
     """Return the copy that voids an event; `code` is that of the metric for such copies, and `undeclared` as `_undeclared` has it."""
-    if not isinstance(reason, str) or len(reason.encode()) > limits.REASON_BYTES_MAX:
-        raise InvalidRequestError(f"the reason is text of at most {limits.REASON_BYTES_MAX} bytes")
     return Event(
         account_id=event.account_id,
         metric_code=code,
@@ -398,7 +534,7 @@ def copy_of(event: StoredEvent, code: str, reason: str, undeclared: Sequence[str
 def refusal(reason: int, message: str) -> InvalidRequestError:
     """Return the error for a correction that the service refuses."""
     if reason == Reason.PERIOD_SEALED:
-        return InvalidRequestError("the event's billing period is sealed: its totals can't change any more")
+        return sealed_error()
     return InvalidRequestError(message)
 
 

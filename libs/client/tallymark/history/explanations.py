@@ -39,6 +39,7 @@ class Line(msgspec.Struct, frozen=True, kw_only=True):
     kind: str  # "events": what came one by one; "load"; "voided": what was voided, which is subtracted
     load: str  # the load's name
     value: Totals
+    account: str = ""  # the joined account to which the events were sent; "": the account that is explained
 
 
 class Explanation(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,7 +61,7 @@ async def explain(
 ) -> Explanation:
     """Say what a total is made of; see `AsyncClient.explain`."""
     # Events come in meanwhile, so the total is taken from the answer that has the lines.
-    result = await by_part(client, account, metric_code, period, timeout=timeout)
+    result = await by_part(client, account, metric_code, period, alone=False, timeout=timeout)
     asked = QueryEvents(
         await client.account_number(account, timeout=timeout),
         result.start_ns,
@@ -102,16 +103,18 @@ async def by_part(
     period: PeriodLike,
     *,
     group_by: list[str] | None = None,
+    alone: bool = True,
     consistency: str = "leader",
     timeout: float | None,
 ) -> QueryResult:
-    """Return an account's total with a row for each part of the metric."""
+    """Return an account's total with a row for each part of the metric; unless `alone`, also for each joined account."""
     message = await client._totals_message(
         account,
         metric_code,
         period,
         None,
         group_by=group_by or [],
+        alone=alone,
         consistency=consistency,  # type: ignore[arg-type]
         timeout=timeout,
     )
@@ -123,6 +126,8 @@ async def by_part(
 
 def total_of(result: QueryResult) -> Totals:
     """Return the total to which the rows of an answer with a row for each part add up."""
+    if result.total is not None:
+        return totals_of(result.total, result)
     ordered = next(iter(result.ordered.values()), None)
     return totals_of(sum_of_parts(result.rows, ordered), result)
 
@@ -130,11 +135,16 @@ def total_of(result: QueryResult) -> Totals:
 def lines_of(result: QueryResult) -> list[Line]:
     """Return the lines of an answer with a row for each part."""
     lines = [
-        Line(kind=kind_of(row), load=row.load, value=totals_of(row.stats, result))
+        Line(
+            kind=kind_of(row),
+            load=row.load,
+            value=totals_of(row.stats, result),
+            account="" if row.account_id < 0 else row.account or str(row.account_id),
+        )
         for row in result.rows
         if row.stats.count or not (row.load or row.subtracts)
     ]
-    return sorted(lines, key=lambda line: (_KINDS.index(line.kind), line.load))
+    return sorted(lines, key=lambda line: (line.account, _KINDS.index(line.kind), line.load))
 
 
 def kind_of(row: Row) -> str:

@@ -45,7 +45,13 @@ async def find(
         raise InvalidRequestError("name the event by its id, or by its place (partition, offset)")
     number = await client._number_of(account, timeout)
     asked = QueryEvents(
-        number, 0, TIME_END_NS, metric_code, limit=limits.PAGE_EVENTS_MAX, first_offset=first_offset
+        number,
+        0,
+        TIME_END_NS,
+        metric_code,
+        limit=limits.PAGE_EVENTS_MAX,
+        first_offset=first_offset,
+        corrected=True,
     )
     if id is not None:
         found, named = await _by_id(client, asked, id, timeout), f"the id {id!r:.80}"
@@ -53,6 +59,11 @@ async def find(
         found, named = await _by_place(client, asked, place, timeout), f"the place {place!r:.80}"
     if found is None:
         raise NotFoundError(f"{account!r:.80} has no stored event of {metric_code!r} with {named}")
+    # The id stands for the event that a correction has stored in its place.
+    while id is not None and found.replaced_by >= 0:
+        found = await find(
+            client, number, metric_code, id=None, place=(found.partition, found.replaced_by), timeout=timeout
+        )
     if found.load:
         raise InvalidRequestError(f"the event belongs to the load {found.load!r}: replace or revert the load")
     return found

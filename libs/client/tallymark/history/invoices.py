@@ -10,7 +10,7 @@ import msgspec
 
 from tallymark.answers.books import is_unknown_call
 from tallymark.answers.results import AccountTotal, PeriodLike, months_of_argument
-from tallymark.reading.querying import AsyncQueryCalls, loads_changed
+from tallymark.reading.querying import AsyncQueryCalls, joins_changed, loads_changed
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import BillingMonths, MonthRow
 from tallymark_protocol.periods import Period, PeriodSpec
@@ -29,7 +29,7 @@ async def list_billed(
     spec = months_of_argument(period)
     bounds = (await client.query(None, metric_code, spec, timeout=timeout)).period
     months = await _own_months(client, metric_code, spec, timeout)
-    loads = await _loads_counting(client, metric_code, timeout) if months else 0
+    loads, joins = await _counting(client, metric_code, timeout) if months else (0, 0)
     billed = {month.account_id for month in months}
     async for item in client.list_totals(metric_code, bounds, group_by=keys, timeout=timeout):
         if item.account_id not in billed:
@@ -43,8 +43,12 @@ async def list_billed(
         for items in await asyncio.gather(*asked):
             for item in items:
                 yield item
-    if loads and await _loads_counting(client, metric_code, timeout) != loads:
-        raise loads_changed(metric_code)
+    if billed:
+        loads_now, joins_now = await _counting(client, metric_code, timeout)
+        if loads and loads_now != loads:
+            raise loads_changed(metric_code)
+        if joins_now != joins:
+            raise joins_changed()
 
 
 async def _own_months(
@@ -62,12 +66,14 @@ async def _own_months(
         raise
 
 
-async def _loads_counting(client: AsyncQueryCalls, metric_code: str, timeout: float | None) -> int:
-    """Return a number that stands for the loads that count; 0 where the metric has no event."""
-    async for _, counting in client._pages_of_totals(metric_code, Period(0, 1), timeout=timeout):
-        if counting:
-            return counting
-    return 0
+async def _counting(client: AsyncQueryCalls, metric_code: str, timeout: float | None) -> tuple[int, int]:
+    """Return a number that stands for the loads that count, 0 where the metric has no event, and one for the joins."""
+    joins = 0
+    async for page in client._pages_of_totals(metric_code, Period(0, 1), timeout=timeout, alone=True):
+        if page.counting:
+            return page.counting, page.joins
+        joins = page.joins
+    return 0, joins
 
 
 async def _totals_in(

@@ -81,7 +81,7 @@ async def make(
     # The answer has everything up to a record that is committed now. A second answer could come from a copy that is behind, so the
     # total, the lines and the proof that the period is sealed are taken from this answer.
     answer = await by_part(
-        client, number, metric_code, period, group_by=keys, consistency="quorum", timeout=timeout
+        client, number, metric_code, period, group_by=keys, alone=False, consistency="quorum", timeout=timeout
     )
     await _check_sealed(client, schema, answer, timeout=timeout)
     stored = msgspec.structs.replace(answer, decimals=None)  # values as they are stored, not units
@@ -100,6 +100,11 @@ async def make(
         "total": _text(total.total),
         "lines": _lines(schema, stored),
     }
+    if answer.shares is not None:
+        document["accounts"] = {
+            str(one): [[rfc3339(start), rfc3339(end)] for start, end in ranges]
+            for one, ranges in answer.shares.items()
+        }
     if schema.aggregation.needs_order:  # whoever counts again needs it, too
         document["ordered"] = {
             str(partition): [str(offset), str(since)] for partition, (offset, since) in answer.ordered.items()
@@ -133,7 +138,8 @@ async def verify(client: AsyncClusterCalls, statement: Statement, *, timeout: fl
         now = await make(client, int(found["account_id"]), found["metric"], period, timeout=timeout)
     except NotFoundError:
         return ["metric"]
-    return [key for key in now.document if key not in _NOT_COMPARED and now.document[key] != found.get(key)]
+    keys = dict.fromkeys([*now.document, "accounts"])
+    return [key for key in keys if key not in _NOT_COMPARED and now.document.get(key) != found.get(key)]
 
 
 async def _check_sealed(
@@ -189,6 +195,8 @@ def _lines(schema: MetricSchema, result: QueryResult) -> list[dict[str, Any]]:
         ranges = _ranges(row.spans, Period(result.start_ns, result.end_ns))
         if ranges:
             line["counts_in"] = ranges
+        if row.account_id >= 0:
+            line["account_id"] = str(row.account_id)
         lines.append(line)
     return sorted(lines, key=_canonical)
 

@@ -23,6 +23,7 @@ from tallymark.answers.failures import IngestError
 from tallymark.answers.results import PeriodLike, months_of_argument
 from tallymark.connections.account_numbers import Account
 from tallymark.events.sender import Flight, hold_chunks
+from tallymark.limits.joined_months import joined_months
 from tallymark.limits.reservations import SECONDS as RESERVED_SECONDS
 from tallymark.limits.reservations import (
     Aggregations,
@@ -389,11 +390,15 @@ class AsyncLimitCalls(AsyncQueryCalls):
     async def list_feature_usage(
         self, feature: str, period: PeriodLike | str, *, timeout: float | None = None
     ) -> AsyncIterator[FeatureUsage]:
-        """Iterate over what `feature_usage` returns for every account, without months in which nothing was used, for invoices."""
+        """Iterate over what `feature_usage` returns for every account, without months in which nothing was used, for invoices.
+
+        The months of a joined account are added to those of the account that stays.
+        """
         spec = months_of_argument(period)
-        async for row in self._month_rows(
+        rows = self._month_rows(
             lambda partition, cursor: FeatureMonthsList(partition, feature, spec, cursor), timeout
-        ):
+        )
+        async for row in joined_months(self, rows, timeout):
             yield feature_usage_of(row, feature)
 
     async def refusals(self, account: Account, feature: str, *, timeout: float | None = None) -> Refusals:

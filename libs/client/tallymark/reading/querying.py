@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -64,6 +64,14 @@ from tallymark_protocol.periods import Period
 from tallymark_protocol.zones import TIME_END_NS
 
 
+class TotalsPage(NamedTuple):
+    """A page of `list_totals`."""
+
+    totals: list[AccountTotal]
+    counting: int  # stands for the loads that count in the page; 0: for none
+    joins: int  # differs after each join and separation; 0: no account was ever joined
+
+
 class AsyncQueryCalls(AsyncIngestCalls):
     """The calls of an `AsyncClient` that ask for usage, events and alerts."""
 
@@ -88,6 +96,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
         group_by: Sequence[str] = (),
         unit: str | None = None,
         time_zone: str | None = None,
+        alone: bool = False,
         consistency: ConsistencyLike,
         timeout: float | None,
     ) -> QueryTotals | QuerySums:
@@ -95,9 +104,11 @@ class AsyncQueryCalls(AsyncIngestCalls):
         zone = time_zone or ""
         asked = metric_code, period_of_argument(period), filters_of(filters), list(group_by), unit
         if account is None:
+            if alone:
+                raise InvalidRequestError("alone is about the events of one account: name the account")
             return QuerySums(*asked, consistency_of(consistency), zone=zone)
         number = await self._number_of(account, timeout)
-        return QueryTotals(number, *asked, consistency_of(consistency), zone=zone)
+        return QueryTotals(number, *asked, consistency_of(consistency), zone=zone, alone=bool(alone))
 
     async def _series_result(self, message: QueryTotals | QuerySums, timeout: float | None) -> QueryResult:
         result: QueryResult = await self._query(message, QueryResult, timeout)
@@ -114,6 +125,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
         period: PeriodLike,
         *,
         filters: Filters | None = None,
+        alone: bool = False,
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
     ) -> Usage:
@@ -128,6 +140,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
             metric_code: the metric.
             period: `current_month()`, `current_billing_period(15)` and the like, a `Period`, or (start, end).
             filters: by dimension the value, or values, to count; an event must match all of them.
+            alone: count the events that were sent to the account, whichever accounts are joined (`accounts.join`).
             consistency: "leader": the partition's leader answers while its lease lasts. "quorum": the leader first
                 has a majority confirm that it still leads. "stale": any copy may answer, even while there is no
                 leader. Then confirmed events may be missing, an answer may be older than the one before, and `lag`
@@ -140,7 +153,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
             UnavailableError: no answer within the timeout; call again.
         """
         message = await self._totals_message(
-            account_id, metric_code, period, filters, consistency=consistency, timeout=timeout
+            account_id, metric_code, period, filters, alone=alone, consistency=consistency, timeout=timeout
         )
         return usage_of(await self._query(message, QueryResult, timeout))
 
@@ -175,6 +188,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
         unit: str | None = None,
         time_zone: str | None = None,
         filters: Filters | None = None,
+        alone: bool = False,
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
     ) -> Rows[BreakdownRow]:
@@ -193,6 +207,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
             group_by=keys,
             unit=unit,
             time_zone=time_zone,
+            alone=alone,
             consistency=consistency,
             timeout=timeout,
         )
@@ -208,6 +223,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
         unit: str = "day",
         time_zone: str | None = None,
         filters: Filters | None = None,
+        alone: bool = False,
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
     ) -> Rows[tuple[Period, Totals]]:
@@ -222,6 +238,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
             filters,
             unit=unit,
             time_zone=time_zone,
+            alone=alone,
             consistency=consistency,
             timeout=timeout,
         )
@@ -252,26 +269,31 @@ class AsyncQueryCalls(AsyncIngestCalls):
         *,
         group_by: Sequence[str] | str = (),
         filters: Filters | None = None,
+        alone: bool = False,
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
     ) -> AsyncIterator[AccountTotal]:
         """Iterate over the usage of every account with events in a period, for invoices and exports.
 
         With `group_by` there is an `AccountTotal` for each group of an account, whose `group` is that of `breakdown`. Accounts
-        come in an order of their own; each counts as of the moment when its page is read, and all of them with the same loads.
+        come in an order of their own; each counts as of the moment when its page is read, and all of them with the same loads
+        and joins. With `alone` each account has the events that were sent to it, as in `query`.
 
         Raises:
-            UnavailableError: with the code `CHANGED`: a load was applied or reverted meanwhile, so begin again.
+            UnavailableError: with the code `CHANGED`: a load was applied or reverted meanwhile, or accounts were joined or separated, so
+                begin again.
             (Otherwise as `query` does.)
         """
-        counting = 0
-        async for page, counted in self._pages_of_totals(
-            metric_code, period, group_by, filters, consistency, timeout
+        counting, joins = 0, None
+        async for page in self._pages_of_totals(
+            metric_code, period, group_by, filters, consistency, timeout, alone=alone
         ):
-            if counting and counted not in {0, counting}:
+            if counting and page.counting not in {0, counting}:
                 raise loads_changed(metric_code)
-            counting = counting or counted
-            for row in page:
+            if not alone and joins not in {None, page.joins}:
+                raise joins_changed()
+            counting, joins = counting or page.counting, page.joins
+            for row in page.totals:
                 yield row
 
     async def _pages_of_totals(
@@ -282,8 +304,10 @@ class AsyncQueryCalls(AsyncIngestCalls):
         filters: Filters | None = None,
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
-    ) -> AsyncIterator[tuple[list[AccountTotal], int]]:
-        """Iterate over the pages of `list_totals`, each with a number that stands for the loads that count in it; 0: for none."""
+        *,
+        alone: bool = True,
+    ) -> AsyncIterator[TotalsPage]:
+        """Iterate over the pages of `list_totals`; by default each account has the events that were sent to it."""
         keys = [group_by] if isinstance(group_by, str) else list(group_by)
         partition = 0
         while True:
@@ -297,10 +321,11 @@ class AsyncQueryCalls(AsyncIngestCalls):
                     filters=filters_of(filters),
                     group_by=keys,
                     consistency=consistency_of(consistency),
+                    alone=bool(alone),
                 )
                 result: QueryResult = await self._query(message, QueryResult, timeout)
                 page = await rows_of(result, ranking_of(result, keys))
-                yield page, result.counting
+                yield TotalsPage(page, result.counting, result.joins)
                 if not page:
                     break
                 after = page[-1].account_id
@@ -333,6 +358,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
         *,
         metric_code: str | None = None,
         page_size: int = 1_000,
+        corrected: bool = False,
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
     ) -> AsyncIterator[StoredEvent]:
@@ -344,6 +370,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
             end: exclusive.
             metric_code: None for all metrics.
             page_size: events to fetch per request, 1 to 10,000.
+            corrected: also the events that corrections have taken out; each names its `correction`.
             consistency: as with `query`. With "stale" the last events may be missing.
             timeout: seconds for each page.
 
@@ -352,7 +379,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
         asked = await self._events_message(
             account_id, start, end, metric_code, "", page_size, consistency, timeout
         )
-        async for event in self._events(asked, timeout):
+        async for event in self._events(msgspec.structs.replace(asked, corrected=corrected), timeout):
             yield event
 
     async def page_of_events(
@@ -364,6 +391,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
         metric_code: str | None = None,
         cursor: str = "",
         limit: int = 1_000,
+        corrected: bool = False,
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
     ) -> StoredEvents:
@@ -371,7 +399,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
         asked = await self._events_message(
             account_id, start, end, metric_code, cursor, limit, consistency, timeout
         )
-        return await self._events_page(asked, timeout)
+        return await self._events_page(msgspec.structs.replace(asked, corrected=corrected), timeout)
 
     async def _events_message(
         self,
@@ -476,6 +504,13 @@ def loads_changed(metric_code: str) -> UnavailableError:
     return UnavailableError(
         f"a load of {metric_code!r} was applied or reverted while its accounts were listed: begin again",
         code=ErrorCode.CHANGED,
+    )
+
+
+def joins_changed() -> UnavailableError:
+    """Return the error for a list of accounts in which usage could be twice, or missing."""
+    return UnavailableError(
+        "accounts were joined or separated while accounts were listed: begin again", code=ErrorCode.CHANGED
     )
 
 

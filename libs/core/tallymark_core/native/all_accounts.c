@@ -55,7 +55,7 @@ int64_t tm_add_days_to_rows(const tm_scan *scan, const tm_fold *fold, const tm_d
         if ((cell->aux & CELL_HEAD) && (cell->aux & CELL_OVERFLOW) && !is_listed(lacking + 1, lacking[0], cell->start))
             lacking[++lacking[0]] = cell->start;
         int64_t group = groups[cell->combination];
-        if (group < 0) continue;
+        if (group < 0 || cell->count == 0) continue;
         tm_scan_row *sum =
             find_scan_row(scan, ranges->buckets[range], has_accounts ? (int64_t)cell->account : 0, group);
         if (!sum) return row;
@@ -78,7 +78,7 @@ int64_t tm_add_periods_to_rows(const tm_scan *scan, const tm_fold *fold, const i
             else
                 high = middle;
         }
-        if (low == count || starts[low] != cell->start) continue;
+        if (low == count || starts[low] != cell->start || cell->count == 0) continue;
         tm_scan_row *sum = find_scan_row(scan, buckets[low], has_accounts ? (int64_t)cell->account : 0, 0);
         if (!sum) return row;
         add_cell(scan, sum, cell, signs[cell->metric]);

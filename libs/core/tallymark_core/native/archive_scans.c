@@ -57,7 +57,7 @@ static int64_t add_archived(
     const tm_scan_request *request = scan->request;
     int64_t account = number_at(events->account, i), offset = events->offsets[i], time = events->times[i];
     int64_t bucket = find_bucket(scan, time, *interval);
-    if (bucket < 0) return SCAN_DONE;
+    if (bucket < 0 || is_skipped(scan, offset)) return SCAN_DONE;
     *interval = bucket;
     int64_t group = scan->dimension_count > 0 ? group_of(scan, events, i, offset, memo) : 0;
     if (group == GROUPS_FULL) return SCAN_NEEDS_GROUPS;

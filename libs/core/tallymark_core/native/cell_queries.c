@@ -70,6 +70,7 @@ int64_t tm_merge_days(const tm_fold *fold, const tm_combination *combinations, c
     int64_t count = 0, mask = group_room - 1;
     for (int64_t i = 0; i < found_count; i++) {
         const tm_cell *cell = &fold->cells[found[i]];
+        if (cell->count == 0) continue;
         const tm_combination *combination = &combinations[cell->combination];
         int64_t day = per_day ? cell->start : 0;
         uint64_t hash = mix64((uint64_t)day);
@@ -104,7 +105,7 @@ int64_t tm_rank_period(
     int64_t key = cell_key(metric, PERIOD), n = 0;
     /* The heap's root ranks last, so most cells cost one comparison. */
     for (int64_t row = 0; row < fold->counters->cells; row++) {
-        if (fold->cells[row].key != key || fold->cells[row].start != start) continue;
+        if (fold->cells[row].key != key || fold->cells[row].start != start || fold->cells[row].count == 0) continue;
         int64_t at = 0;
         if (n < room) {
             for (at = n++; at > 0 && ranks_before(fold, heap[(at - 1) >> 1], row, rank_by); at = (at - 1) >> 1)
@@ -128,7 +129,7 @@ int64_t tm_scan_periods(const tm_fold *fold, int64_t metric, int64_t first, int6
     int64_t key = cell_key(metric, PERIOD), n = 0;
     for (int64_t row = 0; row < fold->counters->cells; row++) {
         const tm_cell *cell = &fold->cells[row];
-        if (cell->key != key || cell->start < first || cell->start >= end) continue;
+        if (cell->key != key || cell->start < first || cell->start >= end || cell->count == 0) continue;
         if (n < room) found[n] = row;
         n++;
     }

@@ -99,6 +99,11 @@ int64_t tm_find_value(const tm_dimensions *dimensions, const uint8_t *text, int6
     return find_value(dimensions, text, length, owner, value_hash(text, length, owner, dimensions->seed));
 }
 
+int64_t tm_find_combination(const tm_dimensions *dimensions, int64_t metric, int64_t width, const uint8_t *set,
+    int64_t length, int64_t offset) {
+    return resolve_combination(dimensions, metric, width, set, (span){0, length}, offset, false);
+}
+
 int64_t tm_intern_value(
     const tm_dimensions *dimensions, const uint8_t *text, int64_t length, int64_t owner, int64_t since) {
     return intern_value(dimensions, text, length, owner, since);

@@ -306,6 +306,11 @@ static bool draw_event(const tm_ledger *ledger, use *event) {
     return true;
 }
 
+bool tm_draw_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t cost, int64_t time, int64_t place,
+    int64_t offset, int64_t append_ns) {
+    return draw_event(ledger, &(use){offset, append_ns, time, account, feature, cost, place});
+}
+
 int64_t tm_review_books(const tm_ledger *ledger, const uint64_t *accounts, int64_t first, int64_t last, int64_t feature,
     int64_t offset, int64_t append_ns, bool arms) {
     for (; first < last; first++) {

@@ -161,11 +161,16 @@ static void evict_cell(const tm_fold *fold, int64_t row) {
     fold->counters->spilled++;
 }
 
+/* The counts alone don't tell: a correction may have taken out as many events as have come. */
+static bool has_same_statistics(const tm_cell *cell, const tm_cell *record) {
+    return memcmp(content_of(cell), content_of(record), STATISTICS_BYTES) == 0;
+}
+
 /* Remove a period if it is unchanged. Return whether it was. */
 static bool evict_period(const tm_fold *fold, const tm_schemas *schemas, int64_t row, const tm_unit *unit,
     const tm_cell *record, const int64_t *entry_rows) {
     const tm_cell *cell = &fold->cells[row];
-    bool is_unchanged = cell->count == record->count && (cell->links & 0xFFFFFFFF) == record->links;
+    bool is_unchanged = has_same_statistics(cell, record) && (cell->links & 0xFFFFFFFF) == record->links;
     if (!is_unchanged && !HAS_DEFECT(DEFECT_EVICT_CHANGED)) return false;
     if (schemas->metrics[cell->metric].aggregation == AGGREGATION_COUNT_UNIQUE) {
         if (unit->found != unit->entries) return false;
@@ -183,7 +188,7 @@ static bool evict_day(const tm_fold *fold, int64_t row, const tm_cell *record) {
     if (head->aux != record->aux) return false;
     /* The flags include the chain's length, so it has the same cells in the same order. */
     for (int64_t r = row; r >= 0; r = next_in_day(&fold->cells[r]), record++)
-        if (fold->cells[r].count != record->count || fold->cells[r].key != record->key) return false;
+        if (!has_same_statistics(&fold->cells[r], record) || fold->cells[r].key != record->key) return false;
     if (head->combination != NO_COMBINATION) {
         int64_t key = cell_key(head->metric, HEAD_KEY);
         unindex_row(&fold->cell_index, cell_hash(head->account, head->start, key, fold->seed), row);

@@ -199,30 +199,6 @@ static int64_t day_cell(const pass *p, int64_t i, const planned *event) {
     return row;
 }
 
-/* Bring back a unit if a file has it. Return false if the caller of the pass has to do it: the counters say which one. */
-static bool bring_unit(const pass *p, tm_unit_name unit, bool is_set) {
-    const tm_fold *fold = p->fold;
-    int64_t record;
-    int64_t file = find_unit(fold->files, 0, fold->file_count, unit, &record);
-    if (file == -1) return true;
-    int64_t length = -1;
-    if (file == DAMAGED) {
-        file = record;
-    } else {
-        length = unit_length(&fold->files[file], record);
-        bool is_small = length > 0 && (length <= 2 || (unit.kind & 1 && !is_set));
-        if (is_small) {
-            int64_t combinations = p->dimensions->counters->combinations;
-            if (load_unit(fold, &fold->files[file], record, length, 0, combinations, true) == length) return true;
-            length = -1;
-        }
-    }
-    fold->counters->need = length > 0 ? length : -1;
-    fold->counters->need_file = file;
-    fold->counters->need_record = record;
-    return false;
-}
-
 /* Bring back an event's period and day from files. Return false as `bring_unit` does. */
 static bool bring_back(const pass *p, planned *event) {
     const tm_fold *fold = p->fold;
@@ -231,7 +207,7 @@ static bool bring_back(const pass *p, planned *event) {
     if (event->period_row < 0 || !is_cell(&fold->cells[event->period_row], event->account, start, key)) {
         event->period_row = find_cell(fold, event->period_hash, event->account, start, key);
         tm_unit_name unit = {event->metric << 1 | 1, event->account, start};
-        if (event->period_row < 0 && !bring_unit(p, unit, is_set)) return false;
+        if (event->period_row < 0 && !bring_unit(fold, p->dimensions, unit, is_set)) return false;
     }
     if (is_set) return true;
     start = event->day_start;
@@ -242,7 +218,7 @@ static bool bring_back(const pass *p, planned *event) {
         if (event->day_row >= 0) return true;
     }
     tm_unit_name unit = {event->metric << 1, event->account, start};
-    return find_unit_in_memory(fold, p->schemas, unit) >= 0 || bring_unit(p, unit, false);
+    return find_unit_in_memory(fold, p->schemas, unit) >= 0 || bring_unit(fold, p->dimensions, unit, false);
 }
 
 static bool is_any_full(const pass *p) {
@@ -298,10 +274,8 @@ static int64_t apply_operation(const tm_fold *fold, int64_t owner, tm_key value,
     int64_t operation, event_order order) {
     int64_t added = operation != OPERATION_REMOVE;
     uint64_t hash = member_hash(owner, value.lo, value.hi, fold->seed);
-    index_search search = begin_search(&fold->member_index, hash);
-    for (int64_t row; (row = next_match(&search)) >= 0;) {
-        tm_member *member = &fold->members[row];
-        if (member->lo != value.lo || member->hi != value.hi || member->owner != owner) continue;
+    tm_member *member = find_member(fold, hash, owner, value);
+    if (member) {
         if (!is_next(time, member->time, member->offset, order) && !HAS_DEFECT(DEFECT_SET_BY_ARRIVAL)) return 0;
         int64_t before = member->operation != OPERATION_REMOVE;
         member->operation = (uint32_t)operation;

@@ -44,7 +44,7 @@ static int64_t add_event(const tm_scan *scan, const uint8_t *data, const tm_colu
     int64_t i, int64_t *memo, int64_t *interval) {
     int64_t time = time_of(data, columns, i, record->append_ns);
     int64_t bucket = find_bucket(scan, time, *interval);
-    if (bucket < 0) return SCAN_DONE;
+    if (bucket < 0 || is_skipped(scan, record->base_offset + i)) return SCAN_DONE;
     *interval = bucket;
     int64_t group = 0;
     if (scan->dimension_count > 0) {

@@ -31,6 +31,20 @@ static inline int64_t find_bucket(const tm_scan *scan, int64_t time, int64_t las
     return low < scan->interval_count && scan->starts[low] <= time ? low : -1;
 }
 
+/* Whether a correction has taken out the event at an offset. */
+static inline bool is_skipped(const tm_scan *scan, int64_t offset) {
+    int64_t low = 0, high = scan->skipped_count;
+    while (low < high) {
+        int64_t middle = (low + high) >> 1;
+        if (scan->skipped[middle] == offset) return true;
+        if (scan->skipped[middle] < offset)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return false;
+}
+
 static inline bool needs_uniques(const tm_scan *scan) {
     return scan->request->aggregation == SCAN_UNIQUES && 4 * (scan->state->uniques + 1) > 3 * scan->unique_room;
 }

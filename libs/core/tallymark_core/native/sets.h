@@ -13,6 +13,16 @@ static inline uint64_t member_hash(int64_t owner, uint64_t lo, uint64_t hi, uint
     return mix64(mix64((uint64_t)owner + seed) ^ mix64(lo ^ mix64(hi)));
 }
 
+/* Return the entry of a value in the set of a period cell; NULL if there is none. */
+static inline tm_member *find_member(const tm_fold *fold, uint64_t hash, int64_t owner, tm_key value) {
+    index_search search = begin_search(&fold->member_index, hash);
+    for (int64_t row; (row = next_match(&search)) >= 0;) {
+        tm_member *member = &fold->members[row];
+        if (member->lo == value.lo && member->hi == value.hi && member->owner == owner) return member;
+    }
+    return NULL;
+}
+
 /* Return a row for a new entry. Its words may hold anything. */
 static inline int64_t new_member_row(const tm_fold *fold) {
     tm_counters *counters = fold->counters;

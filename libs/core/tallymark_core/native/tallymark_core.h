@@ -472,7 +472,8 @@ typedef struct {
  * chain's length, and CELL_OVERFLOW if a combination was refused because the chain was full. If the metric has dimensions,
  * the head has a second index entry, under the combination HEAD_KEY.
  *
- * Of a COUNT_UNIQUE metric, `count` is the number of operations and `lo` the number of members. COUNT ignores values. A
+ * Of a COUNT_UNIQUE metric, `count` is the number of operations, `lo` the number of members, and `last_offset` that of the last
+ * recount. COUNT ignores values. A cell whose events were all taken out by corrections has the count 0. A
  * freed row has the key FREE_CELL, and in `account` one plus the next freed row. */
 typedef struct {
     uint64_t account;
@@ -653,6 +654,9 @@ typedef struct {
 
 /* Return the number of a value of a dimension, -1 if it has none. */
 TM_QUICK int64_t tm_find_value(const tm_dimensions *dimensions, const uint8_t *text, int64_t length, int64_t owner);
+/* Return the combination of the property set of an event at an offset, -1 if it has no number. */
+TM_QUICK int64_t tm_find_combination(
+    const tm_dimensions *dimensions, int64_t metric, int64_t width, const uint8_t *set, int64_t length, int64_t offset);
 /* Return the number of a value, which gets one if it has none. */
 TM_QUICK int64_t tm_intern_value(
     const tm_dimensions *dimensions, const uint8_t *text, int64_t length, int64_t owner, int64_t since);
@@ -678,6 +682,24 @@ typedef struct {
 TM_LONG int64_t tm_fold_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, int64_t first,
     int64_t base_offset, int64_t append_ns, const int64_t *slots, const tm_schemas *schemas,
     const tm_dimensions *dimensions, const tm_fold *fold, tm_memo *memo, int64_t memo_length);
+
+/* An entry of a set as a recount has found it. */
+typedef struct {
+    uint64_t account;
+    int64_t start; /* of the period */
+    int64_t metric;
+    uint64_t lo; /* of the value */
+    uint64_t hi;
+    int64_t time; /* order time of the operation that counts; -1 if no operation is left */
+    int64_t offset;
+    int64_t is_member;
+} tm_counted_member;
+
+/* Give the fold's cells the statistics of the recounted cells [first, count); in recounts.c. Return as `tm_fold_events` does. */
+TM_LONG int64_t tm_replace_cells(const tm_cell *cells, int64_t first, int64_t count, const tm_schemas *schemas,
+    const tm_dimensions *dimensions, const tm_fold *fold);
+/* Do the same for entries of sets, whose cells were just replaced. */
+TM_LONG void tm_replace_members(const tm_counted_member *members, int64_t count, const tm_fold *fold);
 
 /* A small event batch among others in one buffer; all positions are in the buffer. */
 typedef struct {
@@ -905,6 +927,9 @@ typedef struct {
 TM_LONG int64_t tm_draw_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, int64_t first,
     int64_t last, int64_t base_offset, int64_t append_ns, const int64_t *slots, const int64_t *kept,
     const tm_ledger *ledger);
+/* Use up a cost as an event of some time does that is stored in a record. Return false where `tm_draw_events` would stop. */
+TM_QUICK bool tm_draw_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t cost, int64_t time,
+    int64_t place, int64_t offset, int64_t append_ns);
 /* Compare what the accounts [first, last) have of a feature with its marks, and post an alert for each mark that is reached.
  * Without `arms`, no mark is armed again. Return the account to go on with, as `tm_draw_events` does. */
 TM_LONG int64_t tm_review_books(const tm_ledger *ledger, const uint64_t *accounts, int64_t first, int64_t last,
@@ -1193,6 +1218,8 @@ typedef struct {
     int64_t row_index_size;
     tm_scan_unique *uniques; /* itself an index */
     int64_t unique_room;
+    const int64_t *skipped; /* ascending offsets of events that don't count */
+    int64_t skipped_count;
     tm_scan_state *state;
 } tm_scan;
 

@@ -245,3 +245,25 @@ int64_t tm_unsound_block(const tm_unit_file *file, int64_t first, int64_t end) {
     }
     return -1;
 }
+
+bool bring_unit(const tm_fold *fold, const tm_dimensions *dimensions, tm_unit_name unit, bool is_set) {
+    int64_t record;
+    int64_t file = find_unit(fold->files, 0, fold->file_count, unit, &record);
+    if (file == -1) return true;
+    int64_t length = -1;
+    if (file == DAMAGED) {
+        file = record;
+    } else {
+        length = unit_length(&fold->files[file], record);
+        bool is_small = length > 0 && (length <= 2 || (unit.kind & 1 && !is_set));
+        if (is_small) {
+            int64_t combinations = dimensions->counters->combinations;
+            if (load_unit(fold, &fold->files[file], record, length, 0, combinations, true) == length) return true;
+            length = -1;
+        }
+    }
+    fold->counters->need = length > 0 ? length : -1;
+    fold->counters->need_file = file;
+    fold->counters->need_record = record;
+    return false;
+}

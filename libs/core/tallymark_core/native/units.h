@@ -48,6 +48,8 @@ static inline void *content_of(const tm_cell *record) {
     return (uint8_t *)record + offsetof(tm_cell, count);
 }
 
+enum { STATISTICS_BYTES = offsetof(tm_cell, links) - offsetof(tm_cell, count) }; /* of a cell's content */
+
 /* Where a hash's six bits lie in a filter: its line, and each bit's word and place. */
 static inline uint64_t *filter_line(const uint64_t *filter, int64_t lines, uint64_t hash) {
     return (uint64_t *)filter + (((hash >> 32) * (uint64_t)lines) >> 32) * 8;
@@ -74,5 +76,8 @@ int64_t load_unit(const tm_fold *fold, const tm_unit_file *file, int64_t record,
 
 /* Return the row of a unit's first cell, -1 if it isn't in memory. */
 int64_t find_unit_in_memory(const tm_fold *fold, const tm_schemas *schemas, tm_unit_name unit);
+
+/* Bring back a unit if a file has it. Return false if the caller in Python has to do it: the counters name the unit. */
+bool bring_unit(const tm_fold *fold, const tm_dimensions *dimensions, tm_unit_name unit, bool is_set);
 
 #endif

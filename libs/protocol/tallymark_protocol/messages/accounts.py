@@ -29,6 +29,7 @@ class StoreNameList(Message, frozen=True, tag="store_name_list"):
     prefix: str = ""
     after: str = ""  # only names behind this one
     limit: int = 1_000
+    numbers: list[int] = []  # in place of a page: the names of these accounts, where they have any
 
 
 class StoreForgetName(Message, frozen=True, tag="store_forget_name"):

@@ -5,9 +5,12 @@ from tallymark_protocol.messages import (
     alerts,
     books,
     cluster,
+    corrections,
+    erasures,
     events,
     features,
     handshake,
+    joins,
     keys,
     metrics,
     senders,
@@ -49,6 +52,10 @@ Call = (
     | accounts.AccountNumbers
     | accounts.AccountList
     | accounts.AccountForget
+    | erasures.ErasureCall
+    | erasures.StoreErasureCall
+    | joins.JoinCall
+    | joins.QueryJoins
     | metrics.StoreSources
     | metrics.StoreMetric
     | metrics.LoadCreate
@@ -70,6 +77,8 @@ Call = (
     | features.Entitlement
     | books.StoreBooks
     | books.BooksCall
+    | corrections.StoreCorrections
+    | corrections.CorrectionCall
     | keys.KeyCreate
     | keys.KeyList
     | keys.KeyRevoke

@@ -98,6 +98,9 @@ class StoreEvents(Message, frozen=True, tag="store_events"):
     # Only events with one of these ids, in their canonical form. An id that a leader remembers for the account and the metric stands
     # for the remembered event alone. An older store may pass over both choices, so callers check the events.
     event_ids: list[bytes] = []
+    corrected: bool = False  # also the events that corrections have taken out
+    # For uniting sets: the events have no ids, their strings are hashed, and an erased account has its events, too.
+    as_members: bool = False
 
 
 class EventRecord(Message, frozen=True):
@@ -115,6 +118,8 @@ class EventRecord(Message, frozen=True):
     offset: int
     account: str = ""  # the account's name, if it has one
     load: str = ""  # the name of the load that the event belongs to
+    correction: str = ""  # the name of a correction that has taken the event out
+    replaced_by: int = -1  # the offset of the event that this correction has stored in its place
 
 
 class EventsResult(Message, frozen=True):
@@ -145,6 +150,7 @@ class QueryEvents(Message, frozen=True, tag="query_events"):
     voided: bool = False  # the copies that void the metric's events, in place of events
     first_offset: int = 0  # only events from this offset on; an older query node passes over the choice
     event_ids: list[bytes] = []  # as in StoreEvents
+    corrected: bool = False  # as in StoreEvents
 
 
 class EventsPage(Message, frozen=True):

@@ -140,6 +140,7 @@ class LoadsResult(Message, frozen=True):
     """The answer to every Load call: the loads concerned."""
 
     loads: list[LoadInfo]
+    recounted: list[str] = []  # for VoidsOpen: the second metrics from which nothing can be subtracted
 
 
 class StoreMetric(Message, frozen=True, tag="store_metric"):

@@ -81,6 +81,9 @@ class StoreTotals(Message, frozen=True, tag="store_totals"):
     by_part: bool = False  # rows of their own for the metric's own events, each load and the voided events; needs an account
     # The billing period that the buckets cover. If the account has another one, the answer has only `own_period`.
     named: PeriodSpec | None = None
+    # Accounts that a sum leaves out; only for sums of one total, or of totals that don't add up.
+    without: list[int] = []
+    with_name: bool = False  # whether the answer has the account's name
 
 
 class TotalsResult(Message, frozen=True):
@@ -104,6 +107,7 @@ class TotalsResult(Message, frozen=True):
     own_period: tuple[int, int, str] | None = (
         None  # start, end, and time zone ("": the metric's); see `StoreTotals.named`
     )
+    account: str = ""  # see `StoreTotals.with_name`
 
 
 class StoreRealtime(Message, frozen=True, tag="store_realtime"):
@@ -142,6 +146,8 @@ class QueryTotals(Message, frozen=True, tag="query_totals"):
     consistency: Consistency = Consistency.LEADER
     by_part: bool = False  # as in StoreTotals
     zone: str = ""  # whose clocks cut a series; "": the metric's
+    # Whether the events count that were sent to the account, whatever is joined. None: the caller's release knows no joins.
+    alone: bool | None = None
 
 
 class QueryRealtime(Message, frozen=True, tag="query_realtime"):
@@ -185,6 +191,7 @@ class QueryAccounts(Message, frozen=True, tag="query_accounts"):
     filters: list[Filter] = []
     group_by: list[str] = []
     consistency: Consistency = Consistency.LEADER
+    alone: bool = False
 
 
 class QueryResult(Message, frozen=True):
@@ -205,3 +212,8 @@ class QueryResult(Message, frozen=True):
     metric_uid: int = 0  # set for one account's totals
     zone: str = ""  # that of the question, if it has cut the series
     counting: int = 0  # as in TotalsResult, for QueryAccounts
+    joins: int = 0  # for QueryAccounts: differs after each join and separation; 0: no account was ever joined
+    # Set with `by_part` where joins change the answer: by account the ranges in which its events count, and the total of all rows.
+    # Rows of other accounts than that of the question have their `account_id`.
+    shares: dict[int, list[tuple[int, int]]] | None = None
+    total: Stats | None = None

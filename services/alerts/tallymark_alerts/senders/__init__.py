@@ -167,9 +167,9 @@ class Senders:
         return await self._calls.answer(call)
 
     async def _cluster_books(self, sender_id: str, sender: Sender) -> Books:
-        from tallymark_alerts.senders.books import ClusterBooks
+        from tallymark_alerts.senders.books import books_of
 
-        return ClusterBooks(sender_id, sender, await self._client.get())
+        return books_of(sender_id, sender, await self._client.get())
 
     # ------------------------------------------------------------ which senders
 

@@ -1,11 +1,25 @@
-"""Usage and ledger of a sender, read and written by the SDK."""
+"""Usage and ledger of a sender, read and written by the SDK.
+
+Both stay with the account to which events were sent, so a join moves nothing that was reported. The next reports of a joined account
+name the account that stays.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
-from tallymark import AccountTotal, AsyncClient, Event, StoredEvent, Totals
+from tallymark import (
+    AccountTotal,
+    AlreadyExistsError,
+    AsyncClient,
+    Event,
+    Join,
+    StoredEvent,
+    TotalChange,
+    Totals,
+)
 from tallymark_alerts.senders.ledger import (
     NO_MARKS,
     STEP,
@@ -20,11 +34,13 @@ from tallymark_alerts.senders.ledger import (
 from tallymark_alerts.senders.ports import Part, Used, Written
 from tallymark_alerts.senders.records import Sender
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.instants import Period
+from tallymark_protocol.instants import SECOND_NS, Period, to_ns
 from tallymark_protocol.messages import BeginsResult, MetricBegins
-from tallymark_protocol.sent_usage import ledger_code
+from tallymark_protocol.sent_usage import ledger_code, reported_metric
 
 TIMEOUT_S: Final = 30.0  # of a call
+# By which a store's clock may be behind: no settlement is timed before the sender's start.
+_CLOCKS_NS: Final = 5 * SECOND_NS
 
 
 class ClusterBooks:
@@ -35,24 +51,31 @@ class ClusterBooks:
         self._sender = sender
         self._ledger = ledger_code(sender_id)
         self._client = client
+        self._joins: dict[int, Join] = {}  # by joined account
+        self._joins_version = 0
 
     async def totals(self, span: Period) -> dict[int, Used]:
         """Return every account that has usage, or entries in the ledger, in a span of time."""
         # The ledger first: the usage must not be older. A majority confirms the leader, so that no deposed one answers.
         marks: dict[int, Marks] = {}
         found: dict[int, Used] = {}
-        async for row in self._client.list_totals(
-            self._ledger, span, group_by=STEP, consistency="quorum", timeout=TIMEOUT_S
+        version = self._joins_version
+        async for page in self._client._pages_of_totals(
+            self._ledger, span, STEP, None, "quorum", TIMEOUT_S, alone=True
         ):
-            before = marks.get(row.account_id, NO_MARKS)
-            marks[row.account_id] = before.add(_step_of(row), row.value.count, row.value.sum)
-            found[row.account_id] = Used(row.account)
-        async for row in self._client.list_totals(
-            self._sender.metric_code, span, consistency="quorum", timeout=TIMEOUT_S
-        ):
-            value = row.value
-            has_negative = not self._sender.is_count and value.min is not None and value.min < 0
-            found[row.account_id] = Used(row.account, self._amount(value), value.count, has_negative)
+            version = page.joins
+            for row in page.totals:
+                before = marks.get(row.account_id, NO_MARKS)
+                marks[row.account_id] = before.add(_step_of(row), row.value.count, row.value.sum)
+                found[row.account_id] = Used(row.account)
+        found |= await self._usage(span)
+        if version != self._joins_version:
+            joins = await self._client.accounts.joins(timeout=TIMEOUT_S)
+            self._joins = {join.account_id: join for join in joins if join.is_joined}
+            self._joins_version = version
+        for account in self._joins.keys() & found.keys():
+            join = self._joins[account]
+            found[account] = found[account]._replace(account=join.into, into_id=join.into_id)
         return {account: used._replace(marks=marks.get(account, NO_MARKS)) for account, used in found.items()}
 
     async def parts(self, account_id: int, span: Period, unit: str) -> list[Part]:
@@ -74,14 +97,34 @@ class ClusterBooks:
             marks[row.period] = before.add(
                 step if isinstance(step, str) else None, row.value.count, row.value.sum
             )
-        used = await self._client.series(
-            account_id, self._sender.metric_code, span, unit=unit, consistency="quorum", timeout=TIMEOUT_S
-        )
         return [
-            Part(part, self._amount(value), value.count, marks.get(part, NO_MARKS))
-            for part, value in used
-            if value.count or part in marks
+            Part(part, amount, events, marks.get(part, NO_MARKS))
+            for part, amount, events in await self._series(account_id, span, unit)
+            if events or part in marks
         ]
+
+    async def _usage(self, span: Period) -> dict[int, Used]:
+        found = {}
+        async for row in self._client.list_totals(
+            self._sender.metric_code, span, alone=True, consistency="quorum", timeout=TIMEOUT_S
+        ):
+            value = row.value
+            has_negative = not self._sender.is_count and value.min is not None and value.min < 0
+            found[row.account_id] = Used(row.account, self._amount(value), value.count, has_negative)
+        return found
+
+    async def _series(self, account_id: int, span: Period, unit: str) -> list[tuple[Period, int, int]]:
+        """Return each day or hour of a span with an account's amount and number of events."""
+        used = await self._client.series(
+            account_id,
+            self._sender.metric_code,
+            span,
+            unit=unit,
+            alone=True,
+            consistency="quorum",
+            timeout=TIMEOUT_S,
+        )
+        return [(part, self._amount(value), value.count) for part, value in used]
 
     def _amount(self, value: Totals) -> int:
         return value.count if self._sender.is_count else value.sum
@@ -90,6 +133,10 @@ class ClusterBooks:
         """Return how many of their events accounts lost by corrections."""
         found = self._client.list_totals(code, span, consistency="quorum", timeout=TIMEOUT_S)
         return {row.account_id: row.value.count async for row in found}
+
+    async def take_corrections(self) -> int:
+        """Take in corrections, at the start of a round. Return a number that grows whenever one changes the usage."""
+        return await self._client.corrections._steps(self._sender.metric_code, TIMEOUT_S)
 
     async def follow(self, revision: int) -> None:
         """Wait until all totals go by the metrics as of a revision of the coordinator."""
@@ -128,6 +175,63 @@ class ClusterBooks:
         for original in receipt.conflicts:
             written[original.index] = Written.CONFLICT
         return written
+
+
+class AdjustmentBooks(ClusterBooks):
+    """The books of a sender of adjustments. The sender settles each open one, which is usage of that moment from then on."""
+
+    async def take_corrections(self) -> int:
+        """Settle the open adjustments, unless the sender is paused. Return 0: a settled adjustment never changes."""
+        sender, code = self._sender, reported_metric(self._sender.metric_code)
+        if sender.paused or self._client._server_ns() < sender.start_ns + _CLOCKS_NS:
+            return 0
+        for one in await self._client.adjustments.list(code, timeout=TIMEOUT_S):
+            if not sender.account_ids or one.change.account_id in sender.account_ids:
+                with suppress(AlreadyExistsError):  # a credit note has come first
+                    await self._client.adjustments.settle(
+                        code,
+                        one.id,
+                        invoice=self._sender_id,
+                        account=one.change.account_id,
+                        timeout=TIMEOUT_S,
+                    )
+        return 0
+
+    async def _settled(self, account_id: int | None, span: Period) -> list[tuple[int, TotalChange]]:
+        """Return the changes that the sender has settled within a span, each with that instant."""
+        code = reported_metric(self._sender.metric_code)
+        found = await self._client.adjustments.list(code, account=account_id, settled=True, timeout=TIMEOUT_S)
+        own = [
+            (to_ns(one.settled_at), one.change)
+            for one in found
+            if one.settled_at and one.reference == self._sender_id
+        ]
+        return [(time_ns, change) for time_ns, change in own if span.start_ns <= time_ns < span.end_ns]
+
+    async def _usage(self, span: Period) -> dict[int, Used]:
+        found: dict[int, Used] = {}
+        for _, change in await self._settled(None, span):
+            known = found.get(change.account_id, Used(change.account))
+            found[change.account_id] = Used(
+                change.account, known.amount + change.difference, known.events + 1, has_negative=True
+            )
+        return found
+
+    async def _series(self, account_id: int, span: Period, unit: str) -> list[tuple[Period, int, int]]:
+        settled = await self._settled(account_id, span)
+        found = []
+        for part, _ in await self._client.series(
+            account_id, self._ledger, span, unit=unit, timeout=TIMEOUT_S
+        ):
+            own = [change.difference for time_ns, change in settled if part.start_ns <= time_ns < part.end_ns]
+            found.append((part, sum(own), len(own)))
+        return found
+
+
+def books_of(sender_id: str, sender: Sender, client: AsyncClient) -> ClusterBooks:
+    """Return the books of a sender."""
+    is_of_usage = reported_metric(sender.metric_code) == sender.metric_code
+    return (ClusterBooks if is_of_usage else AdjustmentBooks)(sender_id, sender, client)
 
 
 def _step_of(row: AccountTotal) -> str | None:

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from tallymark import AsyncClient
-from tallymark_alerts.senders.books import TIMEOUT_S, ClusterBooks
+from tallymark_alerts.senders.books import TIMEOUT_S, ClusterBooks, books_of
 from tallymark_alerts.senders.customers import set_customers
 from tallymark_alerts.senders.kinds import KINDS
 from tallymark_alerts.senders.ledger import (
@@ -68,7 +68,7 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.periods import hour_of
 from tallymark_protocol.schema import MetricRecord
-from tallymark_protocol.sent_usage import REPORT_TIMES, SenderKind, ledger_code
+from tallymark_protocol.sent_usage import REPORT_TIMES, SenderKind, ledger_code, reported_metric
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.cluster_records import decode_value, read_cluster
 from tallymark_runtime.coordinator import Coordinator, Delete, Get, KeyValue, Put, absent, unchanged
@@ -144,7 +144,11 @@ class SenderCalls:
             raise NotFoundError(f"there is no metric {call.metric_code!r}", code=ErrorCode.UNKNOWN_METRIC)
         _check_metric(metric)
         event_name = call.event_name or call.metric_code
-        sender_id = id_of(kind, url, metric.uid, event_name, call.name, call.secret)
+        is_of_usage = reported_metric(call.metric_code) == call.metric_code
+        # A sender of a metric's adjustments is another one than that of its usage.
+        sender_id = id_of(
+            kind, url, metric.uid if is_of_usage else -metric.uid, event_name, call.name, call.secret
+        )
         start_ns = self._start(call.start_ns, metric)
         cluster = await read_cluster(self._coordinator)
         if cluster.dedup_window_ns < _REMEMBERED_NS_MIN:
@@ -314,7 +318,7 @@ class SenderCalls:
         """
         _, sender = await self._find(call.sender_id)
         account_id, start_ns, number = parse_identifier(call.sender_id, sender.ledger_uid, call.identifier)
-        books = ClusterBooks(call.sender_id, sender, await self._connect())
+        books = books_of(call.sender_id, sender, await self._connect())
         found = await books.filed(account_id, Period(start_ns, start_ns + 1))
         filed = next((one for one in found if one.plan.number == number), None)
         if filed is None:

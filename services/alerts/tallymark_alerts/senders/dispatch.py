@@ -116,7 +116,7 @@ class Dispatch:
         """
         report = Report(
             self._identify(plan),
-            plan.account_id,
+            self._tally.stayed.get(plan.account_id, plan.account_id),
             account,
             customer,
             plan.hour,

@@ -8,8 +8,9 @@ import msgspec
 
 from tallymark_alerts.senders.records import Sender
 from tallymark_protocol import limits
+from tallymark_protocol.model import AggType, MetricSchema
 from tallymark_protocol.schema import MetricRecord
-from tallymark_protocol.sent_usage import ledger_code
+from tallymark_protocol.sent_usage import ledger_code, reported_metric
 from tallymark_runtime.cluster_records import (
     Load,
     decimals_of,
@@ -40,6 +41,7 @@ class Corrections(NamedTuple):
 
     revision: int = 0  # of the metric's record, which each load that is applied or reverted changes; 0: it is as it was created
     voids: str = ""  # the code of the metric that has the copies of voided events; "": there are none
+    steps: int = 0  # grows with each correction and revert
 
 
 async def corrections_of(coordinator: Coordinator, code: str) -> Corrections:
@@ -54,7 +56,28 @@ async def corrections_of(coordinator: Coordinator, code: str) -> Corrections:
 
 
 async def read_metric(coordinator: Coordinator, code: str) -> MetricRecord | None:
-    """Return a metric with the decimals of its units; None where there is none."""
+    """Return a metric with the decimals of its units; None where there is none. A metric's adjustments are a sum in its units."""
+    if code != reported_metric(code):
+        return _as_adjustments(await _read_metric(coordinator, reported_metric(code)), code)
+    return await _read_metric(coordinator, code)
+
+
+def _as_adjustments(metric: MetricRecord | None, code: str) -> MetricRecord | None:
+    if metric is None:
+        return None
+    own = metric.schema
+    decimals = own.decimals if own.aggregation.has_units else None
+    schema = MetricSchema(
+        code=code,
+        agg_type=AggType.SUM,
+        period_type=own.period_type,
+        time_zone=own.time_zone,
+        decimals=decimals,
+    )
+    return msgspec.structs.replace(metric, schema=schema)
+
+
+async def _read_metric(coordinator: Coordinator, code: str) -> MetricRecord | None:
     read = await coordinator.txn([], [Get(metric_key(code)), Get(units_key(code))])
     metrics, units = read.results
     if not metrics:

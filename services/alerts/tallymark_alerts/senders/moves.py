@@ -1,7 +1,7 @@
 """Usage that may have moved from one hour to another, while an account's sum stayed. Pure.
 
 Only a comparison by hours finds that, which takes long for many accounts. So accounts are compared when something has happened that
-can move usage: events below 0, voided events, and changes of the metric's loads.
+can move usage: events below 0, voided events, corrections, and changes of the metric's loads.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ class _Span:
     """What is known of one of the spans that each round looks at."""
 
     def __init__(self) -> None:
-        self.revision = 0  # of the metric's record, as of which accounts were compared
+        # The metric's revision and the steps of its corrections, as of which accounts were compared.
+        self.as_of = (0, 0)
         self.left: AbstractSet[int] = frozenset()  # accounts that weren't
         self.compared: dict[int, _Seen] = {}  # accounts that have events below 0, or voided ones
         self.seen: dict[int, _Seen] = {}  # accounts that this round has compared
@@ -45,12 +46,12 @@ class Moves:
             seen = span.seen[account_id] = _Seen(used.events, voided)
             if span.compared.get(account_id) != seen:
                 return True
-        return span.revision != corrections.revision or account_id in span.left
+        return span.as_of != (corrections.revision, corrections.steps) or account_id in span.left
 
     def compared(
         self, corrections: Corrections, done: AbstractSet[int], left: AbstractSet[int], *, is_day: bool
     ) -> None:
         """Note which accounts a round has compared, and which it has left."""
         span = self._spans[is_day]
-        span.revision, span.left = corrections.revision, left
+        span.as_of, span.left = (corrections.revision, corrections.steps), left
         span.compared.update((one, span.seen[one]) for one in done if one in span.seen)

@@ -21,11 +21,12 @@ class Written(enum.Enum):
 class Used(NamedTuple):
     """An account's usage in a span of time, and what the ledger has for it."""
 
-    account: str  # the name, or the number as text
+    account: str  # the name, or the number as text; of a joined account, that of the account that stays
     amount: int = 0
     events: int = 0
     has_negative: bool = False  # whether some values are below 0
     marks: Marks = NO_MARKS
+    into_id: int | None = None  # the account into which the account is joined
 
     @property
     def due(self) -> int:
@@ -69,6 +70,10 @@ class Books(Protocol):
 
     async def voided(self, code: str, span: Period) -> dict[int, int]:
         """Return how many of their events accounts lost by corrections; `code` is that of the metric with copies of these events."""
+        ...
+
+    async def take_corrections(self) -> int:
+        """Take in corrections, at the start of a round. Return a number that grows whenever one changes the usage."""
         ...
 
     async def follow(self, revision: int) -> None:

@@ -180,6 +180,7 @@ class Rounds:
             await self._ends.follow(now_ns)
         self._dispatch.begin(tally, is_paused=self.is_paused)
         self._undone.clear()
+        corrections = corrections._replace(steps=await self._books.take_corrections())
         work = await self._surveyor.survey(now_ns, corrections, tally)
         if self._kind.is_stripe:
             # Whoever corrects a customer, and says then that a report is missing, means the new one.
@@ -247,7 +248,7 @@ class Rounds:
         for account_id, used in (await self._books.totals(past)).items():
             if self._sender.account_ids and account_id not in self._sender.account_ids:
                 continue
-            self.tally.names[account_id] = used.account
+            self.tally.name(account_id, used)
             customer = self._customer(self.tally, account_id)
             if customer and self._ends.within(customer, past):
                 await self._report_periods(account_id, customer, hour, past.end_ns, is_open=True)
@@ -343,7 +344,8 @@ class Rounds:
         customer = ""
         if self._kind.is_stripe:
             name = tally.names[account_id]
-            customer = self._customers.get(account_id) or (name if name.startswith(CUSTOMER_PREFIX) else "")
+            stored = self._customers.get(tally.stayed.get(account_id, account_id))
+            customer = stored or (name if name.startswith(CUSTOMER_PREFIX) else "")
             if not customer:
                 tally.unknown.add(account_id)
                 return None

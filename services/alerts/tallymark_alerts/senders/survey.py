@@ -62,7 +62,7 @@ class Surveyor:
                 )
                 task = Task(used, may_differ)
                 if task.is_needed:
-                    tally.names[account_id] = used.account
+                    tally.name(account_id, used)
                     due = tally.expired if look.is_expired else tally.left
                     due[account_id] = due.get(account_id, 0) + used.due
                     tasks[account_id] = task

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from tallymark_alerts.senders.ledger import Plan, identifier_of
+from tallymark_alerts.senders.ports import Used
 from tallymark_alerts.senders.records import State
 from tallymark_protocol import int128
 from tallymark_protocol.messages import SenderBacklog, UnclearReport
@@ -18,6 +19,7 @@ class Tally:
 
     Attributes:
         names: of accounts, or their numbers as text.
+        stayed: by joined account, the account that its reports name.
         left: what is still to be sent.
         expired: what is too old to be sent.
         unknown: the accounts without a customer.
@@ -29,6 +31,7 @@ class Tally:
     def __init__(self, seen_ns: int = 0) -> None:
         self.seen_ns = seen_ns
         self.names: dict[int, str] = {}
+        self.stayed: dict[int, int] = {}
         self.left: dict[int, int] = {}
         self.expired: dict[int, int] = {}
         self.unknown: set[int] = set()
@@ -45,6 +48,14 @@ class Tally:
     def unclear_count(self) -> int:
         """The number of reports of which nobody knows whether the endpoint has them."""
         return len(self._unclear)
+
+    def name(self, account_id: int, used: Used) -> None:
+        """Take whom the reports of an account name."""
+        self.names[account_id] = used.account
+        if used.into_id is None:
+            self.stayed.pop(account_id, None)
+        else:
+            self.stayed[account_id] = used.into_id
 
     def unclear(self, plan: Plan) -> None:
         """Take a report of which nobody knows whether the endpoint has it."""

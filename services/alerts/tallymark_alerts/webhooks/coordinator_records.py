@@ -1,6 +1,6 @@
 """The coordinator's records of webhooks: their keys, contents and bounds.
 
-    webhooks/<id>                                   `Webhook`; never changes
+    webhooks/<id>                                   `Webhook`; only an erasure changes it, and only its names
     webhook_total                                   `Total`: the exact number of webhooks; changes with each of them
     webhook_instances/<instance>                    `Instance`, under its lease: a process that may deliver
     webhook_owners/<id>                             `Owner`, under its lease: the process that delivers

@@ -116,6 +116,12 @@ class Outbox:
                 )
             )
 
+    def forget_name(self, account_id: int) -> None:
+        """Take an account's name out of the alerts that are still to be delivered."""
+        for delivery in self._deliveries.values():
+            if delivery.alert is not None and delivery.alert.account_id == account_id:
+                delivery.alert = msgspec.structs.replace(delivery.alert, account="")
+
     @property
     def outstanding(self) -> int:
         """The number of unfinished deliveries."""

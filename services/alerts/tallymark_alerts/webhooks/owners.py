@@ -345,6 +345,8 @@ class Owners:
     # ------------------------------------------------------------ endpoints
 
     def _begin(self, webhook_id: str, webhook: Webhook, revision: int) -> None:
+        # An endpoint keeps no name, which may be erased.
+        webhook = msgspec.structs.replace(webhook, accounts=[])
         self._tasks[webhook_id] = asyncio.get_running_loop().create_task(
             self._deliver(webhook_id, webhook, revision)
         )

@@ -107,6 +107,10 @@ class MemoryBooks:
         self.used[account_id][time_ns] = (before[0] + amount, before[1] + events)
         self.corrections = self.corrections._replace(revision=self.corrections.revision + 1)
 
+    async def take_corrections(self) -> int:
+        """Return 0: these books have no corrections with a name."""
+        return 0
+
     async def voided(self, code: str, span: Period) -> dict[int, int]:
         """As in the port."""
         assert code == "voids"

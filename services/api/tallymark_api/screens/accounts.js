@@ -1,5 +1,6 @@
 // One account: what it uses, what is left, and which events made a total.
 
+import { adjustments, corrections } from "./adjustments.js";
 import { latestAlerts } from "./alerts.js";
 import { allMetrics, ask, key, metricOf } from "./api.js";
 import { explanation, statement } from "./corrections.js";
@@ -86,6 +87,14 @@ function ownPage(name) {
     }), made);
 }
 
+/** Returns what says that an account is joined into another one, or that others are joined into the account. */
+async function joins(name) {
+  const found = (await ask("/v1/joins").catch(() => ({ joins: [] }))).joins.filter((one) => one.is_joined);
+  const note = (text, names) => names.length > 0 && h("p", { class: "soft" }, text, names.map((one, place) => [place > 0 && ", ", link(["accounts", one], one)]), ".");
+  return [note("Its usage counts for ", found.filter((one) => one.account === name).map((one) => one.into)),
+    note("Its totals have the usage of ", found.filter((one) => one.into === name).map((one) => one.account))];
+}
+
 /** An account with all its metrics. */
 export async function account([name], settings) {
   const features = async () => (await ask("/v1/features")).features;
@@ -94,6 +103,7 @@ export async function account([name], settings) {
   const hasDrawn = (await drawn().catch(() => [])).length > 0;
   return [name,
     h("h1", {}, name, h("small", {}, "Account — ", link(["events"], "its events", { account: name }))),
+    ...await joins(name),
     spanLinks(chosen(settings, "UTC"), "UTC", ["accounts", name]),
     live("Usage", () => usage(name, settings), { class: "wide" }),
     live("What it may still use", async () => allowances(name, await features(), await billing())),
@@ -114,6 +124,8 @@ export async function accountMetric([name, code], settings) {
     totals(metric, name, span, screen),
     breakdowns(metric, name, span, screen),
     !Object.keys(span.filters).length && explanation(metric, name, span),
+    corrections(metric, name),
+    typeof metric.grace_seconds === "number" && adjustments(metric, name),
     typeof metric.grace_seconds === "number" && statement(metric, name, span),
     h("section", { class: "wide" }, h("h2", {}, `Events of ${span.name}`), eventList(name, code, span))];
 }

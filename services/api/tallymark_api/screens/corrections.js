@@ -60,7 +60,7 @@ export function loads(metric) {
 export const explanation = (metric, account, span) => live("What the total is made of", async () => {
   const found = await ask("/v1/explain", { account, metric: metric.code, from: span.from, to: span.to });
   const rows = found.lines.map((line) => [
-    line.load ? `${KINDS.load} ${line.load}` : KINDS[line.kind], line.kind === "voided" && line.total !== "0" ? `-${line.total}` : line.total, line.count,
+    (line.load ? `${KINDS.load} ${line.load}` : KINDS[line.kind]) + (line.account ? ` of ${line.account}` : ""), line.kind === "voided" && line.total !== "0" ? `-${line.total}` : line.total, line.count,
   ]);
   const refused = [
     found.duplicates && `${many(found.duplicates, "event")} came again, and count once`,
@@ -84,7 +84,7 @@ export function statement(metric, account, span) {
 /** Returns a button to correct an event; for an event of a load, a link to the load; for one that was voided, the word. */
 export function correcting(account, event) {
   if (event.load) return link(["metrics", event.metric], `load ${event.load}`);
-  if (event.voided) return h("span", { class: "soft" }, "voided");
+  if (event.voided) return h("span", { class: "soft" }, event.correction ? `voided by ${event.correction}` : "voided");
   const open = h("button", { type: "button", click: async () => open.replaceWith(correction(account, event, await metricOf(event.metric))) }, "Correct");
   return open;
 }
@@ -98,8 +98,9 @@ function correction(account, event, metric) {
     fields.replaceChildren(said);
     await renewAll(false);
   };
-  const fields = h("span", { class: "row" }, metric.aggregation === "sum" && value, reason,
-    metric.aggregation === "sum" && act("Change the value", () => send("amend", `changed to ${number(value.value)}`, { value: value.value }), "Change"),
+  const hasAmount = ["sum", "max", "latest"].includes(metric.aggregation);
+  const fields = h("span", { class: "row" }, hasAmount && value, reason,
+    hasAmount && act("Change the value", () => send("amend", `changed to ${number(value.value)}`, { value: value.value }), "Change"),
     act("Void the event", () => send("void", "voided"), "Void"));
   return fields;
 }

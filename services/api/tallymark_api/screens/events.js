@@ -61,7 +61,7 @@ export function eventList(account, code, span) {
     h("td", { class: "number" }, event.voided ? h("s", {}, number(event.value)) : number(event.value)),
     h("td", { class: "properties" }, Object.entries(event.properties).map(([name, value]) =>
       link(["events"], `${name}=${value}`, { account, metric: code, ...span.settings, [`filter.${name}`]: value }))),
-    h("td", { class: "id" }, event.id ?? ""),
+    h("td", { class: "id" }, event.id ?? (event.copy_of ? h("span", { class: "soft" }, `copy of ${event.copy_of}`) : "")),
     h("td", {}, correcting(account, event)));
   async function show() {
     more.disabled = true;

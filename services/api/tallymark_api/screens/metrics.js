@@ -1,5 +1,6 @@
 // The overview, and one metric over all accounts.
 
+import { adjustments, corrections } from "./adjustments.js";
 import { latestAlerts } from "./alerts.js";
 import { allMetrics, ask, metricOf } from "./api.js";
 import { sparkline } from "./chart.js";
@@ -57,5 +58,7 @@ export async function metric([code], settings) {
     totals(found, undefined, span, screen),
     breakdowns(found, undefined, span, screen),
     largest(found, span),
-    loads(found)];
+    loads(found),
+    corrections(found),
+    typeof found.grace_seconds === "number" && adjustments(found)];
 }

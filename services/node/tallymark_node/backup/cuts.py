@@ -40,6 +40,7 @@ from tallymark_runtime.cluster_records import (
     leader_key,
 )
 from tallymark_runtime.coordinator import Coordinator, KeyValue
+from tallymark_runtime.join_records import JOINS
 from tallymark_runtime.peer import PeerClient
 from tallymark_runtime.zone_data import ZONE_DATA
 
@@ -58,6 +59,7 @@ _COUNTING: Final = (
     FORMER_SOURCES,
     FEATURES,
     LOADS,
+    JOINS,
     CLUSTER,
     EPOCH_BASE,
     ZONE_DATA,

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import random
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -57,6 +57,7 @@ from tallymark_runtime.coordinator import Coordinator, KeyValue
 from tallymark_runtime.coordinator.local import write_image
 from tallymark_runtime.coordinator.state import Image
 from tallymark_runtime.disk import Disk, RealDisk
+from tallymark_runtime.erasures import ERASURES, Erasure, account_in, erasure_key, key_without
 from tallymark_runtime.objects import Target
 from tallymark_runtime.placement import PLACEMENT, Placement
 from tallymark_store.checkpoints import checkpoint
@@ -90,11 +91,13 @@ class Restorer:
         segment_bytes: of the log.
         secrets: one is that of the cluster that was backed up, with which the backup's secrets are encrypted.
         drops_secrets: whether to leave out webhooks, senders and the secrets of customer tokens.
+        erased: accounts that are erased at the first start, beside those that the backup knows as erased.
         progress: told what is done now.
 
     Attributes:
         digests: by partition, of the restored state, where the backup has a digest to compare it with.
         key_names: names of the keys that work again.
+        erased: all accounts that the restored cluster erases.
     """
 
     def __init__(
@@ -108,6 +111,7 @@ class Restorer:
         segment_bytes: int,
         secrets: Sequence[str] = (),
         drops_secrets: bool = False,
+        erased: Collection[int] = (),
         progress: Callable[[str], None] = lambda _: None,
     ) -> None:
         self._target = target
@@ -125,6 +129,7 @@ class Restorer:
         self._seen = 0  # the highest epoch in a log
         self.digests: dict[int, str] = {}
         self.key_names: list[str] = []
+        self.erased = set(erased)
 
     def _new_id(self) -> str:
         return f"{self._rng.getrandbits(128):032x}"
@@ -297,7 +302,14 @@ class Restorer:
         for item in part.archive_files:
             self._progress(f"partition {part.partition}: {item.name}")
             self._copy(disk, item)
-        manifests.publish(disk, msgspec.structs.replace(manifest, copy_id=self._copies[part.partition]))
+        # The restored log gives the offsets behind its end to other records, which may be other erasures.
+        files = tuple(
+            msgspec.structs.replace(file, erased_below=min(file.erased_below, part.end))
+            for file in manifest.files
+        )
+        manifests.publish(
+            disk, msgspec.structs.replace(manifest, copy_id=self._copies[part.partition], files=files)
+        )
 
     def _check_digest(self, disk: Disk, wal: Wal, part: PartitionBackup) -> None:
         """See that the restored state equals the state in the backup. Raises RemoteProtocolError."""
@@ -355,8 +367,30 @@ class Restorer:
         data = b"".join(layout.read_object(self._target, item.object, item.bytes, item.crc32c))
         items = layout.decode_items(data)
         if self._drops_secrets:
-            return sealing.without(items)
-        return sealing.unseal(items, self._secrets, self._backup.cluster.cluster_id)
+            return self._with_erasures(sealing.without(items))
+        return self._with_erasures(sealing.unseal(items, self._secrets, self._backup.cluster.cluster_id))
+
+    def _with_erasures(self, items: list[KeyValue]) -> list[KeyValue]:
+        """Return the coordinator's keys with every erasure as newly requested, and without erased accounts in keys for callers."""
+        requested = dict.fromkeys(self.erased, self._backup.taken_ns)
+        for item in items:
+            if (account := account_in(item.key)) is not None:
+                requested[account] = decode_value(Erasure, item).requested_ns
+        self.erased = set(requested)
+        kept = []
+        for item in items:
+            if item.key.startswith(KEYS) and not self.erased.isdisjoint(
+                decode_value(KeyRecord, item).accounts
+            ):
+                if (key := key_without(decode_value(KeyRecord, item), self.erased)) is not None:
+                    kept.append(msgspec.structs.replace(item, value=msgspec.msgpack.encode(key)))
+            elif not item.key.startswith(ERASURES):
+                kept.append(item)
+        revision = self._backup.revision
+        return kept + [
+            KeyValue(erasure_key(account), msgspec.msgpack.encode(Erasure(at_ns)), revision, revision, 1)
+            for account, at_ns in sorted(requested.items())
+        ]
 
     def _keys(self, stored: list[KeyValue]) -> tuple[int, list[KeyValue]]:
         """Return a revision above all revisions in the logs, once the store is made, and the new cluster's keys."""

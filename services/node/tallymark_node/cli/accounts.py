@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import click
 
+from tallymark_node.cli import erasures, joins
 from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected
 
 LIMIT = 100  # accounts in a table
 
 
-@click.group()
+@click.group(commands=[*joins.COMMANDS, *erasures.COMMANDS])
 def accounts() -> None:
-    """List and forget names of accounts; set billing days."""
+    """List, join, forget and erase accounts; set billing days."""
 
 
 @accounts.command("list")

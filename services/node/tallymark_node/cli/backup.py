@@ -209,6 +209,11 @@ async def _embedded(options: Options) -> Coordinator:
     is_flag=True,
     help="Leave out webhooks and senders, as where the secret of the old cluster is lost.",
 )
+@click.option(
+    "--erasure-list",
+    metavar="PLACE",
+    help="The list of erased accounts, which are erased again. [default: as the setting]",
+)
 @click.option("--list", "only_list", is_flag=True, help="List the backups, and restore none.")
 @global_options(at_group=False)
 def restore(
@@ -219,6 +224,7 @@ def restore(
     coordinator: str | None,
     coordinator_prefix: str | None,
     drops_secrets: bool,
+    erasure_list: str | None,
     only_list: bool,
     server: str | None,
     as_json: bool,
@@ -271,7 +277,7 @@ def restore(
             raise NotFoundError(f"there is no {'such ' if known else ''}backup in {without_secrets(target)}")
         backup = layout.load_newest(place, known) if number is None else layout.load_manifest(place, number)
         given = {"node_id": node_id, "coordinator": coordinator, "coordinator_prefix": coordinator_prefix}
-        settings = load(None, os.environ, given)
+        settings = load(None, os.environ, given | {"erasure_list": erasure_list})
         if coordinator is not None and not is_etcd(coordinator):
             raise InvalidRequestError(f"--coordinator must be etcd://…, not {coordinator!r}")
         restorer = Restorer(
@@ -283,6 +289,7 @@ def restore(
             segment_bytes=settings.wal_segment_bytes,
             secrets=cluster_secrets(settings),
             drops_secrets=drops_secrets,
+            erased=_erased_accounts(settings.erasure_list),
             progress=progress,
         )
         if coordinator is None:
@@ -298,8 +305,10 @@ def restore(
         progress.end()
     if options.as_json:
         found = {"backup": backup.number, "data_dir": str(data_dir), "keys": restorer.key_names}
-        output.document({**_document(backup), **found})
+        output.document({**_document(backup), **found, "erased_accounts": len(restorer.erased)})
     else:
+        if restorer.erased:
+            output.line(f"erased accounts: {len(restorer.erased):,}; the first start erases them again")
         if restorer.key_names:
             # Somebody may have revoked them after the backup.
             output.line(f"these keys work again: {', '.join(map(output.printable, restorer.key_names))}")
@@ -312,6 +321,21 @@ def restore(
         )
     for part in backup.incomplete:
         click.echo(printable(_incomplete(part.partition, part.archive_problem, part.raw_start)), err=True)
+
+
+def _erased_accounts(place: str) -> list[int]:
+    """Return the accounts of a list of erasures. An empty list is refused: a mistyped place would bring customers back."""
+    from tallymark_protocol.errors import NotFoundError
+    from tallymark_runtime.erasures import read_list
+    from tallymark_runtime.objects import open_target, without_secrets
+
+    found = read_list(open_target(place)) if place else []
+    if place and not found:
+        raise NotFoundError(
+            f"{without_secrets(place)} lists no erased account: name the right place, or give --erasure-list '' if no "
+            "account was erased"
+        )
+    return found
 
 
 async def _restore_into(restorer: Restorer, url: str, prefix: str) -> None:

@@ -121,7 +121,7 @@ async def _totals(client: AsyncClient, code: str, window: _Window) -> dict[str, 
 
     return {
         item.account: Decimal(item.value.total or 0)
-        async for item in client.list_totals(code, Period(*window))
+        async for item in client.list_totals(code, Period(*window), alone=True)
     }
 
 

@@ -1,4 +1,4 @@
-"""`tallymark explain`, `void` and `amend`: what a total is made of, and events that shouldn't be in it."""
+"""`tallymark explain`, `voided` and `corrections`: what a total is made of, and what was taken out of it."""
 
 from __future__ import annotations
 
@@ -9,18 +9,21 @@ import click
 from tallymark_node.cli.books import refusals_json, show_refusals
 from tallymark_node.cli.common import (
     ACCOUNT,
-    INSTANT,
     LOCAL_INSTANT,
     Options,
     Units,
     client_command,
+    clocks,
     connected,
     metric,
 )
+from tallymark_node.cli.effects import EffectShown, many
 from tallymark_node.cli.period import PERIODS_SHOWN, PeriodName, choose_period
 
 if TYPE_CHECKING:
-    from tallymark import Voided
+    from tallymark import AsyncClient, Correction, Period
+
+_STATES = {"in_force": "in force", "reverted": "reverted", "incomplete": "incomplete: call again"}
 
 
 def period_options(function: Any, default: str = "current") -> Any:
@@ -56,6 +59,8 @@ async def explain(
         schema = await metric(client, code)
         bounds = choose_period(period, start_ns, end_ns, with_units=False, zone=schema.time_zone)
         found = await client.explain(account, code, bounds)
+        made = await _corrections_in(client, account, code, found.period)
+        adjustments = await client.adjustments.list(code, account=account, settled=True) if made else ()
     refused = found.refused
     rejected = {reason.name.lower(): count for reason, count in refused.rejected.items()}
     if options.as_json:
@@ -72,19 +77,21 @@ async def explain(
                         "load": line.load or None,
                         "total": _shown(line.value.total),
                         "events": line.value.count,
+                        **({"account": line.account} if line.account else {}),
                     }
                     for line in found.lines
                 ],
                 "duplicates": refused.duplicates,
                 "rejected": rejected,
                 **refusals_json(found.refusals),
+                **({"corrections": [_correction_json(one) for one in made]} if made else {}),
             }
         )
         return
     names = {"events": "events", "voided": "voided events", "load": "load"}
     rows = [
         (
-            f"{names[line.kind]} {line.load}".strip(),
+            f"{names[line.kind]} {line.load}".strip() + (f" of {line.account}" if line.account else ""),
             ("-" if line.kind == "voided" else "") + f"{line.value.total or 0:,}",
             f"{line.value.count:,}",
         )
@@ -95,6 +102,17 @@ async def explain(
         [*rows, ("in all", f"{found.value.total or 0:,}", f"{found.value.count:,}")],
         numbers={1, 2},
     )
+    for one in made:
+        why = f": {one.reason}" if one.reason else ""
+        output.line(
+            output.printable(
+                f"the correction {one.name!r} ({_STATES[one.state]}) covers {many(one.events, 'event')}{why}"
+            )
+        )
+    if any(_overlap(one.change.period, found.period) for one in adjustments):
+        output.line(
+            "sealed totals keep the corrected events: `tallymark statement --difference --all` lists their adjustments"
+        )
     if refused.duplicates:
         output.line(f"{refused.duplicates:,} events came again, and count once")
     for name, count in rejected.items():
@@ -126,111 +144,108 @@ async def voided(options: Options, account: int | str, code: str) -> None:
         output.line(f"no event of {account} was voided in {code}")
 
 
-def _event_options(function: Any) -> Any:
-    for decorator in (
-        click.option("--reason", default="", help="Why, for those who read the account's history."),
-        click.option(
-            "--place", metavar="PARTITION:OFFSET", help="Its place, as `tallymark events` shows it."
-        ),
-        click.option("--id", "event_id", metavar="ID", help="The event's id."),
-    ):
-        function = decorator(function)
-    return function
+@click.group(short_help="List and revert corrections.")
+def corrections() -> None:
+    """List and revert the corrections that `void` and `amend` have made."""
 
 
-@click.command(short_help="Take an event out of every total.")
-@click.argument("account", type=ACCOUNT)
+@corrections.command("list")
 @click.argument("code", metavar="METRIC")
-@_event_options
+@click.option("--account", type=ACCOUNT, help="Only corrections of this account's events.")
 @client_command
-async def void(
-    options: Options, account: int | str, code: str, event_id: str | None, place: str | None, reason: str
-) -> None:
-    """Take an event of ACCOUNT and METRIC out of every total. Name it by --id or by --place."""
+async def list_(options: Options, code: str, account: int | str | None) -> None:
+    """List the corrections of METRIC, the oldest first."""
+    from tallymark_node import output
+    from tallymark_protocol.instants import to_ns
+
     async with connected(options) as client:
-        units = Units([await metric(client, code)], scaled=False)
-        found = await client.void(account, code, id=event_id, place=_place(place), reason=reason)
-    _tell(options, found, units, "voided")
+        zone = (await clocks(client, [await metric(client, code)])).get(code)
+        found = await client.corrections.list(code, account=account)
+    if options.as_json:
+        output.document([_correction_json(one) for one in found])
+    elif found:
+        rows = [
+            (
+                one.name,
+                _STATES[one.state],
+                f"{one.events:,}",
+                output.span(one.period.start_ns, one.period.end_ns, zone),
+                output.moment(to_ns(one.created_at)),
+                one.author,
+                one.reason,
+            )
+            for one in found
+        ]
+        output.table(
+            ("correction", "state", "events", "timed in", "made (UTC)", "by", "reason"), rows, numbers={2}
+        )
+    else:
+        output.line(f"{code} has no such correction")
 
 
-@click.command(short_help="Correct an event.")
-@click.argument("account", type=ACCOUNT)
+@corrections.command()
 @click.argument("code", metavar="METRIC")
-@_event_options
-@click.option("--value", help="The right value.")
-@click.option("--time", "time_ns", type=INSTANT, metavar="WHEN", help="The right time.")
+@click.argument("name")
 @click.option(
-    "--property", "-p", "given", multiple=True, metavar="KEY=VALUE", help="A right property; repeatable."
+    "--account", type=ACCOUNT, help="The correction's account; needed with a key that is bound to accounts."
 )
 @client_command
-async def amend(
-    options: Options,
-    account: int | str,
-    code: str,
-    event_id: str | None,
-    place: str | None,
-    reason: str,
-    value: str | None,
-    time_ns: int | None,
-    given: tuple[str, ...],
-) -> None:
-    """Void an event of ACCOUNT and METRIC, and store another one in its place. Fields without an option stay as they were."""
-    from tallymark.history.finding import find
-    from tallymark_protocol.scale import scale
-
-    if value is None and time_ns is None and not given:
-        raise click.UsageError("say what is right: --value, --time or --property")
-    async with connected(options) as client:
-        schema = await metric(client, code)
-        units = Units([schema], scaled=False)
-        properties = None
-        if given:
-            event = await find(client, account, code, id=event_id, place=_place(place), timeout=None)
-            properties = {**event.properties, **dict(item.partition("=")[::2] for item in given)}
-        found = await client.amend(
-            account,
-            code,
-            id=event_id,
-            place=_place(place),
-            value=None if value is None else scale(value, schema.places or 0),
-            timestamp=time_ns,
-            properties=properties,
-            reason=reason,
-        )
-    _tell(options, found, units, "amended", right=value)
-
-
-def _place(text: str | None) -> tuple[int, int] | None:
-    if text is None:
-        return None
-    partition, _, offset = text.partition(":")
-    if not (partition.isdecimal() and offset.isdecimal()):
-        raise click.BadParameter("must be a partition and an offset, such as 3:17", param_hint="--place")
-    return int(partition), int(offset)
-
-
-def _tell(options: Options, found: Voided, units: Units, what: str, *, right: str | None = None) -> None:
+async def revert(options: Options, code: str, name: str, account: int | str | None) -> None:
+    """End the correction NAME of METRIC for good. Its events count again, unless other corrections cover them."""
     from tallymark_node import output
-    from tallymark_node.cli.events import event_json
 
+    async with connected(options) as client:
+        await metric(client, code)
+        shown = await EffectShown.of(client)
+        effect = await client.corrections.revert(code, name, account=account)
+        erased = (await client.corrections.get(code, name, account=account)).erased_accounts
     if options.as_json:
-        output.document(
-            {"event": event_json(found.event, units), "reason": found.reason, "is_new": found.is_new}
-        )
-        return
-    value = output.number(found.event.value, units.of(found.event.metric_code))
-    when = output.moment(found.event.timestamp_ns)
-    if found.is_new:
-        change = f"with the value {value}" if right is None else f"from the value {value} to {right}"
-        output.line(f"{what} the event of {when} {change}")
-        for other in found.counted_before:
-            output.line(
-                f"{other} has the event among its earlier ones: `tallymark metrics backfill {other}` corrects it"
-            )
+        output.document(shown.json(effect))
+    elif effect.is_new:
+        output.line(f"reverted {output.printable(name)}, which had covered {many(effect.events, 'event')}")
+        shown.changes(effect)
+        if effect.terms.with_load:
+            output.line(f"these totals still have the load {effect.terms.with_load}, which was reverted next")
+        if erased:
+            output.line(f"the totals of {many(erased, 'erased account')} stay as they are")
     else:
-        output.line(
-            f"the event of {when} with the value {value} was voided before: {found.reason or 'no reason given'}"
-        )
+        output.line(f"{output.printable(name)} is reverted already")
+
+
+async def _corrections_in(
+    client: AsyncClient, account: int | str, code: str, period: Period
+) -> list[Correction]:
+    """Return an account's corrections that concern a period, except the reverted ones."""
+    from tallymark import InvalidRequestError
+    from tallymark.answers.books import is_unknown_call
+
+    try:
+        found = await client.corrections.list(code, account=account)
+    except InvalidRequestError as error:
+        if is_unknown_call(error):
+            return []
+        raise
+    return [one for one in found if one.state != "reverted" and _overlap(one.period, period)]
+
+
+def _overlap(one: Period, other: Period) -> bool:
+    return one.start_ns < other.end_ns and other.start_ns < one.end_ns
+
+
+def _correction_json(one: Correction) -> dict[str, Any]:
+    from tallymark_node import output
+    from tallymark_protocol.instants import to_ns
+
+    return {
+        "name": one.name,
+        "state": one.state,
+        "events": one.events,
+        "period": output.period_json(one.period.start_ns, one.period.end_ns),
+        "reason": one.reason,
+        "author": one.author,
+        "created_at": output.iso(to_ns(one.created_at)),
+        "reverted_at": one.reverted_at and output.iso(to_ns(one.reverted_at)),
+    }
 
 
 def _shown(total: Any) -> str | None:

@@ -40,6 +40,7 @@ async def events(
     With --json, print all events, one document a line. If --limit leaves some out, standard error says so.
     """
     from tallymark.history.corrections import voided_among
+    from tallymark.history.second_metrics import copies_among
     from tallymark_node import output
     from tallymark_protocol.sent_usage import LEDGER_PREFIX
     from tallymark_protocol.zones import TIME_END_NS
@@ -52,7 +53,8 @@ async def events(
     async with connected(options) as client:
         if code is not None:
             await metric(client, code)
-        units = Units(await client.metrics.list(), scaled=scaled)
+        schemas = await client.metrics.list()
+        units = Units(schemas, scaled=scaled)
         page_size = _PAGE if limit is None else min(limit + 1, _PAGE)
         rows: list[tuple[str, ...]] = []
         more = False
@@ -60,9 +62,10 @@ async def events(
         cursor = ""
         while not more:
             page = await client.page_of_events(
-                account, start, end, metric_code=code, cursor=cursor, limit=page_size
+                account, start, end, metric_code=code, cursor=cursor, limit=page_size, corrected=True
             )
             voided = await voided_among(client, account, page)
+            copies = await copies_among(client, page, schemas)
             for event in page:
                 if code is None and event.metric_code.startswith(LEDGER_PREFIX):
                     continue  # what was reported of the usage
@@ -70,11 +73,15 @@ async def events(
                     more = True
                     break
                 count += 1
-                is_voided = (event.partition, event.offset) in voided
+                place = event.partition, event.offset
+                is_voided, copy_of = place in voided, copies.get(place, "")
                 if options.as_json:
-                    output.document(event_json(event, units) | ({"voided": True} if is_voided else {}))
+                    marks = {"voided": is_voided, "copy_of": copy_of}
+                    output.document(
+                        event_json(event, units) | {name: mark for name, mark in marks.items() if mark}
+                    )
                 else:
-                    rows.append(event_row(event, units, is_voided=is_voided))
+                    rows.append(event_row(event, units, is_voided=is_voided, copy_of=copy_of))
             cursor = page.next
             if not cursor:
                 break
@@ -90,7 +97,7 @@ async def events(
     return None
 
 
-def event_row(event: Any, units: Units, *, is_voided: bool = False) -> tuple[str, ...]:
+def event_row(event: Any, units: Units, *, is_voided: bool = False, copy_of: str = "") -> tuple[str, ...]:
     """Return an event as the cells of a table."""
     from tallymark import OperationType
     from tallymark_node import output
@@ -106,7 +113,7 @@ def event_row(event: Any, units: Units, *, is_voided: bool = False) -> tuple[str
         f"{event.metric_code}, load {event.load}" if event.load else event.metric_code,
         value,
         properties,
-        event.id_text,
+        f"(copy of {copy_of})" if copy_of else event.id_text,
         f"{event.partition}:{event.offset}",
     )
 
@@ -128,4 +135,5 @@ def event_json(event: Any, units: Units) -> dict[str, Any]:
         "partition": event.partition,
         "offset": event.offset,
         **({"load": event.load} if event.load else {}),
+        **({"correction": event.correction} if event.correction else {}),
     }

@@ -18,7 +18,8 @@ from tallymark_node.cli.common import Options, client_command, connected, metric
 from tallymark_protocol.errors import ErrorCode, UnavailableError
 
 if TYPE_CHECKING:
-    from tallymark import AccountTotal, AsyncClient, MetricSchema, Period
+    from tallymark import AccountTotal, AsyncClient, MetricSchema, Period, TotalChange
+    from tallymark_protocol.messages import JoinTerm
 
     Lines = AsyncIterator[
         tuple[list[str], Period, list[str]]
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
 _METRIC_COLUMNS: Final = ("account", "account_id", "metric", "from", "to", "total", "events")
 _FEATURE_COLUMNS: Final = ("account", "account_id", "feature", "from", "to", "used", "included", "over")
+_ADJUSTMENT: Final = "adjustment"  # the column with an adjustment's id
 _ROWS: Final = 10_000  # written at once
 _ATTEMPTS_MAX: Final = 5  # where loads are applied meanwhile
 _FORMULAS: Final = ("=", "+", "-", "@", "\t", "\r")
@@ -51,6 +53,12 @@ _FORMULAS: Final = ("=", "+", "-", "@", "\t", "\r")
 )
 @click.option("--by", multiple=True, metavar="KEY", help="A row for each value of a dimension; repeatable.")
 @click.option(
+    "--adjustments",
+    "invoice",
+    metavar="RUN",
+    help="Add a row for each open adjustment of sealed totals, and settle it by the invoices of this run, such as 2026-12.",
+)
+@click.option(
     "--output",
     "-o",
     type=click.Path(dir_okay=False, path_type=Path),
@@ -64,6 +72,7 @@ async def export(
     codes: tuple[str, ...],
     features: tuple[str, ...],
     by: tuple[str, ...],
+    invoice: str | None,
     output: Path | None,
 ) -> None:
     """Write the total of every account and metric in PERIOD: 2026-11, last-month, last, month, current.
@@ -73,24 +82,34 @@ async def export(
 
     An account with a billing day has a row for each of its months whose last instant lies in PERIOD. With --feature the columns are
     account, account_id, feature, from, to, used, included and over.
+
+    The row of an adjustment has its id in the column adjustment, the sealed period, and the differences as total and events. An export
+    with the same RUN has the row again, and no other export has it.
     """
     from tallymark_api.asking import period_of
 
     wanted = period_of(period, None, None)
-    if features and (codes or by):
-        raise click.UsageError("--feature has other columns than --metric and --by: write two files")
+    if features and (codes or by or invoice is not None):
+        raise click.UsageError(
+            "--feature has other columns than --metric, --by and --adjustments: write two files"
+        )
     async with connected(options) as client:
         if features:
             lines = [partial(_feature_lines, client, code, wanted) for code in features]
             written = await _export(client, lines, _FEATURE_COLUMNS, output)
         else:
-            schemas = [await metric(client, code) for code in codes] if codes else await _countable(client)
+            schemas = [await metric(client, code) for code in codes] if codes else await countable(client)
             known = {item.key for schema in schemas for item in schema.filters}
             for key in by:
                 if key not in known:
                     raise click.BadParameter(f"no metric has the dimension {key!r:.80}", param_hint="--by")
-            lines = [partial(_metric_lines, client, schema, wanted, by) for schema in schemas]
-            written = await _export(client, lines, [*_METRIC_COLUMNS, *by], output)
+            keys = [*by, *([_ADJUSTMENT] if invoice is not None else [])]
+            if len(set(keys)) < len(keys) and _ADJUSTMENT in by:
+                raise click.BadParameter(f"--adjustments needs the column {_ADJUSTMENT!r}", param_hint="--by")
+            lines = [partial(_metric_lines, client, schema, wanted, by, len(keys)) for schema in schemas]
+            if invoice is not None:
+                lines += [partial(_adjustment_lines, client, schema, invoice, len(by)) for schema in schemas]
+            written = await _export(client, lines, [*_METRIC_COLUMNS, *keys], output)
     if output is not None:
         tell(f"{output} has {written.lines:,} line{'s' * (written.lines != 1)}")
     if written.running and len(written.ends) > 1:
@@ -145,7 +164,7 @@ async def _write(
     return _Written(lines, running, {*map(text_of, ends)})
 
 
-async def _countable(client: AsyncClient) -> list[MetricSchema]:
+async def countable(client: AsyncClient) -> list[MetricSchema]:
     """Return all metrics, without those of features and the ledgers of senders."""
     from tallymark_protocol.features import BOOKS_PREFIXES, GRANTS_PREFIX
     from tallymark_protocol.sent_usage import LEDGER_PREFIX
@@ -154,7 +173,9 @@ async def _countable(client: AsyncClient) -> list[MetricSchema]:
     return [schema for schema in await client.metrics.list() if not schema.code.startswith(own)]
 
 
-async def _metric_lines(client: AsyncClient, schema: MetricSchema, period: Any, by: Sequence[str]) -> Lines:
+async def _metric_lines(
+    client: AsyncClient, schema: MetricSchema, period: Any, by: Sequence[str], width: int
+) -> Lines:
     from tallymark import Period
 
     own = [key for key in by if key in {item.key for item in schema.filters}]
@@ -163,8 +184,51 @@ async def _metric_lines(client: AsyncClient, schema: MetricSchema, period: Any, 
     async for item in listed(schema.code, period, group_by=own):
         values = _values_of(item)
         total = "" if item.value.total is None else f"{Decimal(item.value.total):f}"
-        cells = [total, str(item.value.count), *(values.get(key, "") for key in by)]
+        cells = [
+            total,
+            str(item.value.count),
+            *(values.get(key, "") for key in by),
+            *[""] * (width - len(by)),
+        ]
         yield [item.account, str(item.account_id), schema.code], item.period or period, cells
+
+
+async def _adjustment_lines(
+    client: AsyncClient, schema: MetricSchema, invoice: str, dimensions: int
+) -> Lines:
+    """Settle a metric's open adjustments, and yield each under the account that got the invoice of the adjusted period."""
+    from tallymark_protocol.scale import in_units
+
+    if schema.grace_seconds is None:
+        return
+    terms, ids, joint = await client.accounts._terms(schema.code), [], 0
+
+    def joins_of(change: TotalChange) -> list[JoinTerm]:
+        return [term for term in terms if term.start_ns < change.period.end_ns <= term.end_ns]
+
+    for one in await client.adjustments.list(schema.code, settled=True):
+        joined = {number for term in joins_of(one.change) for number in (term.account_id, term.into_id)}
+        if one.settled_by is None and one.change.account_id in joined and not schema.aggregation.adds_up:
+            joint += 1
+        elif one.settled_by is None or (one.settled_by, one.reference) == ("invoice", invoice):
+            ids.append(one.id)
+    if joint:
+        tell(
+            f"{joint:,} adjustments of {schema.code} stay open: they don't say how the common total of joined accounts has changed"
+        )
+    decimals = (schema.decimals or 0) * schema.aggregation.has_units
+    for one in await client.adjustments.settle(schema.code, ids, invoice=invoice):
+        change = one.change
+        cells = [f"{in_units(change.difference, decimals):f}", str(change.events), *[""] * dimensions, one.id]
+        account, number = next(
+            (
+                (term.into or str(term.into_id), term.into_id)
+                for term in joins_of(change)
+                if term.account_id == change.account_id
+            ),
+            (change.account, change.account_id),
+        )
+        yield [account, str(number), schema.code], change.period, cells
 
 
 async def _feature_lines(client: AsyncClient, code: str, period: Any) -> Lines:
@@ -231,12 +295,15 @@ class _Lines:
 def _safe(row: list[str]) -> list[str]:
     """Return a row of a CSV file. A spreadsheet would run a text that begins like a formula: it gets an apostrophe."""
     return [
-        f"'{cell}" if cell.startswith(_FORMULAS) and place != _TOTAL else cell
+        f"'{cell}"
+        if cell.startswith(_FORMULAS)
+        and not (place == _TOTAL or (place == _TOTAL + 1 and cell[1:].isdecimal()))
+        else cell
         for place, cell in enumerate(row)
     ]
 
 
-_TOTAL: Final = 5  # the place of the column that may begin with a minus
+_TOTAL: Final = 5  # the place of the total, which may begin with a minus, as the number behind it may
 
 
 @contextlib.contextmanager

@@ -135,7 +135,7 @@ async def recount(
     async with connected(options) as client:
         schema = await metric(client, code)
         bounds = choose_period(period, start_ns, end_ns, with_units=False, zone=schema.time_zone)
-        answer = await client.query(account, code, bounds)
+        answer = await client.query(account, code, bounds, alone=True)
         number = await client.account_number(account)
         units = Units([schema], scaled=scaled)
         counted = Recount(schema.aggregation, answer.ordered)

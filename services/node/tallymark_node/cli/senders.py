@@ -10,7 +10,7 @@ import click
 from tallymark_node.cli import parse
 from tallymark_node.cli.common import ACCOUNT, LOCAL_INSTANT, Options, client_command, confirm, connected
 from tallymark_node.cli.period import instant_by_clocks
-from tallymark_protocol.sent_usage import KINDS, REPORT_TIMES
+from tallymark_protocol.sent_usage import KINDS, REPORT_TIMES, reported_metric
 
 if TYPE_CHECKING:
     import datetime as dt
@@ -217,7 +217,7 @@ async def resume(options: Options, sender_id: str, start: int | None) -> int | N
     """Let SENDER go on after a pause, and try refused accounts again at once."""
     async with connected(options) as client:
         code = (await client.senders.get(sender_id)).metric_code
-        start = await instant_by_clocks(client, code, start)
+        start = await instant_by_clocks(client, reported_metric(code), start)
         _say(options, await client.senders.resume(sender_id, start=start))
     return None
 

@@ -6,17 +6,88 @@ import asyncio
 import functools
 import sys
 from pathlib import Path
+from typing import Any
 
 import click
 
 from tallymark_node.cli.common import ACCOUNT, STATUS_REFUSED, Options, client_command, connected, metric
 from tallymark_node.cli.corrections import period_options
+from tallymark_node.cli.effects import EffectShown
+from tallymark_node.cli.export import countable
 from tallymark_node.cli.period import choose_period
 
 
-@click.group(short_help="Write and verify statements of sealed periods.")
+class _Statements(click.Group):
+    """Takes `--difference` for the command `difference`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the arguments behind `statement`."""
+        return super().parse_args(ctx, ["difference", *args[1:]] if args[:1] == ["--difference"] else args)
+
+
+@click.group(cls=_Statements, short_help="Statements of sealed periods, and their adjustments.")
 def statement() -> None:
-    """Write statements, which say for ever what a sealed period's total is, and compare them with the totals."""
+    """Write statements, which say for ever what a sealed period's total is, and compare them with the totals.
+
+    `statement --difference` lists the adjustments: the changes that corrections have made to sealed totals.
+    """
+
+
+@statement.command(short_help="List the open adjustments of sealed totals; also --difference.")
+@click.option("--account", type=ACCOUNT, help="Only those of this account.")
+@click.option("--metric", "-m", "code", metavar="METRIC", help="Only those of this metric.")
+@click.option("--all", "settled", is_flag=True, help="The settled ones as well.")
+@client_command
+async def difference(options: Options, account: int | str | None, code: str | None, settled: bool) -> None:
+    """List the open adjustments: each is a line for a credit note, or for the next invoice."""
+    from tallymark_node import output
+
+    async with connected(options) as client:
+        schemas = await countable(client) if code is None else [await metric(client, code)]
+        shown, found = await EffectShown.of(client), list[Any]()
+        for schema in schemas:
+            if schema.grace_seconds is not None:
+                found += await client.adjustments.list(schema.code, account=account, settled=settled)
+    if options.as_json:
+        output.document([shown.adjustment_json(one) for one in found])
+    elif found:
+        shown.adjustments(found)
+    else:
+        output.line("there is no adjustment" if settled else "no adjustment is open")
+
+
+@statement.command(short_help="Note the credit note or the invoice that has adjustments.")
+@click.argument("code", metavar="METRIC")
+@click.argument("ids", nargs=-1, metavar="[ADJUSTMENT]...")
+@click.option(
+    "--account", type=ACCOUNT, help="Whose adjustments these are; without any ADJUSTMENT, all its open ones."
+)
+@click.option("--credit-note", metavar="NUMBER", help="The credit note that has them.")
+@click.option("--invoice", metavar="NUMBER", help="The invoice that has them.")
+@client_command
+async def settle(
+    options: Options,
+    code: str,
+    ids: tuple[str, ...],
+    account: int | str | None,
+    credit_note: str | None,
+    invoice: str | None,
+) -> None:
+    """Settle adjustments of METRIC, once: another document is refused, and no export has them any more."""
+    from tallymark_node import output
+
+    if not ids and account is None:
+        raise click.UsageError("name adjustments as `statement --difference` lists them, or an --account")
+    async with connected(options) as client:
+        await metric(client, code)
+        shown = await EffectShown.of(client)
+        found = await client.adjustments.settle(
+            code, ids or None, credit_note=credit_note, invoice=invoice, account=account
+        )
+    if options.as_json:
+        output.document([shown.adjustment_json(one) for one in found])
+    else:
+        shown.adjustments(found)
 
 
 @statement.command(short_help="Write the statement of an account's usage.")
@@ -55,13 +126,21 @@ async def create(
     metavar="FOLDER",
     help="Count the events again in an archive's files, and ask no server.",
 )
+@click.option(
+    "--corrected",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="With --archive: the output of `tallymark events --json`, which marks the events that corrections have taken out.",
+)
 @client_command
-async def verify(options: Options, file: str, archive: Path | None) -> int | None:
+async def verify(options: Options, file: str, archive: Path | None, corrected: Path | None) -> int | None:
     """Compare the statement in FILE with its own SHA-256 and with the totals. Exit status 1: they differ."""
     from tallymark import InvalidRequestError
     from tallymark.history.statements import read
     from tallymark_node import output
 
+    if corrected is not None and archive is None:
+        raise click.UsageError("--corrected is for --archive")
     differences = ["text"]
     try:
         found = read(_read(file))
@@ -74,9 +153,15 @@ async def verify(options: Options, file: str, archive: Path | None) -> int | Non
         else:
             from tallymark_node.archived_usage import differences_from_archive
 
-            differences = await asyncio.to_thread(differences_from_archive, found.document, archive)
+            differences = await asyncio.to_thread(
+                differences_from_archive, found.document, archive, corrected
+            )
         source = "the totals say" if archive is None else "the archive says"
         text = f"{source} something else than the statement: {', '.join(differences)}"
+        if archive is not None and corrected is None:
+            text += ". The archive has the events that corrections have taken out, too: see --corrected"
+        if archive is None and differences == ["lines"]:
+            text += ". The total agrees; an erasure of the account replaces dimension values in lines"
         if differences == ["metric"] or "metric_uid" in differences:
             text = "the metric of the statement was deleted, and its totals with it"
     if options.as_json:

@@ -88,6 +88,9 @@ def _period_options(function: Any) -> Any:
     is_flag=True,
     help="Show the running total of the current billing period.",
 )
+@click.option(
+    "--alone", is_flag=True, help="Count the events that were sent to ACCOUNT, whichever accounts are joined."
+)
 @click.option("--scaled", is_flag=True, help="Show values with six decimals. [default: as the metric says]")
 @client_command
 async def usage(
@@ -102,6 +105,7 @@ async def usage(
     group_by: tuple[str, ...],
     unit: str | None,
     realtime: bool,
+    alone: bool,
     scaled: bool,
 ) -> int | None:
     """Show ACCOUNT's usage of METRIC: exactly the events timed in the period."""
@@ -110,9 +114,11 @@ async def usage(
     wanted = parse.filters(where)
     if group_by and unit:
         raise InvalidRequestError("--by and --unit don't go together: ask for one of them")
-    if realtime and (period or wanted or group_by or unit or start_ns is not None or end_ns is not None):
+    if realtime and (
+        alone or period or wanted or group_by or unit or start_ns is not None or end_ns is not None
+    ):
         raise InvalidRequestError(
-            "--now is the whole running total: it takes no period, filter, --by or --unit"
+            "--now is the whole running total: it takes no period, filter, --by, --unit or --alone"
         )
     # Refuse a wrong range without asking a server. The time zone is known later, with the metric.
     choose_period(period, start_ns, end_ns, with_units=unit is not None)
@@ -127,19 +133,31 @@ async def usage(
         )
         if group_by:
             rows = await client.breakdown(
-                account, code, bounds, group_by=list(group_by), filters=wanted, consistency=consistency
+                account,
+                code,
+                bounds,
+                group_by=list(group_by),
+                filters=wanted,
+                alone=alone,
+                consistency=consistency,
             )
-            whole = await client.query(account, code, bounds, filters=wanted, consistency=consistency)
+            whole = await client.query(
+                account, code, bounds, filters=wanted, alone=alone, consistency=consistency
+            )
             show.breakdown(rows, list(group_by), whole)
         elif unit:
             series = await client.series(
-                account, code, bounds, unit=unit, filters=wanted, consistency=consistency
+                account, code, bounds, unit=unit, filters=wanted, alone=alone, consistency=consistency
             )
             show.series(series, unit, trim=period == "all" or start_ns is None or end_ns is None)
         elif realtime:
             show.total(await client.query_realtime(account, code, consistency=consistency))
         else:
-            show.total(await client.query(account, code, bounds, filters=wanted, consistency=consistency))
+            show.total(
+                await client.query(
+                    account, code, bounds, filters=wanted, alone=alone, consistency=consistency
+                )
+            )
     return None
 
 

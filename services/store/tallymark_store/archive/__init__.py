@@ -3,6 +3,7 @@
 What happens, and when:
 
     archiver           when partitions are archived, and files merged
+    archiving          whether the store has an archiver yet
     archives           which archive each partition has, and whether it can be used
     partition_archive  one archive, and each step that changes it
     snapshot_archives  how archives take part in snapshots
@@ -23,6 +24,7 @@ Files, written and read by threads:
     slices             a part of the log as a file
     merge              several files as one, in bounded memory
     retention          a file without the events whose time is over
+    blanking           a file without the content of erased events
     cut                a part of a file as a file of its own
     manifest           which files there are; switched atomically
     incoming_archive   an archive that comes in with a snapshot

@@ -18,10 +18,11 @@ from typing import Final
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.disk import Disk, DiskError, DiskFullError
 from tallymark_runtime.process import release_memory
+from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import merge_policy
 from tallymark_store.archive.archives import Archives
 from tallymark_store.archive.home import Home
-from tallymark_store.archive.home_keeper import HomeKeeper
+from tallymark_store.archive.home_keeper import HomeKeeper, has_had_objects
 from tallymark_store.archive.lazy_arrow import pa
 from tallymark_store.archive.local_files import LocalFiles
 from tallymark_store.archive.manifest import ArchiveError
@@ -90,6 +91,7 @@ class Archiver:
         self._lag_bytes_max = lag_bytes_max
         self._load = merge_policy.Load(clock.monotonic_ns(), store.events_folded)
         self._threads = Threads(offload)
+        self._offload = offload  # for reads of calls: `Threads` takes a cancelled call for the store's end
         self.counters = Counters()
         pinned = PinnedFiles()
         shared = Shared(
@@ -143,6 +145,46 @@ class Archiver:
         """Archive everything that is committed and folded now, due or not. Raises as `take_due`."""
         await self._take(is_forced=True)
 
+    async def left_of(self, number: int, offset: int) -> list[str]:
+        """Return the places at which a partition's archive may have what the erasure at an offset removes.
+
+        For a partition without a copy here, any file counts.
+
+        Raises:
+            DiskError: the disk can't be read.
+        """
+        archives = self.archives
+        archive = archives.settled(number)
+        before = None if archive is None else archive.manifest
+        names = set(await self._offload(archives.folder(number).list))
+        due = [] if before is None else [file for file in before.files if file.clean_below <= offset]
+        places = []
+        if number not in self._store.replicas:
+            places += ["archive"] if names else []
+        elif archives.problem(number):
+            places.append(f"archive, which can't be used: {archives.problem(number)}")
+        elif before is None or archive is not archives.settled(number):
+            places.append("archive")
+        else:
+            listed = {manifests.NAME, manifests.LACKS, *(file.local_name for file in before.files)}
+            if names - listed or any(not file.at_home for file in due):
+                places.append("archive")
+        if self.keeper is None:
+            if any(file.at_home for file in due) or await self._offload(has_had_objects, self._disk, number):
+                places.append("archive's former home: set archive_url again")
+        elif any(file.at_home for file in due) or not self.keeper.is_tidy(number, before):
+            places.append(
+                "archive's home" + (f", which fails: {self.keeper.problem}" if self.keeper.problem else "")
+            )
+        return places
+
+    async def remove_unlisted(self, number: int) -> None:
+        """Remove the files that stayed for readers when a partition's manifest was switched. Raises DiskError."""
+        async with self.archives.lock:
+            archive = self.archives.settled(number)
+            if archive is not None:
+                await archive.publish(archive.manifest)
+
     async def _take(self, *, is_forced: bool) -> None:
         failure: Exception | None = None
         archives = self.archives
@@ -193,14 +235,15 @@ class Archiver:
         return waiting > 0 and (is_far_behind or is_old)
 
     async def _rewrite_file(self, archive: PartitionArchive, *, is_forced: bool) -> None:
-        """Drop old events of one file, or merge files once: more of it would hold up other partitions."""
+        """Blank one file, drop its old events, or merge files once: more of it would hold up other partitions."""
         archive.update_rules(at_once=is_forced)
-        file = archive.retention.next_file(archive.manifest.files, at_home=False)
+        unblanked = next((file for file in archive.unblanked() if not file.at_home), None)
+        file = unblanked or archive.retention.next_file(archive.manifest.files, at_home=False)
         if file is None or not archive.is_current:
             await self._merge_next(archive)
             return
         try:
-            await archive.sweep(file)
+            await (archive.sweep(file) if unblanked is None else archive.blank(file))
         except DiskFullError:
             await self._merge_next(archive)  # there may be room for that
             raise

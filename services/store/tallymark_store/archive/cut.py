@@ -79,6 +79,8 @@ def write_part(
     metadata: Mapping[str, str],
     check: Callable[[], None] = lambda: None,
     accounts: AccountTexts | None = None,
+    *,
+    change: Callable[[pa.Table], pa.Table] = compacted,
 ) -> ArchiveFile | None:
     """Write some rows of a file to a new one; return None, and write no file, where there are none. Raises as `cut`.
 
@@ -91,6 +93,7 @@ def write_part(
         metadata: as for `cut`.
         check: as for `cut`.
         accounts: the names of accounts; None: the new file has the names of the old one.
+        change: returns the rows to write, given the wanted rows of a row group.
     """
     writer: FileWriter | None = None
     waiting: list[pa.Table] = []
@@ -99,7 +102,7 @@ def write_part(
     try:
         for number, group in enumerate(_groups(opened)):
             check()
-            part = compacted(group.filter(pa.array(choose(number, group))))
+            part = change(group.filter(pa.array(choose(number, group))))
             if not part.num_rows:
                 continue
             times = part.column("time_ns").to_numpy()

@@ -24,7 +24,7 @@ from tallymark_store.archive.home import PART, Home, HomeError, objects_of
 from tallymark_store.archive.home_cache import Cached, Key
 from tallymark_store.archive.local_files import LocalFiles, remove_if_there
 from tallymark_store.archive.manifest import NAME as MANIFEST
-from tallymark_store.archive.manifest import ArchiveError, UnreadableError
+from tallymark_store.archive.manifest import ArchiveError, Manifest, UnreadableError
 from tallymark_store.archive.partition_archive import PartitionArchive
 from tallymark_store.archive.pinned_files import PinnedFiles
 from tallymark_store.archive.threads import Threads
@@ -91,6 +91,18 @@ class HomeKeeper:
             if _is_to_send(file)
         )
 
+    def is_tidy(self, number: int, manifest: Manifest | None) -> bool:
+        """Return whether the home is known to have no objects of a partition's copies here but those that a manifest lists."""
+        if self._copies is None:
+            return False
+        copies = {copy_id for partition, copy_id in self._copies if partition == number}
+        if not copies:
+            return True
+        if manifest is None or copies != {manifest.copy_id}:
+            return False
+        names = frozenset(file.object_name for file in manifest.files if file.at_home)
+        return self._tidied.get(number) == (manifest.copy_id, names)
+
     async def run(self) -> None:
         """Look after the files for ever."""
         try:
@@ -141,8 +153,8 @@ class HomeKeeper:
         if archive is None:
             return 0
         objects = objects_of(number, archive.manifest.copy_id)
-        pinned = self._pinned.names(number)
-        to_send = (file for file in archive.manifest.files if _is_to_send(file) and file.name not in pinned)
+        waiting = self._pinned.names(number) | {file.name for file in archive.unblanked()}
+        to_send = (file for file in archive.manifest.files if _is_to_send(file) and file.name not in waiting)
         file = next((f for f in to_send if f"{objects}/{f.object_name}" not in self._damaged), None)
         if file is not None:
             return await self._send(archive, file, objects)
@@ -152,6 +164,7 @@ class HomeKeeper:
     async def _send(self, archive: PartitionArchive, file: ArchiveFile, objects: str) -> int:
         """Copy a file to the home, and note in the manifest that it is there; return 0 where that isn't possible now."""
         number = archive.manifest.partition
+        self._tidied.pop(number, None)  # the object may be of no use by the time it is there
         await self._note_copy(number, archive.manifest.copy_id)
         await self._check_place(number)
         try:
@@ -164,7 +177,6 @@ class HomeKeeper:
             is_settled = self._archives.settled(number) is archive
             listed = await archive.list_at_home(file) if is_settled else None
         if listed is None:
-            self._tidied.pop(number, None)  # the object may be of no use any more
             return 0
         self._files.cache.add(Key(number, listed.local_name), Cached(objects, listed))
         await self._files.make_room()
@@ -233,16 +245,19 @@ class HomeKeeper:
                 await self._threads.run(remove_if_there, archive.disk, name)
         if (number, copy_id) in await self._known_copies():
             kept = names | {file.object_name for file in pinned}
-            for name in await self._threads.run(self._home.names, objects):
+            there = await self._threads.run(self._home.names, objects)
+            is_done = is_done and names.issubset(there)  # else this may be an empty folder without its mount
+            for name in there:
                 if name not in kept:
                     await self._threads.run(self._home.delete, objects, name)
         if is_done:
             self._tidied[number] = copy_id, names
 
     async def _sweep(self, archive: PartitionArchive) -> int:
-        """Drop the events of a file at home whose time is over; return how many files were looked into."""
+        """Blank a file at home, or drop its events whose time is over; return how many files were looked into."""
         number = archive.manifest.partition
-        file = archive.retention.next_file(archive.manifest.files, at_home=True)
+        unblanked = next((file for file in archive.unblanked() if file.at_home), None)
+        file = unblanked or archive.retention.next_file(archive.manifest.files, at_home=True)
         if file is None or not archive.has_room_to_fetch(file):
             return 0
         async with (
@@ -252,7 +267,7 @@ class HomeKeeper:
             if self._archives.settled(number) is not archive or file not in archive.manifest.files:
                 return 0
             try:
-                await archive.sweep(file)
+                await (archive.sweep(file) if unblanked is None else archive.blank(file))
             except ArchiveError:
                 self._files.drop(number, file)  # the local file has rotted
                 raise
@@ -291,6 +306,11 @@ class HomeKeeper:
                 await self._threads.run(self._home.delete, objects, name)
             known.discard((number, copy_id))
             await self._threads.run(_write_copies, self._disk, set(known))
+
+
+def has_had_objects(disk: Disk, number: int) -> bool:
+    """Return whether a copy of a partition has sent files to a home, given the folder of all archives."""
+    return any(partition == number for partition, _ in _read_copies(disk))
 
 
 def _is_to_send(file: ArchiveFile) -> bool:

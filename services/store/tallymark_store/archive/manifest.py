@@ -4,7 +4,7 @@ A partition's archive folder holds::
 
     MANIFEST.json                        the archive: its files, and the offset up to which they hold everything
     events-<from>-<to>.parquet           accepted events at offsets of [from, to)
-    events-<from>-<to>-r<n>.parquet      the same, after events were dropped for the n-th time
+    events-<from>-<to>-r<n>.parquet      the same, after events were dropped or blanked for the n-th time
     home-events-...                      cached files of the archive's home (`home`)
     in-...                               an archive that comes in with a snapshot (`incoming_archive`)
 

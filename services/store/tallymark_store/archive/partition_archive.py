@@ -14,8 +14,8 @@ import msgspec
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.disk import Disk, DiskFullError
 from tallymark_runtime.instruments import Histogram
+from tallymark_store.archive import blanking, merge_policy, retention
 from tallymark_store.archive import manifest as manifests
-from tallymark_store.archive import merge_policy, retention
 from tallymark_store.archive.manifest import ArchiveError, Manifest
 from tallymark_store.archive.merge import merge_files
 from tallymark_store.archive.metric_names import MetricNames
@@ -181,6 +181,9 @@ class PartitionArchive:
         )
         if not self.is_current:
             return
+        clean_below = min(file.clean_below for file in files[first:last])
+        if clean_below > merged.start_offset:
+            merged = msgspec.structs.replace(merged, erased_below=clean_below)
         files = (*files[:first], merged, *files[last:])
         await self.publish(msgspec.structs.replace(self.manifest, files=files))
         shared.counters.merges += 1
@@ -255,6 +258,39 @@ class PartitionArchive:
             self.retention.found_due(file, swept.due)
         if swept.file is not None:
             self.retention.found_clean(swept.file, rules)
+
+    # ------------------------------------------------------------ erased accounts
+
+    def unblanked(self) -> list[ArchiveFile]:
+        """Return the files that may have content of erased accounts."""
+        partition = self._shared.store.partitions.get(self.manifest.partition)
+        if partition is None or not partition.fold.erased.end:
+            return []
+        return [file for file in self.manifest.files if blanking.is_due(file, partition.fold.erased)]
+
+    async def blank(self, file: ArchiveFile) -> None:
+        """Take the content of erased accounts out of a file, and note that in the manifest, in one step.
+
+        Raises:
+            DiskFullError: there is no room for the new file.
+        """
+        shared, number = self._shared, self.manifest.partition
+        if not self.is_current:
+            return
+        fold = shared.store.partitions[number].fold
+        clean: ArchiveFile = await shared.threads.run(
+            blanking.blank,
+            self.disk,
+            file,
+            blanking.Blanking.of(fold.erased, fold.schemas),
+            offsets_metadata(number, file.start_offset, file.end_offset),
+            shared.threads.check,
+            shared.room,
+            self._account_texts(),
+        )
+        if self.is_current:
+            files = tuple(clean if other.has_bytes_of(file) else other for other in self.manifest.files)
+            await self.publish(msgspec.structs.replace(self.manifest, files=files))
 
     # ------------------------------------------------------------ the manifest
 

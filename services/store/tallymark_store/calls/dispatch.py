@@ -12,9 +12,11 @@ from tallymark_protocol.messages import (
     StoreBackup,
     StoreBackupRead,
     StoreBooks,
+    StoreCorrections,
     StoreDigest,
     StoreEndRestore,
     StoreEntitlement,
+    StoreErasureCall,
     StoreMetric,
     StoreSources,
     StoreStatus,
@@ -24,12 +26,14 @@ from tallymark_protocol.messages import (
 from tallymark_runtime.cluster_records import sources_key
 from tallymark_runtime.metric_catalogs import SourceCatalog
 from tallymark_store.calls.entitlements import EntitlementCalls
+from tallymark_store.calls.erasures import ErasureCalls
 from tallymark_store.calls.names import NAME_CALLS, NameCalls
 from tallymark_store.calls.partition_reads import READS
 from tallymark_store.calls.reads import ReadCalls, refuse_damaged
 from tallymark_store.calls.status import StatusCalls
 from tallymark_store.calls.withdrawals import WithdrawalCalls
 from tallymark_store.copies.backups import Backups
+from tallymark_store.correcting.calls import CorrectionCalls
 from tallymark_store.engine.store import Store
 from tallymark_store.wal import DamagedError
 
@@ -46,6 +50,8 @@ class Calls:
         sources: of metrics.
         entitlements: answers what accounts may use.
         withdrawals: takes back events whose callers were told no.
+        corrections: answers calls about corrections and adjustments.
+        erasures: answers calls about erasures.
     """
 
     def __init__(
@@ -58,8 +64,11 @@ class Calls:
         sources: SourceCatalog,
         entitlements: EntitlementCalls,
         withdrawals: WithdrawalCalls,
+        corrections: CorrectionCalls,
+        erasures: ErasureCalls,
     ) -> None:
         self.reads = reads
+        self.erasures = erasures
         self._store = store
         self._names = names
         self._status = status
@@ -67,6 +76,7 @@ class Calls:
         self._sources = sources
         self._entitlements = entitlements
         self._withdrawals = withdrawals
+        self._corrections = corrections
 
     async def call(self, call: Call, caller: Hashable = None) -> Message | None:
         """Answer a call; None where it is none to a store.
@@ -82,6 +92,8 @@ class Calls:
             return await self.reads.answer(call)
         if isinstance(call, NAME_CALLS):
             return await self._names.answer(call)
+        if isinstance(call, StoreErasureCall):
+            return await self.erasures.answer(call)
         if isinstance(call, StoreTail):
             return await self._tail(call, caller)
         if isinstance(call, StoreSources):
@@ -94,6 +106,8 @@ class Calls:
             return await self._entitlements.answer(call)
         if isinstance(call, StoreWithdraw):
             return await self._withdrawals.answer(call)
+        if isinstance(call, StoreCorrections):
+            return await self._corrections.answer(call)
         if isinstance(call, StoreStatus):
             return self._status.status()
         if isinstance(call, StoreDigest):

@@ -95,7 +95,8 @@ class NameCalls:
                 found, is_known = known.find(name, self._partition_count, fresh)
                 if not is_known and not call.registers:
                     unregistered.append(position)
-                elif not is_known:
+                # An erased account's name gets its number and isn't registered: the judge refuses the events.
+                elif not is_known and partition.judged.erased.offset_of(found) < 0:
                     if len(known) + len(fresh) < self._names_max:
                         fresh[found] = name
                     else:
@@ -115,6 +116,10 @@ class NameCalls:
         partition = self._store.serving(call.partition)
         generation = self._store.generation(call.partition)
         await self._store.wait_applied(partition)
+        if call.numbers:
+            self._check_leads(call.partition, generation)
+            names = ((number, partition.judged.names.name_of(number)) for number in call.numbers)
+            return AccountsResult([AccountInfo(number, name) for number, name in names if name])
         table = partition.judged.names.table()
         prefix, after = call.prefix.encode(), call.after.encode()
         found = await self._offload(partial(listed, table, prefix, after, call.limit))

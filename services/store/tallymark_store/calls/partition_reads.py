@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 import numpy as np
@@ -31,6 +31,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.periods import current_period, period_of
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.metric_catalogs import MetricCatalog
+from tallymark_store.archive.archiving import Archiving
 from tallymark_store.calls.events_by_id import narrowed
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
@@ -44,10 +45,8 @@ from tallymark_store.queries.scan.archived_rows import Archived, ArchiveDamagedE
 from tallymark_store.queries.scan.record_source import WalSource
 from tallymark_store.queries.stepped_reads import STEP_EVENTS, SteppedRead, empty_stats
 
-if TYPE_CHECKING:
-    from tallymark_store.archive.archiver import Archiver
-
 Plan = TypeVar("Plan")
+Answer = TypeVar("Answer")
 Read = StoreTotals | StoreRealtime | StoreEvents | StoreAlerts
 READS: Final = (StoreTotals, StoreRealtime, StoreEvents, StoreAlerts)
 _DAMAGED_MAX: Final = 3  # damaged archive files that one read may find before it fails
@@ -63,7 +62,7 @@ class PartitionReads:
         store: whose partitions.
         catalog: the metrics.
         clock: tells the present, for periods.
-        archiver: has the archives; None: there are none.
+        archiving: has the archives, if there are any.
         offload: runs steps that read files.
         aside: makes long answers.
     """
@@ -74,14 +73,14 @@ class PartitionReads:
         catalog: MetricCatalog,
         clock: Clock,
         *,
-        archiver: Archiver | None,
+        archiving: Archiving,
         offload: Offload,
         aside: Offload,
     ) -> None:
         self._store = store
         self._catalog = catalog
         self._clock = clock
-        self._archiver = archiver
+        self._archiving = archiving
         self._offload = offload
         self._aside = aside
         self._reads: dict[int, tuple[Fold, Reads]] = {}  # by partition, with the fold that they read
@@ -97,7 +96,7 @@ class PartitionReads:
         return found[1]
 
     def _archive(self, number: int) -> Archived | None:
-        return None if self._archiver is None else self._archiver.archives.view(number)
+        return None if self._archiving.archiver is None else self._archiving.archiver.archives.view(number)
 
     def knows(self, partition: Partition, code: str) -> bool:
         """Return whether the partition has events of the metric that has this code now, not of an older one."""
@@ -118,8 +117,13 @@ class PartitionReads:
             UnavailableError: the copy was discarded, or a file can't be fetched from the archive's home.
         """
         found = await self._compute(partition, call)
-        if isinstance(call, StoreTotals) and call.by_part:
-            found = self._with_log_time(partition, found)
+        if isinstance(call, StoreTotals):
+            if call.by_part:
+                found = self._with_log_time(partition, found)
+            if call.with_name and call.account_id is not None:
+                found = msgspec.structs.replace(
+                    found, account=partition.judged.names.name_of(call.account_id) or ""
+                )
         return with_names(partition.judged.names, found)
 
     async def _compute(self, partition: Partition, call: Read) -> Message:
@@ -139,16 +143,16 @@ class PartitionReads:
                 answer = reads.realtime_now(call, now_ns)
                 if answer is not None:
                     return answer
-                return await self._run(partition, lambda: reads.plan_realtime(call, now_ns))
+                return await self.run(partition, lambda: reads.plan_realtime(call, now_ns))
             case StoreTotals() if call.account_id is None:
                 return await self._of_all_accounts(partition, reads, call)
             case StoreTotals():
-                return await self._run(partition, lambda: reads.plan_totals(call))
+                return await self.run(partition, lambda: reads.plan_totals(call))
             case StoreEvents() if call.refused:
                 since_ns = partition.index.start_append_ns
                 return await self._in_steps(partition, reads.plan_refused(call, since_ns))
             case StoreEvents():
-                return await self._run(partition, lambda: reads.plan_events(narrowed(partition, call)))
+                return await self.run(partition, lambda: reads.plan_events(narrowed(partition, call)))
             case StoreAlerts():
                 as_of = partition.applied
                 return msgspec.structs.replace(reads.alerts(call), as_of=as_of)
@@ -218,15 +222,15 @@ class PartitionReads:
                 if not len(more):
                     break
                 lacking = np.union1d(lacking, more)
-        found = await self._run(partition, lambda: begin(reads.plan_totals), read)
+        found = await self.run(partition, lambda: begin(reads.plan_totals), read)
         return msgspec.structs.replace(found, counting=counted)
 
-    async def _run(
+    async def run(
         self,
         partition: Partition,
-        plan: Callable[[], SteppedRead[Message]],
-        first: SteppedRead[Message] | None = None,
-    ) -> Message:
+        plan: Callable[[], SteppedRead[Answer]],
+        first: SteppedRead[Answer] | None = None,
+    ) -> Answer:
         """Plan a read and run it; plan it again where an archive file is damaged, and its events are elsewhere."""
         read = plan() if first is None else first
         for _ in range(_DAMAGED_MAX):
@@ -234,8 +238,8 @@ class PartitionReads:
                 return await self._in_steps(partition, read)
             except ArchiveDamagedError as error:
                 self._store.folding.check_kept(partition)  # else the archive was of a discarded copy
-                assert self._archiver is not None, "the archive is the archiver's"
-                is_present = self._archiver.files.damaged(
+                assert self._archiving.archiver is not None, "the archive is the archiver's"
+                is_present = self._archiving.archiver.files.damaged(
                     partition.partition, error.message, error.reader, error.file
                 )
                 if is_present and partition.index.log_start > 0:
@@ -243,18 +247,18 @@ class PartitionReads:
             read = plan()  # the log, a newer archive or the archive's home has the events
         return await self._in_steps(partition, read)
 
-    async def _in_steps(self, partition: Partition, read: SteppedRead[Message]) -> Message:
+    async def _in_steps(self, partition: Partition, read: SteppedRead[Answer]) -> Answer:
         events_max = _FIRST_EVENTS  # a step that finds thousands of rows takes several times as long
         while not await self._step(partition, read, events_max):
             events_max = STEP_EVENTS
             await asyncio.sleep(0)
             self._store.folding.check_kept(partition)
         if read.size > _LONG_ROWS:
-            found: Message = await self._aside(read.result)
+            found: Answer = await self._aside(read.result)
             return found
         return read.result()
 
-    async def _step(self, partition: Partition, read: SteppedRead[Message], events_max: int) -> bool:
+    async def _step(self, partition: Partition, read: SteppedRead[object], events_max: int) -> bool:
         """Do one step; return whether it was the last one."""
         if not read.reads_files:
             if read.size > _LONG_ROWS:
@@ -265,8 +269,8 @@ class PartitionReads:
             is_done: bool = await self._offload(read.step)
         except FileAwayError as error:
             # The step has done nothing, and no thread waits while the file is fetched.
-            assert self._archiver is not None, "the file is of an archive"
-            async with self._archiver.files.at_hand(partition.partition, error.file):
+            assert self._archiving.archiver is not None, "the file is of an archive"
+            async with self._archiving.archiver.files.at_hand(partition.partition, error.file):
                 self._store.folding.check_kept(partition)
                 is_done = await self._offload(read.step)
         return is_done

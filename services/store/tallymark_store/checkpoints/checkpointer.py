@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING
 
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.disk import Disk, DiskError
+from tallymark_store.archive.archiving import Archiving
 from tallymark_store.checkpoints.id_budget import IdBudget
 from tallymark_store.checkpoints.id_damage import IdDamage
 from tallymark_store.checkpoints.id_merging import IdMerger
@@ -25,9 +25,6 @@ from tallymark_store.checkpoints.turns import Standing, due
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
-
-if TYPE_CHECKING:
-    from tallymark_store.archive.archiver import Archiver
 
 _log = logging.getLogger(__name__)
 
@@ -48,8 +45,7 @@ class Checkpointer:
         interval_s: a partition's checkpoint is due so long after the last, if anything was folded since.
         events_max: each partition has a checkpoint in turn for so many events of all partitions; see `turns`.
         id_budget: how much memory event ids may take.
-        recycle: whether the log below the checkpoints is dropped.
-        archiver: the log is dropped only as far as the archive has its events, too; None: there is no archive.
+        archiving: says whether the log is dropped: only as far as the archive has its events, if there is one.
         expire: called before the log is dropped: removes the pins of readers that have asked for nothing in a while.
         offload: runs what waits for the disk.
 
@@ -72,8 +68,7 @@ class Checkpointer:
         interval_s: float,
         events_max: int,
         id_budget: IdBudget,
-        recycle: bool,
-        archiver: Archiver | None,
+        archiving: Archiving,
         expire: Callable[[], None],
         offload: Offload,
     ) -> None:
@@ -88,7 +83,7 @@ class Checkpointer:
         self._events_max = events_max
         self._ids = IdSpilling(store, manifests, id_budget, damage, offload)
         self._partitions = PartitionCheckpoints(
-            store, manifests, self._ids, archiver=archiver, offload=offload
+            store, manifests, self._ids, archiving=archiving, offload=offload
         )
         self._recycler = Recycler(
             store,
@@ -96,8 +91,7 @@ class Checkpointer:
             manifests,
             pins,
             clock,
-            archiver=archiver,
-            is_on=recycle,
+            archiving=archiving,
             expire=expire,
             offload=offload,
         )

@@ -15,12 +15,13 @@ import asyncio
 import contextlib
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from tallymark_protocol.errors import UnavailableError
+from tallymark_store.archive.archiving import Archiving
 from tallymark_store.checkpoints import checkpoint, container, writing
 from tallymark_store.checkpoints.checkpoint_contents import judge_parts, totals_parts, without_resident_ids
 from tallymark_store.checkpoints.id_spilling import IdSpilling
@@ -34,9 +35,6 @@ from tallymark_store.partition.dedup.id_file import ENTRY_DTYPE
 from tallymark_store.partition.dedup.id_index import SHARD_COUNT
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
-
-if TYPE_CHECKING:
-    from tallymark_store.archive.archiver import Archiver
 
 _log = logging.getLogger(__name__)
 
@@ -63,7 +61,7 @@ class PartitionCheckpoints:
         store: the driver.
         manifests: publishes the checkpoints.
         ids: takes event ids out of memory afterwards.
-        archiver: publishes a snapshot's archive before its checkpoint.
+        archiving: publishes a snapshot's archive before its checkpoint.
         offload: runs what waits for the disk.
     """
 
@@ -73,13 +71,13 @@ class PartitionCheckpoints:
         manifests: Manifests,
         ids: IdSpilling,
         *,
-        archiver: Archiver | None,
+        archiving: Archiving,
         offload: Offload,
     ) -> None:
         self._store = store
         self._manifests = manifests
         self._ids = ids
-        self._archiver = archiver
+        self._archiving = archiving
         self._offload = offload
 
     async def take(self, partition: Partition) -> None:
@@ -101,7 +99,7 @@ class PartitionCheckpoints:
 
     async def _take(self, partition: Partition) -> None:
         number, store, manifests = partition.partition, self._store, self._manifests
-        await publish_late(store, manifests, self._archiver, partition)
+        await publish_late(store, manifests, self._archiving, partition)
         await manifests.settle(partition)
         previous = manifests.get(number)
         is_renewed = partition.needs_log  # the last checkpoint's files may have rotted

@@ -9,19 +9,16 @@ durable; a thread removes the files. A crash at any point leaves a log with ever
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING
 
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.disk import Disk
+from tallymark_store.archive.archiving import Archiving
 from tallymark_store.checkpoints import wal_start
 from tallymark_store.checkpoints.checkpoint import Manifest
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.wal import PartitionIndex
-
-if TYPE_CHECKING:
-    from tallymark_store.archive.archiver import Archiver
 
 DROP_NS = 5_000_000_000  # the log is dropped no more often, unless a checkpoint is taken
 
@@ -52,8 +49,7 @@ class Recycler:
         manifests: of the newest checkpoints.
         pins: on the log.
         clock: for intervals.
-        archiver: raw events have no other home than the archive; None: the log is dropped without it.
-        is_on: whether the log is dropped at all.
+        archiving: says whether the log is dropped, and has the archive, which is the only other home of raw events.
         expire: removes the pins of readers that have asked for nothing in a while.
         offload: runs what waits for the disk.
     """
@@ -66,8 +62,7 @@ class Recycler:
         pins: Pins,
         clock: Clock,
         *,
-        archiver: Archiver | None,
-        is_on: bool,
+        archiving: Archiving,
         expire: Callable[[], None],
         offload: Offload,
     ) -> None:
@@ -76,8 +71,7 @@ class Recycler:
         self._manifests = manifests
         self._pins = pins
         self._clock = clock
-        self._archiver = archiver
-        self._is_on = is_on
+        self._archiving = archiving
         self._expire = expire
         self._offload = offload
         self._tried_ns = clock.monotonic_ns()  # when the log was dropped the last time, as far as it could be
@@ -97,14 +91,14 @@ class Recycler:
         Args:
             is_idle: no partition has events beyond its checkpoint.
         """
-        if not self._is_on or self._clock.monotonic_ns() - self._tried_ns < DROP_NS:
+        if not self._archiving.drops_log or self._clock.monotonic_ns() - self._tried_ns < DROP_NS:
             return False
         if self.is_urgent:
             return True
         return (
             is_idle
-            and self._archiver is not None
-            and self._archiver.counters.events_archived != self._archived
+            and self._archiving.archiver is not None
+            and self._archiving.archiver.counters.events_archived != self._archived
         )
 
     async def drop(self, *, is_repeated: bool = False) -> int:
@@ -117,7 +111,9 @@ class Recycler:
             DiskError: the disk refuses.
         """
         self._tried_ns = self._clock.monotonic_ns()
-        self._archived = 0 if self._archiver is None else self._archiver.counters.events_archived
+        self._archived = (
+            0 if self._archiving.archiver is None else self._archiving.archiver.counters.events_archived
+        )
         if is_repeated:
             self._archived = -1
         is_sound = all(partition.error is None for partition in self._store.partitions.values())
@@ -126,7 +122,7 @@ class Recycler:
         if not is_sound and not self._store.replicating.discarded:
             return 0
         wal = self._store.wal
-        floor = self._trim() if self._is_on else 0
+        floor = self._trim() if self._archiving.drops_log else 0
         start = wal.snapshot()
         await self._store.wait_synced(start.position)
         await self._offload(wal_start.write_wal_start, self._disk, start)
@@ -154,4 +150,8 @@ class Recycler:
         manifest, partition = self._manifests.get(number), self._store.partitions[number]
         is_covered = manifest is not None and partition.error is None and not partition.needs_log
         offset = manifest.offset if manifest is not None and is_covered else 0
-        return offset if self._archiver is None else min(offset, self._archiver.archives.end_offset(number))
+        return (
+            offset
+            if self._archiving.archiver is None
+            else min(offset, self._archiving.archiver.archives.end_offset(number))
+        )

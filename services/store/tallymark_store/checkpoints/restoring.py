@@ -55,6 +55,7 @@ def restore(
     # The judge's schemas go ahead of the fold's from here on. At the checkpoint they are the same.
     partition.judged.schemas = partition.fold.schemas.copy()
     partition.judged.rules = partition.fold.rules
+    partition.judged.erased = partition.fold.erased
     windows = state["windows"]
     if not isinstance(windows, np.ndarray) or windows.dtype != WINDOW_DTYPE:
         raise checkpoint.CheckpointError("the state file holds no producer windows")

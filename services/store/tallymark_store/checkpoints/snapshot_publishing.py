@@ -7,15 +7,12 @@ its checkpoint is published. Until that, the files that came in are all of the c
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
 
+from tallymark_store.archive.archiving import Archiving
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
-
-if TYPE_CHECKING:
-    from tallymark_store.archive.archiver import Archiver
 
 _log = logging.getLogger(__name__)
 
@@ -23,20 +20,20 @@ _log = logging.getLogger(__name__)
 async def publish_snapshot(
     store: Store,
     manifests: Manifests,
-    archiver: Archiver | None,
+    archiving: Archiving,
     partition: Partition,
     manifest: checkpoint.Manifest | None = None,
 ) -> checkpoint.Manifest | None:
     """Publish a copy's snapshot. Arguments, result and errors are those of `Manifests.publish_snapshot`."""
     start = partition.index.log_start
     await store.wait_durable(partition, start)
-    if archiver is not None:
-        await archiver.snapshots.install(partition.partition, start)
+    if archiving.archiver is not None:
+        await archiving.archiver.snapshots.install(partition.partition, start)
     return await manifests.publish_snapshot(partition, manifest)
 
 
 async def publish_late(
-    store: Store, manifests: Manifests, archiver: Archiver | None, partition: Partition
+    store: Store, manifests: Manifests, archiving: Archiving, partition: Partition
 ) -> None:
     """Publish the snapshot that a copy has begun with, where that has failed before.
 
@@ -51,5 +48,5 @@ async def publish_late(
     newest = manifests.get(number)
     if partition.error is not None or start == 0 or (newest is not None and newest.offset >= start):
         return
-    if await publish_snapshot(store, manifests, archiver, partition) is not None:
+    if await publish_snapshot(store, manifests, archiving, partition) is not None:
         _log.info("partition %d: the snapshot of offset %d was published late", number, start)

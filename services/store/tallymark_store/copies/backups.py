@@ -18,7 +18,7 @@ Backup commands of earlier releases name no token. They get all files listed at 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -33,15 +33,13 @@ from tallymark_protocol.messages import (
 )
 from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_store.archive import manifest as archives
+from tallymark_store.archive.archiving import Archiving
 from tallymark_store.copies.loans import LentFile, Loan, Loans, Terms, archived
 from tallymark_store.copies.packed_records import pack_record
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.folder import folder
 from tallymark_store.wal import DamagedError
-
-if TYPE_CHECKING:
-    from tallymark_store.archive.archiver import Archiver
 
 PIECE_BYTES_MAX: Final = 4 * 1024 * 1024
 _TOKEN_CHARACTERS_MAX: Final = 64
@@ -56,7 +54,7 @@ class Backups:
         store: the driver.
         disk: the store's folder.
         loans: keep files and log meanwhile.
-        archiver: has the archive; None: archiving is off.
+        archiving: has the archive, if there is one.
         new_token: gives random names.
         offload: runs what waits for the disk.
     """
@@ -67,14 +65,14 @@ class Backups:
         disk: Disk,
         loans: Loans,
         *,
-        archiver: Archiver | None,
+        archiving: Archiving,
         new_token: Callable[[], str],
         offload: Offload,
     ) -> None:
         self._store = store
         self._disk = disk
         self._loans = loans
-        self._archiver = archiver
+        self._archiving = archiving
         self._new_token = new_token
         self._offload = offload
 
@@ -106,7 +104,11 @@ class Backups:
                     f"partition {number}: its log begins at offset {start}, which no checkpoint reaches yet; try again later"
                 )
             # The archive comes first: it must not reach beyond the log's end.
-            archive = None if self._archiver is None else await self._archiver.snapshots.keep(loan, number)
+            archive = (
+                None
+                if self._archiving.archiver is None
+                else await self._archiving.archiver.snapshots.keep(loan, number)
+            )
             problem = "" if archive is not None else await self._archive_problem(number, start)
             if archive is not None:
                 archive = archives.all_here(archive)  # the backup gets all files
@@ -143,8 +145,10 @@ class Backups:
 
     async def _archive_problem(self, number: int, start: int) -> str:
         """Return why a backup lacks the partition's archive; "" where the partition needs none."""
-        if self._archiver is not None:
-            return self._archiver.archives.problem(number) or ("it is not open yet" if start > 0 else "")
+        if self._archiving.archiver is not None:
+            return self._archiving.archiver.archives.problem(number) or (
+                "it is not open yet" if start > 0 else ""
+            )
         names = await self._offload(self._disk.at("archive").at(folder(number)).list)
         if start == 0 or not {archives.NAME, archives.LACKS} & set(names):
             return ""  # the partition never had an archive, or its log has everything
@@ -191,7 +195,9 @@ class Backups:
         try:
             return await self._loans.read(loan, file, position, length)
         except FileMissingError:
-            archive = None if self._archiver is None else self._archiver.archives.get(number)
+            archive = (
+                None if self._archiving.archiver is None else self._archiving.archiver.archives.get(number)
+            )
             # While the archive's manifest isn't certain, the disk may have another one, which lists a merged file instead.
             is_listed = (
                 archive is not None

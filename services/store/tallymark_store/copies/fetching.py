@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import google_crc32c
 
@@ -18,6 +18,7 @@ from tallymark_runtime.clock import Clock
 from tallymark_runtime.disk import Disk, File
 from tallymark_store.archive import incoming_archive
 from tallymark_store.archive import manifest as archives
+from tallymark_store.archive.archiving import Archiving
 from tallymark_store.checkpoints.incoming_checkpoint import incoming_name
 from tallymark_store.copies.sending import PIECE_BYTES, TERMS
 from tallymark_store.copies.transfers import GivenUpError, Transfer, piece_count
@@ -26,9 +27,6 @@ from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.replication.messages import Ask
 from tallymark_store.replication.ports import ReplicaConfig
-
-if TYPE_CHECKING:
-    from tallymark_store.archive.archiver import Archiver
 
 _SYNC_PIECES: Final = 8  # of a file between two syncs, so that the log's own syncs get their turn
 _ARCHIVE_MANIFEST: Final = incoming_archive.staged_name("offered")
@@ -39,7 +37,7 @@ class Fetcher:
 
     Args:
         store: sends the messages.
-        archiver: takes the archive's files; None: there is no archive.
+        archiving: takes the archive's files, if there are any.
         clock: for waiting times.
         config: times and rates.
         offload: runs what waits for the disk.
@@ -49,13 +47,13 @@ class Fetcher:
         self,
         store: Store,
         *,
-        archiver: Archiver | None,
+        archiving: Archiving,
         clock: Clock,
         config: ReplicaConfig,
         offload: Offload,
     ) -> None:
         self._store = store
-        self._archiver = archiver
+        self._archiving = archiving
         self._clock = clock
         self._config = config
         self._offload = offload
@@ -79,7 +77,7 @@ class Fetcher:
             ArchiveError: the files are damaged, or make no sense.
             DiskError, GivenUpError: as `fetch`.
         """
-        archiver, offer, number = self._archiver, transfer.offer, transfer.number
+        archiver, offer, number = self._archiving.archiver, transfer.offer, transfer.number
         if archiver is None:
             return
         if offer.archive is None:

@@ -17,11 +17,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tallymark_protocol.errors import BackpressureError
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.archive import incoming_archive
+from tallymark_store.archive.archiving import Archiving
 from tallymark_store.checkpoints import checkpoint, incoming_checkpoint
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.restoring import restore
@@ -32,9 +33,6 @@ from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replication.ports import Member, Membership
-
-if TYPE_CHECKING:
-    from tallymark_store.archive.archiver import Archiver
 
 _log = logging.getLogger(__name__)
 
@@ -48,7 +46,7 @@ class Installer:
     Args:
         store: the driver.
         manifests: publishes the checkpoints.
-        archiver: publishes the archives; None: there is none.
+        archiving: publishes the archives, if there are any.
         salt: of this process's tables.
         dedup_window_ns: of the partitions.
         id_bytes: how much memory a partition's event ids may take when it begins; None: no bound.
@@ -60,7 +58,7 @@ class Installer:
         store: Store,
         manifests: Manifests,
         *,
-        archiver: Archiver | None,
+        archiving: Archiving,
         salt: int,
         dedup_window_ns: int,
         id_bytes: int | None,
@@ -68,7 +66,7 @@ class Installer:
     ) -> None:
         self._store = store
         self._manifests = manifests
-        self._archiver = archiver
+        self._archiving = archiving
         self._salt = salt
         self._dedup_window_ns = dedup_window_ns
         self._id_bytes = id_bytes
@@ -87,13 +85,13 @@ class Installer:
         async with self._manifests.lock:
             transfer.check()
             partition = self._store.partitions[number]
-            await publish_late(self._store, self._manifests, self._archiver, partition)
+            await publish_late(self._store, self._manifests, self._archiving, partition)
             await self._offload(incoming_checkpoint.clear, self._manifests.folder(number))
 
     async def clear_archive(self, number: int) -> None:
         """Remove the files that came in of an archive, which another try would go on with."""
-        if self._archiver is not None:
-            await self._offload(incoming_archive.clear, self._archiver.archives.folder(number))
+        if self._archiving.archiver is not None:
+            await self._offload(incoming_archive.clear, self._archiving.archiver.archives.folder(number))
 
     # ------------------------------------------------------------ installing
 
@@ -184,8 +182,8 @@ class Installer:
         self._manifests.forget(number)  # its checkpoint is of the log that is gone
         store.partitions[number] = partition
         store.end_generation(number)
-        if self._archiver is not None:
-            self._archiver.snapshots.log_replaced(number)
+        if self._archiving.archiver is not None:
+            self._archiving.archiver.snapshots.log_replaced(number)
         store.replicating.call(
             number, replica.installed, offer.offset, Membership(members, offer.members_offset)
         )
@@ -195,7 +193,9 @@ class Installer:
         """Publish the snapshot, once the log that begins with it is on the disk."""
         number = transfer.number
         try:
-            await publish_snapshot(self._store, self._manifests, self._archiver, partition, transfer.manifest)
+            await publish_snapshot(
+                self._store, self._manifests, self._archiving, partition, transfer.manifest
+            )
         except (DiskError, checkpoint.CheckpointError) as error:
             # Whoever writes or removes checkpoint files next publishes first (`publish_late`), and so does a start.
             _log.warning("partition %d: the snapshot is in force, but was not published: %s", number, error)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import errno
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import google_crc32c
 import msgspec
@@ -18,6 +18,7 @@ import msgspec
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.disk import Disk, FileMissingError
+from tallymark_store.archive.archiving import Archiving
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.incoming_checkpoint import measure
 from tallymark_store.checkpoints.manifests import Manifests
@@ -28,9 +29,6 @@ from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.wal import DamagedError
-
-if TYPE_CHECKING:
-    from tallymark_store.archive.archiver import Archiver
 
 
 class Terms(msgspec.Struct, frozen=True):
@@ -99,7 +97,7 @@ class Loans:
         manifests: of the newest checkpoints.
         pins: keep the files, and the log.
         clock: tells when a reader has asked for nothing in a while.
-        archiver: has the archive's files; None: there is no archive.
+        archiving: has the archive's files, if there are any.
         offload: runs what waits for the disk.
     """
 
@@ -110,14 +108,14 @@ class Loans:
         pins: Pins,
         clock: Clock,
         *,
-        archiver: Archiver | None,
+        archiving: Archiving,
         offload: Offload,
     ) -> None:
         self._store = store
         self._manifests = manifests
         self._pins = pins
         self._clock = clock
-        self._archiver = archiver
+        self._archiving = archiving
         self._offload = offload
         self._loans: dict[str, Loan] = {}  # by name
 
@@ -214,11 +212,11 @@ class Loans:
             disk = self._manifests.folder(loan.number)
             data = await self._offload(read_piece, disk, file.name, position, length)
             return data
-        assert self._archiver is not None, "only an archive's files are listed as such"
-        disk = self._archiver.archives.folder(loan.number)
+        assert self._archiving.archiver is not None, "only an archive's files are listed as such"
+        disk = self._archiving.archiver.archives.folder(loan.number)
         for _ in range(2):  # the file may get another name between the question and the answer
             with contextlib.suppress(FileMissingError):
-                async with self._archiver.files.at_hand(loan.number, file.archived) as name:
+                async with self._archiving.archiver.files.at_hand(loan.number, file.archived) as name:
                     data = await self._offload(read_piece, disk, name, position, length)
                     return data
         raise FileMissingError("open", file.name, errno.ENOENT)
@@ -237,8 +235,8 @@ class Loans:
         if self._loans.get(loan.name) is loan:
             del self._loans[loan.name]
         self._pins.unpin(loan)
-        if self._archiver is not None:
-            self._archiver.snapshots.give_back(loan)
+        if self._archiving.archiver is not None:
+            self._archiving.archiver.snapshots.give_back(loan)
 
     def expire(self) -> None:
         """End the loans whose readers have asked for nothing in a while."""

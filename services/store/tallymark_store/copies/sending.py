@@ -8,20 +8,18 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Coroutine, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import google_crc32c
 
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import DiskError
 from tallymark_store.archive import manifest as archives
+from tallymark_store.archive.archiving import Archiving
 from tallymark_store.checkpoints.checkpoint import Manifest
 from tallymark_store.copies.loans import LentFile, Loan, Loans, Terms, archived, made
 from tallymark_store.engine.store import Store
 from tallymark_store.replication.messages import Ask, Offer, Piece
-
-if TYPE_CHECKING:
-    from tallymark_store.archive.archiver import Archiver
 
 _log = logging.getLogger(__name__)
 
@@ -37,7 +35,7 @@ class Sending:
         store: the driver.
         manifests: of the newest checkpoints.
         loans: keep the files meanwhile.
-        archiver: whose files go along; None: there is no archive.
+        archiving: has the archive whose files go along, if there is one.
         spawn: runs something to its end.
 
     Attributes:
@@ -51,14 +49,14 @@ class Sending:
         manifests: Mapping[int, Manifest],
         loans: Loans,
         *,
-        archiver: Archiver | None,
+        archiving: Archiving,
         spawn: Callable[[Coroutine[Any, Any, None]], None],
     ) -> None:
         self.sent = self.sent_bytes = 0
         self._store = store
         self._manifests = manifests
         self._loans = loans
-        self._archiver = archiver
+        self._archiving = archiving
         self._spawn = spawn
         self._offered: dict[
             tuple[int, str], str
@@ -113,8 +111,8 @@ class Sending:
     async def _prepare(self, loan: Loan, offset: int) -> None:
         try:
             await self._loans.check(loan)
-            if self._archiver is not None:
-                manifest = await self._archiver.snapshots.lend(loan, loan.number, offset)
+            if self._archiving.archiver is not None:
+                manifest = await self._archiving.archiver.snapshots.lend(loan, loan.number, offset)
                 if manifest is not None:
                     loan.files.append(made(archives.NAME, archives.encode(archives.all_here(manifest))))
                     loan.files += archived(manifest.files)

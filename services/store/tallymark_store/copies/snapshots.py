@@ -11,11 +11,11 @@ import asyncio
 import contextlib
 import logging
 from collections import defaultdict
-from typing import TYPE_CHECKING
 
 from tallymark_protocol.errors import TallymarkError
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.disk import DiskError, DiskFullError
+from tallymark_store.archive.archiving import Archiving
 from tallymark_store.archive.manifest import ArchiveError
 from tallymark_store.checkpoints import incoming_checkpoint
 from tallymark_store.checkpoints.checkpoint import CheckpointError
@@ -31,9 +31,6 @@ from tallymark_store.replication.background import Background
 from tallymark_store.replication.messages import Ask, Offer, Piece
 from tallymark_store.replication.ports import ReplicaConfig
 
-if TYPE_CHECKING:
-    from tallymark_store.archive.archiver import Archiver
-
 _log = logging.getLogger(__name__)
 
 BACK_OFF_NS = 1_000_000_000  # after the first snapshot that could not be installed; doubled each time
@@ -48,7 +45,7 @@ class Snapshots:
         manifests: publishes the checkpoints.
         loans: keep files that are sent.
         clock: for waiting times.
-        archiver: archives go along with snapshots; None: there is no archive.
+        archiving: archives go along with snapshots, if there are any.
         config: of the replicas: times, and the rate at which copies are brought up.
         salt: of this process's tables.
         dedup_window_ns: of the partitions.
@@ -69,7 +66,7 @@ class Snapshots:
         loans: Loans,
         clock: Clock,
         *,
-        archiver: Archiver | None,
+        archiving: Archiving,
         config: ReplicaConfig,
         salt: int,
         dedup_window_ns: int,
@@ -78,11 +75,11 @@ class Snapshots:
     ) -> None:
         self.installed = self.received_bytes = 0
         self._background = Background()
-        self.sending = Sending(store, manifests, loans, archiver=archiver, spawn=self._background.spawn)
+        self.sending = Sending(store, manifests, loans, archiving=archiving, spawn=self._background.spawn)
         self.installer = Installer(
             store,
             manifests,
-            archiver=archiver,
+            archiving=archiving,
             salt=salt,
             dedup_window_ns=dedup_window_ns,
             id_bytes=id_bytes,
@@ -92,14 +89,18 @@ class Snapshots:
         self._manifests = manifests
         self._loans = loans
         self._clock = clock
-        self._archiver = archiver
+        self._archiving = archiving
         self._config = config
-        self._fetcher = Fetcher(store, archiver=archiver, clock=clock, config=config, offload=offload)
+        self._fetcher = Fetcher(store, archiving=archiving, clock=clock, config=config, offload=offload)
         self._transfers: dict[int, Transfer] = {}  # by partition
         self._coming: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)  # files of a partition
         # By partition: how often in a row no snapshot could be installed, and until when none is taken.
         self._failed: dict[int, tuple[int, int]] = {}
         self._is_running = False
+
+    def is_receiving(self) -> bool:
+        """Return whether a snapshot is coming in."""
+        return bool(self._transfers) or any(lock.locked() for lock in self._coming.values())
 
     def start(self) -> None:
         """Take part: from now on the replicas' offers are sent and taken."""
@@ -158,8 +159,8 @@ class Snapshots:
         if transfer is not None:
             self._drop(transfer)
         self._loans.forget(number)
-        if self._archiver is not None:
-            self._archiver.snapshots.copy_discarded(number)
+        if self._archiving.archiver is not None:
+            self._archiving.archiver.snapshots.copy_discarded(number)
 
     def _drop(self, transfer: Transfer) -> None:
         transfer.is_dropped = True
@@ -204,8 +205,8 @@ class Snapshots:
         await self._fetcher.fetch_checkpoint(transfer, self._manifests.folder(number))
         async with contextlib.AsyncExitStack() as stack:
             await stack.enter_async_context(self._fetcher.keeping(transfer))
-            if self._archiver is not None:  # this copy archives nothing meanwhile
-                await stack.enter_async_context(self._archiver.snapshots.receiving(number))
+            if self._archiving.archiver is not None:  # this copy archives nothing meanwhile
+                await stack.enter_async_context(self._archiving.archiver.snapshots.receiving(number))
             await self._fetcher.fetch_archive(transfer)
             transfer.is_here = True
             await self.installer.install(transfer)

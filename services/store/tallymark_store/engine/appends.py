@@ -55,7 +55,7 @@ from tallymark_store.partition import judge
 from tallymark_store.partition.counted_again import count_again
 from tallymark_store.partition.dedup import IdFileError
 from tallymark_store.partition.partition import Partition
-from tallymark_store.partition.prepared import Bytes, Ints, LoggedVerdicts, Prepared, as_array
+from tallymark_store.partition.prepared import Bytes, Ints, LoggedVerdicts, Prepared, as_array, as_columns
 from tallymark_store.partition.reused_ids import NewUsage, merged, new_usage
 from tallymark_store.wal import DamagedError, Group, PartitionIndex, RecordKind, RecordMeta
 from tallymark_store.wal.format import batch_bytes_max, parse_batch
@@ -197,7 +197,7 @@ class Appends:
         lacks_any = placed.metrics.has_unknown or len(known) < len(placed.second)
         lacks_any |= request.kind == _TAKES and ledger.lacks_feature(schemas, placed.metrics.slots)
         if not is_resolved and (not is_current or lacks_any):
-            self._run(self._resolve(request, partition, placed))
+            self.run(self._resolve(request, partition, placed))
         elif request.kind == _LOOK_UPS:
             self._look_up(request, partition, placed)
         else:
@@ -299,7 +299,7 @@ class Appends:
             slots = placed.metrics.slots
             usage = new_usage(partition, index, placed.data, placed.columns, slots, outcomes)
             if usage:
-                self._run(self._answer_with(request, partition, prepared, usage))
+                self.run(self._answer_with(request, partition, prepared, usage))
                 return True
         may_answer = header.is_async and not prepared.relies_on_commit
         if may_answer or prepared.commit_offset <= partition.high_watermark:
@@ -329,7 +329,9 @@ class Appends:
             takes=request.kind == _TAKES,
         )
         if placed.second and prepared.item is not None:
-            return count_again(partition, prepared, placed.data, placed.columns, placed.second)
+            # The record's payload, not the request's: the judge leaves out what events of erased accounts say.
+            data, columns = as_array(prepared.item.data), as_columns(prepared.item.columns)
+            return count_again(partition, prepared, data, columns, placed.second)
         return prepared
 
     async def _answer_with(
@@ -341,7 +343,7 @@ class Appends:
         except Exception as error:
             self._refuse(request, error)
 
-    def _run(self, coroutine: Coroutine[None, None, None]) -> None:
+    def run(self, coroutine: Coroutine[None, None, None]) -> None:
         """Let a request's coroutine run until the store stops."""
         task = self._loop.create_task(coroutine)
         self._running.add(task)

@@ -1,6 +1,6 @@
 """Control records: what a leader writes into a partition's log besides events.
 
-These are epoch starts, memberships, metric schemas, features, names of accounts, and changes of the ledger and of the log's rules. A change of a
+These are epoch starts, memberships, metric schemas, features, names of accounts, corrections, and changes of the ledger and of the log's rules. A change of a
 metric or a feature that finds no room is marked at the partition (`schemas_stale`), and is written before the next event.
 """
 
@@ -14,12 +14,19 @@ import numpy as np
 
 from tallymark_protocol import limits
 from tallymark_protocol.codec import encode
-from tallymark_protocol.errors import BackpressureError, TallymarkError, UnavailableError
+from tallymark_protocol.errors import (
+    BackpressureError,
+    ErrorCode,
+    InvalidRequestError,
+    TallymarkError,
+    UnavailableError,
+)
 from tallymark_protocol.features import FeatureRecord, encode_feature
+from tallymark_protocol.join_spans import open_since
 from tallymark_protocol.loads import part_prefix
-from tallymark_protocol.periods import period_of
 from tallymark_protocol.schema import MetricRecord, encode_record
 from tallymark_store.fold import rules
+from tallymark_store.fold.correction_steps import CorrectionChange, encode_correction
 from tallymark_store.fold.parts import switched
 from tallymark_store.partition.account_names import NamesChange, encode_names
 from tallymark_store.partition.ledger_changes import LedgerChange, encode_ledger_change
@@ -92,16 +99,15 @@ class ControlRecords:
             return record
         if partition.judged.rules.version < rules.PARTS:
             raise UnavailableError(_OLDER_STORE)
-        schema, open_ns = record.schema, 0
-        if schema.grace_seconds is not None:
-            log_ns = partition.judged.stamp(self._store.appends.wall_ns(partition.partition))
-            # A period is sealed once its end is further back than this.
-            end_ns = partition.judged.rules.sealing_ns(log_ns) - schema.grace_seconds * 10**9
-            zone = record.zone if known is None else known.zone
-            if end_ns > 0:
-                period = period_of(end_ns - 1, schema.period_type, schema.billing_cycle_day, zone)
-                open_ns = max(period.start_ns, 0)
+        open_ns = 0
+        if record.schema.grace_seconds is not None:
+            open_ns = open_since(record.schema, (known or record).zone, self.sealing_ns(partition))
         return msgspec.structs.replace(record, parts=switched(before, record.parts, open_ns))
+
+    def sealing_ns(self, partition: Partition) -> int:
+        """Return the time by which periods are sealed for a record that is written now."""
+        log_ns = partition.judged.stamp(self._store.appends.wall_ns(partition.partition))
+        return partition.judged.rules.sealing_ns(log_ns)
 
     def append_whole(self, partition: Partition, part: MetricRecord) -> None:
         """Write the metric of a part into a partition that gets events of the part, but has none of the metric.
@@ -140,6 +146,24 @@ class ControlRecords:
     def append_ledger_change(self, partition: Partition, change: LedgerChange) -> None:
         """Write a change of the ledger that no event makes."""
         self._write(partition, RecordKind.LEDGER, partition.epoch, encode_ledger_change(change), change)
+
+    def append_correction(self, partition: Partition, change: CorrectionChange) -> None:
+        """Write a step of a correction, or a settlement.
+
+        Raises:
+            UnavailableError: a store with a copy of the partition doesn't know corrections yet.
+            InvalidRequestError: the record would be too large.
+        """
+        if partition.judged.rules.version < rules.CORRECTIONS:
+            raise UnavailableError(_OLDER_STORE)
+        payload = encode_correction(change)
+        if len(payload) > limits.REQUEST_BYTES_MAX:
+            raise InvalidRequestError(
+                "the correction changes too much of one account: choose a shorter range",
+                code=ErrorCode.TOO_LARGE,
+            )
+        self._store.wal.check_room(len(payload))
+        self._write(partition, RecordKind.CORRECTION, partition.epoch, payload, change)
 
     def raise_rules(self, partition: Partition, version: int) -> None:
         """Have a partition follow the rules of a version, if it doesn't yet. Where there is no room, a later call does it."""

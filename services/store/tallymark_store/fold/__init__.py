@@ -11,6 +11,7 @@ Reading and moving totals, as functions of a `Fold`:
     account_totals, rankings       one account's totals; the accounts with the largest totals
     day_cells, cell_stats          the day cells of all accounts; what the words of a cell say
     snapshots, digests             copies for checkpoints; sums by which copies are compared
+    erased, erased_values          the erased accounts; taking their texts out of the dimensions
     cold_units, spilled_copies     moving cold totals to files; reading totals that only files have
 
 What they consist of:

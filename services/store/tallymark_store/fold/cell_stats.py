@@ -36,6 +36,8 @@ def stats_of(counted: Aggregation, words: list[int], alert_flags: int = 0) -> St
     count, lo, hi, low, high, last, time, offset = words
     if counted.counts_distinct:
         return Stats(count=count, unique=lo, alert_flags=alert_flags)
+    if not count:  # corrections have taken out all events
+        return Stats(alert_flags=alert_flags)
     if not counted.has_values:
         return Stats(count=count, last_event_at=time, last_offset=offset, alert_flags=alert_flags)
     return Stats(count, int128.join_words(lo, hi), low, high, last, time, offset, alert_flags=alert_flags)

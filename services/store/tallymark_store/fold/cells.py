@@ -23,6 +23,8 @@ head's aux has the flag HEAD, the length of the chain, and OVERFLOW if a combina
 full. If the metric has dimensions, the head has a second index entry, under the combination HEAD_KEY, so that a query
 can read a day without knowing its combinations.
 
+A cell whose events were all taken out by corrections stays, with the count 0.
+
 COUNT ignores the value: only words 0 to 3, 9, 10 and 11 of its cells have a meaning.
 
 A cell that has moved to a file (see `units`) leaves its row **freed**: word 2 is FREE, word 0 is one plus the next

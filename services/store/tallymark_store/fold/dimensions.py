@@ -204,7 +204,7 @@ class Dimensions:
                         f"dimension {key!r} doesn't declare the value {value!r:.200}: such events are in the "
                         "OTHER row of a breakdown, which can't be filtered"
                     )
-                number = self._number(value, slot * WIDTH + d)
+                number = self.number_of(value.encode("utf-8", "surrogatepass"), slot * WIDTH + d)
                 if number >= 0:
                     rows.append((d, VALUES + number))
         rows.sort()
@@ -216,8 +216,8 @@ class Dimensions:
         core.mask_combinations(self.arrays.combos, selection, len(selection), mask, len(mask))
         return mask
 
-    def _number(self, value: str, owner: int) -> int:
-        encoded = value.encode("utf-8", "surrogatepass")
+    def number_of(self, encoded: bytes, owner: int) -> int:
+        """Return the number of a value of a dimension, which is `slot * WIDTH` and its position; -1 where it has none."""
         data = np.frombuffer(encoded or b"\x00", dtype=np.uint8)
         return core.find_value(self.arrays.native, data, len(encoded), owner)
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_core.layouts import Batch, Counters
+from tallymark_core.layouts import Batch, Cell, CountedMember, Counters
 from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.errors import RemoteProtocolError
@@ -24,7 +24,10 @@ from tallymark_protocol.schema import MetricRecord, encode_record
 from tallymark_store.fold.alert_files import AlertFiles
 from tallymark_store.fold.alert_positions import AlertPositions
 from tallymark_store.fold.alert_records import AlertRecords
+from tallymark_store.fold.correction_steps import CorrectionChange, Settle, unpacked
+from tallymark_store.fold.corrections import Corrections
 from tallymark_store.fold.dimensions import Dimensions
+from tallymark_store.fold.erased import NOBODY, Erased
 from tallymark_store.fold.rules import FIRST, BeginHistory, Change, LogRules
 from tallymark_store.fold.schemas import SchemaTable
 from tallymark_store.fold.state import HELD, FoldState
@@ -48,12 +51,14 @@ class FoldContent(NamedTuple):
     dimensions: Dimensions
     state: FoldState
     alerts: AlertRecords
+    corrections: Corrections
+    erased: Erased = NOBODY
 
 
 class Fold:
     """The totals of one partition, and how records of its log change them.
 
-    Totals change only by `put_schema`, `put_rules`, `apply`, `apply_run` and `advance`, called in log order, once per
+    Totals change only by `put_schema`, `put_rules`, `put_correction`, `apply`, `apply_run` and `advance`, called in log order, once per
     record; they are a pure function of these calls. `apply` releases the GIL while it works, and nothing else may touch the
     same fold then. Other modules of this package read the totals, and move cold ones to files.
 
@@ -64,6 +69,8 @@ class Fold:
         dimensions: the dimension values, and their combinations.
         state: cells, sets and thresholds.
         alerts: the alert records.
+        corrections: and the events that they have taken out.
+        erased: the erased accounts; `erased_values.erase` adds to them.
     """
 
     def __init__(self, partition: int, *, hash_seed: int = 0, content: FoldContent | None = None) -> None:
@@ -77,6 +84,8 @@ class Fold:
         self.dimensions = content.dimensions
         self.state = content.state
         self.alerts = content.alerts
+        self.corrections = content.corrections
+        self.erased = content.erased
         self.rules = content.rules
         # The combinations of a payload's property sets: the core's `tm_memo`.
         self._memo: Ints = np.full((_MEMO_MIN, 2), -1, dtype=np.int64)
@@ -112,6 +121,36 @@ class Fold:
             self.alerts.positions.begin(change.name, change.began_ns, self.alerts.count)
         self.applied = offset + 1
 
+    def put_correction(self, change: CorrectionChange, offset: int, append_ns: int) -> None:
+        """Apply the CORRECTION record at `offset`. Raises RemoteProtocolError for malformed tables."""
+        assert not self.state.held, HELD
+        assert offset >= self.applied, "records are applied in log order, once"
+        if isinstance(change, Settle):
+            self.corrections.take_settlement(change, append_ns)
+        else:
+            self._replace(unpacked(change.cells, Cell.WORDS), unpacked(change.members, CountedMember.WORDS))
+            self.corrections.take_step(change, self.partition, offset, append_ns)
+        self.applied = offset + 1
+
+    def _replace(self, cells: Ints, members: Ints) -> None:
+        """Put recounted cells and entries of sets in place of the fold's own."""
+        done = 0
+        while done < len(cells):
+            self.state.make_room(len(cells) - done, 0)  # for units that come back from files
+            done = core.replace_cells(
+                cells,
+                done,
+                len(cells),
+                self.schemas.arrays.native,
+                self.dimensions.arrays.native,
+                self.state.arrays.native,
+            )
+            self.state.enlarge_indexes()
+            if self.state.counters[Counters.NEED]:
+                self.state.bring_back(self.dimensions.combo_count)
+        if len(members):
+            core.replace_members(members, len(members), self.state.arrays.native)
+
     def advance(self, offset: int) -> None:
         """Note that every record below `offset` has been applied or concerns no totals."""
         assert not self.state.held, HELD
@@ -130,7 +169,7 @@ class Fold:
         assert base_offset >= self.applied, "records are applied in log order, once"
         n = int(columns[C_EVENTS])
         assert verdicts is None or len(verdicts) == n
-        metric_slots, _, per_event, widest, has_unknown = self.schemas.metrics_of(data, columns)
+        metric_slots, _, per_event, widest, has_unknown, _ = self.schemas.metrics_of(data, columns)
         if has_unknown and core.names_unknown_metric(data, columns, verdicts, metric_slots):
             raise RemoteProtocolError(
                 f"the event batch at offset {base_offset} names a metric that isn't in the log"
@@ -177,7 +216,7 @@ class Fold:
             table = (count, data[start:end].tobytes())
             if table != before:
                 before = table
-                slots, _, most, width, has_unknown = known.metrics_of(data, columns[number])
+                slots, _, most, width, has_unknown, _ = known.metrics_of(data, columns[number])
                 tables.append(slots)
                 total += len(slots)
                 per_event, widest = max(per_event, most), max(widest, width)
@@ -250,7 +289,7 @@ def _empty(partition: int, seed: int) -> FoldContent:
     """Return the totals of an empty log."""
     schemas, state = SchemaTable(), FoldState(SpilledFiles(partition), seed=seed)
     alerts = AlertRecords(state, schemas, AlertFiles(partition), AlertPositions())
-    return FoldContent(0, FIRST, schemas, [], Dimensions(seed=seed), state, alerts)
+    return FoldContent(0, FIRST, schemas, [], Dimensions(seed=seed), state, alerts, Corrections())
 
 
 def _properties_in(columns: Ints, metrics: int) -> tuple[int, int]:

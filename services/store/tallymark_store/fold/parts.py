@@ -14,6 +14,11 @@ from tallymark_protocol.schema import Part
 from tallymark_protocol.zones import TIME_END_NS
 
 
+def counts_at(part: Part, time_ns: int) -> bool:
+    """Return whether a part's events of some time count."""
+    return any(start <= time_ns < end for start, end in zip(part.spans[::2], part.spans[1::2], strict=True))
+
+
 def switched(known: list[Part], counting: list[Part], open_ns: int) -> list[Part]:
     """Return the parts of a metric's next version.
 
@@ -49,15 +54,3 @@ def counting(parts: list[Part]) -> int:
     """Return a number above 0 that stands for the loads among a metric's parts that count from now on."""
     uids = sorted(part.uid for part in parts if part.spans[-1:] == [TIME_END_NS] and not part.subtracts)
     return 1 + zlib.crc32(b"".join(uid.to_bytes(8, "little") for uid in uids))
-
-
-def clipped(buckets: list[tuple[int, int]], spans: list[int]) -> tuple[list[tuple[int, int]], list[int]]:
-    """Return the pieces of sorted buckets that lie in sorted ranges, and by piece the number of its bucket."""
-    pieces: list[tuple[int, int]] = []
-    numbers: list[int] = []
-    for number, (start, end) in enumerate(buckets):
-        for low, high in zip(spans[::2], spans[1::2], strict=True):
-            if max(start, low) < min(end, high):
-                pieces.append((max(start, low), min(end, high)))
-                numbers.append(number)
-    return pieces, numbers

@@ -152,6 +152,7 @@ class PayloadMetrics(NamedTuple):
     thresholds: int  # the most alert records that one event makes
     dimensions: int  # the most that one of the metrics has
     has_unknown: bool  # whether a metric is unknown
+    has_voids: bool  # whether a metric has the copies of another one's voided events
 
 
 class SchemaTable:
@@ -161,6 +162,7 @@ class SchemaTable:
         self.count = 0  # slots
         self.changes = 0  # how often `put` was called
         self.has_grace = False  # whether any metric seals its periods
+        self._voids_uids: frozenset[int] = frozenset()  # of the parts that subtract
         self.agg_types: Ints = np.zeros(0, dtype=np.int64)
         self.unique_types: Ints = np.zeros(0, dtype=np.int64)
         self.uids: npt.NDArray[np.uint64] = np.zeros(0, dtype=np.uint64)
@@ -209,6 +211,7 @@ class SchemaTable:
             self._update(slot, record, offset)
         else:
             return slot
+        self._voids_uids |= {part.uid for part in record.parts if part.subtracts}
         code = record.schema.code
         if not record.deleted:
             # Uids are create revisions, so the higher of two uids with one code is the live one.
@@ -425,6 +428,7 @@ class SchemaTable:
             _alerts_each(used),
             int(used[:, Metric.DIMENSIONS].max(initial=0)),
             bool(slots.min() < 0),
+            not self.voids_slots.isdisjoint(slots.tolist()),
         )
 
     def record(self, slot: int) -> MetricRecord:
@@ -447,6 +451,11 @@ class SchemaTable:
             parts = [(self.slot_of_uid(part.uid), part) for part in self._records[slot].parts]
             found = self._parts[slot] = tuple(SlotPart(*pair) for pair in parts if pair[0] >= 0)
         return found
+
+    @property
+    def voids_slots(self) -> set[int]:
+        """The slots that have the copies of voided events."""
+        return {self._slot_of_uid[uid] for uid in self._voids_uids if uid in self._slot_of_uid}
 
     def has_cells_of_parts(self, slot: int) -> bool:
         """Return whether the cells of a slot's parts have the slot's own days and periods.

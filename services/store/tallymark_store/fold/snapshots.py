@@ -15,11 +15,22 @@ from tallymark_protocol.schema import decode_record
 from tallymark_store.fold.alert_files import AlertFile, AlertFiles
 from tallymark_store.fold.alert_positions import AlertPositions
 from tallymark_store.fold.alert_records import AlertRecords
+from tallymark_store.fold.corrections import Corrections
 from tallymark_store.fold.dimensions import Dimensions
+from tallymark_store.fold.erased import NOBODY, Erased
 from tallymark_store.fold.file_headers import SpilledFileError
 from tallymark_store.fold.fold import Fold, FoldContent
 from tallymark_store.fold.growing_arrays import StoredTable
-from tallymark_store.fold.rules import FEATURES, FIRST, NAMES, PARTS, LogRules, decode_rules, encode_rules
+from tallymark_store.fold.rules import (
+    CORRECTIONS,
+    FEATURES,
+    FIRST,
+    NAMES,
+    PARTS,
+    LogRules,
+    decode_rules,
+    encode_rules,
+)
 from tallymark_store.fold.schemas import SchemaTable
 from tallymark_store.fold.state import FoldState, SavedTables
 from tallymark_store.fold.unit_files import SpilledFile, SpilledFiles
@@ -31,7 +42,7 @@ SPILLED_VERSION = 2  # of a snapshot that needs files besides
 RULES_VERSIONS = 2  # added to either if the log has RULES records, so that older releases refuse it
 # Added to that for each of these versions of the log's rules that it follows, for the same reason.
 LATER_VERSIONS = 2
-_LATER = (NAMES, FEATURES, PARTS)
+_LATER = (NAMES, FEATURES, PARTS, CORRECTIONS)
 
 
 def _versions_of(rules: LogRules) -> int:
@@ -52,6 +63,10 @@ def snapshot_of(fold: Fold) -> dict[str, npt.NDArray[Any] | bytes]:
         version += RULES_VERSIONS + _versions_of(fold.rules)
         rules["fold_rules"] = encode_rules(fold.rules)
         rules["alert_positions"] = msgspec.msgpack.encode(fold.alerts.positions.starts)
+    if corrections := fold.corrections.encoded():
+        rules["corrections"] = corrections
+    if fold.erased.end:
+        rules["erased"] = fold.erased.table()
     return {
         **rules,
         "fold_meta": np.array(
@@ -120,9 +135,11 @@ def restore_fold(
             raise ValueError(f"the snapshot's files of alert records end at position {filed.end}")
         if meta[1] != partition:
             raise ValueError(f"the snapshot has version and partition {meta[:2]}")
+        corrections = Corrections.decoded(bytes(parts.get("corrections", b"")))
         schemas = SchemaTable()
         for offset, encoded in schema_records:
             schemas.put(decode_record(encoded), offset)
+        erased = Erased.of_table(parts["erased"]) if "erased" in parts else NOBODY
         dimensions = Dimensions.restore(parts, seed=hash_seed)
         if not dimensions.sound:
             raise ValueError("a combination refers to a missing value")
@@ -139,7 +156,9 @@ def restore_fold(
     saved = SavedTables(tables, counts, schemas.count, dimensions.combo_count)
     state = FoldState(SpilledFiles(partition, spilled), seed=hash_seed, saved=saved)
     alerts = AlertRecords(state, schemas, filed, positions)
-    content = FoldContent(meta[2], rules, schemas, schema_records, dimensions, state, alerts)
+    content = FoldContent(
+        meta[2], rules, schemas, schema_records, dimensions, state, alerts, corrections, erased
+    )
     return Fold(partition, content=content)
 
 

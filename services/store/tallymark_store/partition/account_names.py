@@ -41,6 +41,7 @@ class NamesChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
 
     registered: list[tuple[int, bytes]] = []  # number and name
     forgotten: list[int] = []  # numbers whose names go
+    erased: list[int] = []  # accounts that are erased (`fold.erased`); they are among the forgotten ones, too
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -157,6 +158,10 @@ class AccountNames:
             if text == _mark(name):
                 return number, False  # it was forgotten, and gets its number back
         raise AssertionError("there are more numbers than names")
+
+    def ever_had(self, number: int) -> bool:
+        """Return whether a name has a number, or had it before the name was forgotten."""
+        return self._text(number) is not None
 
     # ------------------------------------------------------------ changes
 

@@ -1,9 +1,10 @@
 """The one judge: what becomes of each event of a payload, decided once, at append, by the leader.
 
 `prepare_fresh` judges most payloads, in one call of the core: those with a few events that are simply new. `prepare` judges all
-others. Read it from top to bottom. Chunks come first: one that the log has already is answered as it was (`repeats`). Then
-each event of a new chunk is judged by its own fields and its metric's schema, then by its event id, and last by its
-period's seal, so that a repeat of a stored event is told to be a duplicate even when its period has been sealed since.
+others. Read it from top to bottom. Chunks come first: one that the log has already is answered as it was (`repeats`). Events of
+erased accounts are refused (`late_events`). Then each event of a new chunk is judged by its own fields and its metric's schema,
+then by its event id, and last by its period's seal, so that a repeat of a stored event is told to be a duplicate even when its
+period has been sealed since.
 The order of the checks is part of the contract: a reason is reported only when every check before it passed.
 
 An answer may rely on an earlier event (a repeat, a duplicate); it then names the offset below which everything has to be
@@ -25,9 +26,18 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import Reason
 from tallymark_protocol.layout import ABSENT, CHUNK_ENTRY_BYTES, COLUMN_ID, PAYLOAD_HEADER_BYTES, PLAIN
 from tallymark_protocol.messages import Appended, ChunkOutcome
-from tallymark_protocol.payload import C_CHUNK_TABLE, C_CHUNKS, C_EVENTS, C_ID_ENCODING, C_TIME_ENCODING
+from tallymark_protocol.payload import (
+    C_CHUNK_TABLE,
+    C_CHUNKS,
+    C_EVENTS,
+    C_ID_ENCODING,
+    C_TIME_ENCODING,
+    COLUMNS,
+    OK,
+)
 from tallymark_store.fold.schemas import PayloadMetrics, SchemaArrays
-from tallymark_store.partition import repeats, together
+from tallymark_store.partition import late_events, repeats, together
+from tallymark_store.partition.corrected_voids import refuse_corrected
 from tallymark_store.partition.dedup import LOOK_UP_ONLY, NEW, NOTHING_EXPIRED_NS, chunk_entries
 from tallymark_store.partition.prepared import (
     NO_OFFSETS,
@@ -56,6 +66,7 @@ _MOMENT: Final = struct.Struct("<5q")  # `tm_moment` in the core
 
 _ACCEPTED = int(Reason.ACCEPTED)
 _PERIOD_SEALED = int(Reason.PERIOD_SEALED)
+_ACCOUNT_ERASED = int(Reason.ACCOUNT_ERASED)
 
 # The words of a chunk table's entry that the producer windows judge by: producer, sequence, checksum | count << 32, and
 # when it was first sent. An entry is five words; the fifth has flags (see `layout`).
@@ -104,6 +115,10 @@ def prepare_fresh(
         return None
     if judged.ledger.features and judged.ledger.has_grants(schemas, metrics.slots):
         return None
+    if metrics.has_voids and partition.has_corrections:
+        return None
+    if judged.erased.end and _may_have_late(partition, payload):
+        return None
     floor = table_low = 0
     if encodings >> 4 * COLUMN_ID:  # there are ids
         floor, table_low = judged.times.floor(index, append_ns), judged.dedup.table_low
@@ -127,6 +142,14 @@ def prepare_fresh(
         stored=n,
         may_alert=metrics.thresholds > 0,
     )
+
+
+def _may_have_late(partition: Partition, payload: bytes) -> bool:
+    """Return whether an unchecked payload is malformed, or has an event of an erased account."""
+    data, columns = as_array(payload), np.empty(COLUMNS, dtype=np.int64)
+    if core.validate_payload(data, len(data), 0, len(data), columns) != OK:
+        return True
+    return late_events.may_have_late(partition.judged.erased, data, columns)
 
 
 def prepare(
@@ -159,12 +182,16 @@ def prepare(
         takes: whether events are stored only if their features have enough left.
         stores: whether the record is for the log. If not, nothing is remembered, and only the answer counts.
     """
+    erased = partition.judged.erased
+    late = late_events.withheld(erased, payload, columns) if erased.end else None
+    if late is not None:
+        payload, columns, checksum = late.payload, late.columns, late.checksum
     n = int(columns[C_EVENTS])
     slots = metrics.slots
     base = index.log_end
     append_ns = max(now_ns, partition.judged.last_append_ns)
     ledger = partition.judged.ledger
-    if takes and n == 1 and stores:
+    if takes and n == 1 and stores and late is None:
         room = lone_room(ledger, payload, columns, partition.judged.schemas, slots, append_ns)
         if room is not None:
             fresh = prepare_fresh(partition, index, payload.tobytes(), checksum, now_ns, room)
@@ -177,9 +204,13 @@ def prepare(
     firsts += base - counts
     judged, new = judge_chunks(partition, chunks, base, append_ns, now_ns)
     verdicts = np.zeros(n, dtype=np.uint8)
+    if late is not None:
+        verdicts[late.is_late] = _ACCOUNT_ERASED
     has_repeats = new != len(chunks)
     if has_repeats:
         repeats.mark(verdicts, judged.verdicts, firsts - base, counts)
+    if metrics.has_voids:
+        refuse_corrected(partition, payload, columns, slots, verdicts)
     originals, stored = NO_OFFSETS, 0
     rooms: list[Room] = []
     if takes:

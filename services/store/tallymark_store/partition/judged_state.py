@@ -17,7 +17,9 @@ from tallymark_protocol.layout import PLAIN
 from tallymark_protocol.payload import C_ID_ENCODING, COLUMNS
 from tallymark_protocol.schema import MetricRecord, decode_record
 from tallymark_store.fold import Fold, SchemaTable, rules
+from tallymark_store.fold.correction_steps import Charges, CorrectionChange, Step, decode_correction, unpacked
 from tallymark_store.fold.digests import rules_digest_of
+from tallymark_store.fold.erased import NOBODY
 from tallymark_store.partition import judge
 from tallymark_store.partition.account_names import AccountNames, NamesChange, decode_names
 from tallymark_store.partition.dedup import (
@@ -52,12 +54,15 @@ class JudgedState:
         schemas: the partition's metrics.
         rules: of the log.
         names: of accounts.
+        erased: the accounts that take no events.
         ledger: what accounts may use.
         dedup: the remembered event ids.
         windows: the remembered chunks.
         outcomes: of recent records.
         times: tells where the window of remembered event ids begins.
         keeps_chunks: whether `windows` has every chunk that may still be retried, also after log time has run ahead.
+        refunds: by the last step of a correction, which its leader writes into the next one.
+        taken_out: by each step of a correction that isn't folded yet, the ascending offsets of the events that it takes out.
     """
 
     def __init__(self, *, dedup_window_ns: int, salt: int) -> None:
@@ -66,12 +71,15 @@ class JudgedState:
         self.schemas = SchemaTable()
         self.rules = rules.FIRST
         self.names = AccountNames()
+        self.erased = NOBODY
         self.ledger = Ledger(salt)
         self.dedup = DedupIndex(salt=salt)
         self.windows = ProducerWindows(salt=salt)
         self.outcomes = Outcomes()
         self.times = WindowTimes(dedup_window_ns)
         self.keeps_chunks = True
+        self.refunds: Charges = []
+        self.taken_out: dict[int, Ints] = {}
         self._elapsed = ElapsedTime()  # by the folded records
         # For `judge.prepare_fresh`: the columns of the payload that was judged last, and its least and greatest event time.
         self.found = Found(COLUMNS + 2)
@@ -92,11 +100,13 @@ class JudgedState:
         if isinstance(item.control, MetricRecord):
             self.schemas.put(item.control, item.base_offset)
         elif isinstance(item.control, NamesChange):
-            self.names.take(item.control, item.base_offset)
+            self._take_names(item.control, item.base_offset)
         elif isinstance(item.control, FeatureRecord):
             self.ledger.put_feature(item.control, item.base_offset)
         elif isinstance(item.control, LedgerChange):
             self.ledger.take_change(item.control, item.base_offset, item.append_ns)
+        elif isinstance(item.control, CorrectionChange):
+            self._take_correction(item.control, item.base_offset, item.append_ns)
         elif item.control is not None:
             self.rules = self.rules.after(item.control, item.base_offset, item.append_ns)
         self.last_append_ns = item.append_ns
@@ -115,13 +125,25 @@ class JudgedState:
             change = rules.decode_change(body.tobytes())
             self.rules = self.rules.after(change, meta.base_offset, meta.append_ns)
         elif meta.kind == RecordKind.NAMES:
-            self.names.take(decode_names(body.tobytes()), meta.base_offset)
+            self._take_names(decode_names(body.tobytes()), meta.base_offset)
         elif meta.kind == RecordKind.FEATURE:
             self.ledger.put_feature(decode_feature(body.tobytes()), meta.base_offset)
         elif meta.kind == RecordKind.LEDGER:
             self.ledger.take_change(decode_ledger_change(body.tobytes()), meta.base_offset, meta.append_ns)
+        elif meta.kind == RecordKind.CORRECTION:
+            self._take_correction(decode_correction(body.tobytes()), meta.base_offset, meta.append_ns)
         self.last_append_ns = max(self.last_append_ns, meta.append_ns)
         self.end = meta.base_offset + meta.count
+
+    def _take_correction(self, change: CorrectionChange, offset: int, append_ns: int) -> None:
+        if isinstance(change, Step):
+            self.taken_out[offset] = unpacked(change.taken_out)
+            self.refunds = self.ledger.take_correction(change, offset, append_ns)
+
+    def _take_names(self, change: NamesChange, offset: int) -> None:
+        self.names.take(change, offset)
+        if change.erased:
+            self.erased = self.erased.plus(change.erased, offset)
 
     def take_run(self, run: Run, metas: list[RecordMeta], index: PartitionIndex) -> None:
         """Take in a run of event batches of the log, which begins at `end`."""
@@ -222,6 +244,8 @@ class JudgedState:
         self.keeps_chunks |= self._elapsed.total_ns > limits.PRODUCER_RETENTION_NS
         self.outcomes.advance(end_offset, append_ns)
         self.names.settle(end_offset)
+        if self.taken_out:
+            self.taken_out = {step: out for step, out in self.taken_out.items() if step >= end_offset}
         self.ledger.settle(end_offset, append_ns)
 
     def take_back(self, fold: Fold, index: PartitionIndex) -> None:
@@ -232,10 +256,12 @@ class JudgedState:
             self.windows.truncate(applied)
             self.outcomes.truncate(applied)
             self.names.take_back()
+            self.taken_out = {}
             self.ledger.take_back(applied)
             # Metrics that only uncommitted records have brought are gone with these.
             self.schemas = fold.schemas.copy()
             self.rules = fold.rules
+            self.erased = fold.erased
             self.end = applied
         self.last_append_ns = index.append_ns_before(max(applied, index.log_start))
 

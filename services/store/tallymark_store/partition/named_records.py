@@ -16,11 +16,12 @@ from tallymark_protocol.messages import (
     Message,
     MonthRow,
     Row,
+    TotalChange,
     TotalsResult,
 )
 from tallymark_store.partition.account_names import AccountNames
 
-R = TypeVar("R", Row, EventRecord, AlertRecord, MonthRow)
+R = TypeVar("R", Row, EventRecord, AlertRecord, MonthRow, TotalChange)
 
 
 def named(names: AccountNames, records: Sequence[R]) -> list[R]:

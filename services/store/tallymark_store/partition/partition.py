@@ -18,9 +18,11 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import Reason, RemoteProtocolError, WireError
 from tallymark_protocol.payload import C_EVENTS, OK, explain, place_payload
 from tallymark_protocol.schema import MetricRecord, decode_record
-from tallymark_store.fold import Fold, rules
+from tallymark_store.fold import Fold, erased_values, rules
+from tallymark_store.fold.correction_steps import CorrectionChange, decode_correction
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.partition import record_runs
+from tallymark_store.partition.account_names import NamesChange, decode_names
 from tallymark_store.partition.freezing import TotalsHold
 from tallymark_store.partition.judged_state import JudgedState
 from tallymark_store.partition.prepared import Bytes, FoldItem, Ints, as_array, as_columns
@@ -99,6 +101,11 @@ class Partition:
         """Whether a committed record waits to be folded, and may be now."""
         return not self.fold.state.held and self.fold.applied < self.high_watermark
 
+    @property
+    def has_corrections(self) -> bool:
+        """Whether the log has a correction."""
+        return bool(self.fold.corrections.by_name or self.judged.taken_out)
+
     def dedup_floor(self, append_ns: int) -> int:
         """Return the first offset whose event ids are remembered at `append_ns`: a pure function of the log."""
         return self.judged.times.floor(self.index, append_ns)
@@ -156,11 +163,19 @@ class Partition:
             self.fold.put_schema(item.control, item.base_offset)
         elif isinstance(item.control, rules.Change):
             self.fold.put_rules(item.control, item.base_offset, item.append_ns)
+        elif isinstance(item.control, CorrectionChange):
+            self.fold.put_correction(item.control, item.base_offset, item.append_ns)
+        elif isinstance(item.control, NamesChange):
+            self._fold_names(item.control, item.base_offset)
         elif len(item.data):
             self.fold.apply(
                 as_array(item.data), as_columns(item.columns), item.verdicts, item.base_offset, item.append_ns
             )
         self._advance(item.end_offset, item.append_ns)
+
+    def _fold_names(self, change: NamesChange, offset: int) -> None:
+        if change.erased:
+            erased_values.erase(self.fold, change.erased, offset)
 
     def _fold_run(self, run: Run) -> None:
         self.fold.apply_run(run.data, run.columns, run.places)
@@ -193,6 +208,10 @@ class Partition:
             self.fold.put_schema(decode_record(body.tobytes()), meta.base_offset)
         elif meta.kind == RecordKind.RULES:
             self.fold.put_rules(rules.decode_change(body.tobytes()), meta.base_offset, meta.append_ns)
+        elif meta.kind == RecordKind.CORRECTION:
+            self.fold.put_correction(decode_correction(body.tobytes()), meta.base_offset, meta.append_ns)
+        elif meta.kind == RecordKind.NAMES and self.judged.erased.end > meta.base_offset:
+            self._fold_names(decode_names(body.tobytes()), meta.base_offset)
         self._advance(meta.base_offset + meta.count, meta.append_ns)
         return events, size
 

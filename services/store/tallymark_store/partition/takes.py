@@ -20,13 +20,19 @@ from tallymark_protocol.single_events import SingleEvent, read_event, taking_col
 from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
 from tallymark_store.partition.ledger import Ledger, key_of
-from tallymark_store.partition.ledger.balances import Standing
+from tallymark_store.partition.ledger.balances import PAST, PRESENT, Standing
 from tallymark_store.partition.ledger.draws import Drawing, event_cost
 from tallymark_store.partition.ledger.windows import NOTHING
 from tallymark_store.partition.prepared import Bytes, Ints
 from tallymark_store.partition.refusals import Refusals
 
 _ACCEPTED: Final = int(Reason.ACCEPTED)
+# By `Standing.reach`, the reaches of the events that compete with an event.
+_RIVALS: Final = {
+    PRESENT: (PRESENT, PRESENT | PAST),
+    PAST: (PAST, PRESENT | PAST),
+    PRESENT | PAST: (PRESENT, PAST, PRESENT | PAST),
+}
 
 
 # An account's room after an event, as in `messages.Room`: the amount that is left, when it resets, and the overage.
@@ -112,8 +118,8 @@ def judge_takes(
         refusals: gets the events for which too little is left.
     """
     rooms: list[Room] = []
-    # By account, feature and `Standing.is_apart`, what the events of this payload have used, and what they have reserved.
-    taken: dict[tuple[int, int, bool], tuple[int, int]] = {}
+    # By account, feature and reach, what the rivals in this payload have used, and what they have reserved.
+    taken: dict[tuple[int, int, int], tuple[int, int]] = {}
     known: set[tuple[int, int]] = set()
     if not ledger.learn(schemas):
         verdicts[verdicts == _ACCEPTED] = int(Reason.NO_FEATURE)
@@ -145,14 +151,16 @@ def judge_takes(
             if present is not None and time_ns >= append_ns
             else ledger.standing(account, place, append_ns, time_ns)
         )
-        used, reserved = taken.get((account, place, standing.is_apart), (0, 0))
+        used, reserved = taken.get((account, place, standing.reach), (0, 0))
         if verdict == _ACCEPTED and key not in known:
             if cost < 0:
                 verdicts[event] = int(Reason.VALUE_OUT_OF_RANGE)
             elif _has_room(standing, used + reserved, cost):
-                used, reserved = taken[account, place, standing.is_apart] = (
-                    (used + cost, reserved) if until_ns < 0 else (used, reserved + cost)
-                )
+                uses, reserves = (cost, 0) if until_ns < 0 else (0, cost)
+                used, reserved = used + uses, reserved + reserves
+                for reach in _RIVALS[standing.reach]:
+                    earlier = taken.get((account, place, reach), (0, 0))
+                    taken[account, place, reach] = (earlier[0] + uses, earlier[1] + reserves)
                 if key != (0, 0):
                     known.add(key)
             else:

@@ -46,6 +46,16 @@ def is_behind(request: StoreTotals, rows: IntArray) -> npt.NDArray[np.bool_]:
     return found
 
 
+def without(request: StoreTotals, rows: IntArray) -> IntArray:
+    """Return the rows of the accounts that a sum doesn't leave out."""
+    if not request.without:
+        return rows
+    found: IntArray = rows[
+        ~np.isin(rows[:, ScanRow.ACCOUNT].view(np.uint64), np.array(request.without, np.uint64))
+    ]
+    return found
+
+
 def listed(request: StoreTotals, agg_type: AggType, rows: IntArray, group_of: GroupOf) -> list[Row]:
     """Return the rows of the next accounts, in the order of their numbers."""
     rows = rows[is_behind(request, rows) & (rows[:, ScanRow.COUNT] > 0)]

@@ -10,13 +10,13 @@ import numpy.typing as npt
 
 from tallymark_core.layouts import BucketPlan
 from tallymark_protocol import limits
+from tallymark_protocol.join_spans import clipped
 from tallymark_protocol.messages import (
     StoreTotals,
     TotalsResult,
 )
 from tallymark_store.fold import Fold
 from tallymark_store.fold.account_totals import day_rows, period_stats
-from tallymark_store.fold.parts import clipped
 from tallymark_store.fold.rules import NEVER
 from tallymark_store.fold.schemas import DAY_NS, SlotPart
 from tallymark_store.queries.counted_parts import CountedPart, joined_rows, rows_by_part
@@ -186,6 +186,8 @@ class AccountTotals:
             uniques_max=self._uniques_max,
             archived=question.archived,
             rules=self._fold.rules,
+            skipped=self._fold.corrections.out,
+            erased=self._fold.erased,
         )
         flags = None
         if self._fold.schemas.has_moved(slot) and not question.filters and not group_by:
@@ -215,7 +217,7 @@ class AccountTotals:
         exact: tuple[int, int],
     ) -> None:
         stats, start, end = period_stats(self._fold, account, slot, max(period_start, 0))
-        if stats is None:
+        if stats is None or not stats.count:
             return
         if tuple(exact) != (start, end):
             # The cell has the bucket's events only because the period has no others; its flags are the whole period's.

@@ -27,7 +27,7 @@ from tallymark_store.fold.rankings import top_period
 from tallymark_store.fold.schemas import SlotPart
 from tallymark_store.fold.spilled_copies import spilled_copies
 from tallymark_store.fold.state_arrays import StateArrays
-from tallymark_store.queries.account_rows import is_behind, joined, listed, ranked, summed
+from tallymark_store.queries.account_rows import is_behind, joined, listed, ranked, summed, without
 from tallymark_store.queries.questions import Question, filters_of_part
 from tallymark_store.queries.row_sums import Sums, rows_of_cells
 from tallymark_store.queries.scan import bucket_plan as p
@@ -104,6 +104,8 @@ class AccountsRead(SteppedRead[TotalsResult]):
                 uniques_max=uniques_max,
                 archived=question.archived,
                 rules=fold.rules,
+                skipped=fold.corrections.out,
+                erased=fold.erased,
             )
         self._periods = Sums(agg_type)
         self._kept: list[IntArray] = []  # rows made of period cells, where rows are asked for
@@ -183,7 +185,7 @@ class AccountsRead(SteppedRead[TotalsResult]):
                 elif self._keeps_rows:
                     self._keep(rows)
                 else:
-                    self._periods.add(rows)
+                    self._periods.add(without(self._question.request, rows))
 
     def _add_periods_with_parts(self, buckets: IntArray, starts: IntArray) -> None:
         """Add the period cells of the metric and its parts, account by account, and subtract those of voided events."""
@@ -309,7 +311,7 @@ class AccountsRead(SteppedRead[TotalsResult]):
                 found = found[found[:, ScanRow.COUNT] > 0]
             rows = ranked(request, agg_type, found)
         else:
-            self._periods.add(self._scan.rows)
+            self._periods.add(without(request, self._scan.rows))
             rows = summed(self._periods, self._scan.tables.group, counts_accounts=self._is_single)
         if len(rows) > limits.QUERY_ROWS_MAX:
             raise too_many_rows(limits.QUERY_ROWS_MAX)

@@ -28,6 +28,7 @@ import numpy.typing as npt
 
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.join_spans import clipped
 from tallymark_protocol.messages import (
     AlertsResult,
     EventsResult,
@@ -43,15 +44,16 @@ from tallymark_store.fold import Fold
 from tallymark_store.fold.account_totals import period_stats
 from tallymark_store.fold.alert_records import AlertChoice
 from tallymark_store.fold.cell_stats import aggregation
-from tallymark_store.fold.parts import clipped
 from tallymark_store.fold.schemas import SlotPart
 from tallymark_store.queries.account_totals import AccountTotals
 from tallymark_store.queries.all_accounts import NO_DAYS, AccountsRead
 from tallymark_store.queries.counted_accounts import CountedAccountsRead, Member
-from tallymark_store.queries.counted_events import CountedEvents
+from tallymark_store.queries.counted_events import CountedEvents, as_corrected
 from tallymark_store.queries.counted_parts import CountedTotals
 from tallymark_store.queries.questions import Questions, check_account, filters_of_part
+from tallymark_store.queries.raw_reads import RawReads
 from tallymark_store.queries.scan.archived_rows import Archived
+from tallymark_store.queries.scan.erased_events import as_members, check_listable, without_erased
 from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.raw_totals import (
     UNIQUES_MAX,
@@ -73,6 +75,9 @@ class Reads:
         source: the log that was folded.
         uniques_max: members of sets that a scan may hold.
         archive: returns the archive of that log as it is now, if there is one.
+
+    Attributes:
+        raw: reads for corrections.
     """
 
     def __init__(
@@ -88,6 +93,7 @@ class Reads:
         self._uniques_max = uniques_max
         self._archive = archive
         self._questions = Questions(fold, source, archive)
+        self.raw = RawReads(self._questions, fold, source, archive)
         self._accounts = AccountTotals(self._questions, fold, source, uniques_max)
 
     # ------------------------------------------------------------ totals
@@ -266,6 +272,8 @@ class Reads:
             raise InvalidRequestError("the range ends before it begins")
         if request.account_id is not None:
             check_account(request.account_id)
+        erased = self._fold.erased
+        check_listable(erased, request)
         slot = None if request.metric_code is None else self._questions.slot(request.metric_code)
         # Events of a metric's parts are found among those of all metrics.
         schemas = self._fold.schemas
@@ -289,10 +297,11 @@ class Reads:
             event_ids=request.event_ids,
         )
         shown = None if metric is not None else CountedEvents(self._fold.schemas, request.metric_code).shown
-        as_of = self._fold.applied
+        as_of, corrections = self._fold.applied, self._fold.corrections.as_now()
 
         def answer() -> EventsResult:
-            events = scan.events
+            found = as_members(scan.events) if request.as_members else without_erased(erased, scan.events)
+            events = as_corrected(found, corrections, keeps=request.corrected)
             if shown is not None:
                 events = [event for event in map(shown, events) if event is not None]
             return EventsResult(events=events, next_offset=scan.next_offset, as_of=as_of)

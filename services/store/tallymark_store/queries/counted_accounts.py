@@ -12,7 +12,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.messages import Row, StoreTotals, TotalsResult
 from tallymark_protocol.model import AggType
 from tallymark_store.fold.rules import LogRules
-from tallymark_store.queries.account_rows import IntArray, joined, listed, ranked, subtracted, summed
+from tallymark_store.queries.account_rows import IntArray, joined, listed, ranked, subtracted, summed, without
 from tallymark_store.queries.all_accounts import AccountsRead, needs_accounts
 from tallymark_store.queries.row_sums import Sums
 from tallymark_store.queries.scan.raw_totals import too_many_rows
@@ -99,5 +99,5 @@ class CountedAccountsRead(SteppedRead[TotalsResult]):
         if request.top:
             return ranked(request, self._agg_type, rows)
         sums = Sums(self._agg_type)
-        sums.add(rows)
+        sums.add(without(request, rows))
         return summed(sums, group_of, counts_accounts=len(request.buckets) == 1 and not request.group_by)

@@ -1,12 +1,15 @@
-"""Events of parts, as they are listed: with the code of the metric for which they count."""
+"""Events as they are listed: those of parts with the code of the metric for which they count, and none that corrections have taken out."""
 
 from __future__ import annotations
 
 import msgspec
+import numpy as np
 
 from tallymark_protocol.loads import is_part
 from tallymark_protocol.messages import EventRecord
 from tallymark_protocol.schema import Part
+from tallymark_store.fold.corrections import Corrections, are_among
+from tallymark_store.fold.parts import counts_at
 from tallymark_store.fold.schemas import SchemaTable
 
 
@@ -31,11 +34,27 @@ class CountedEvents:
         """Return an event with the metric and the load for which it counts; None if it doesn't count, or isn't asked for."""
         if is_part(event.metric_code):
             code, part = self._parts.get(event.metric_code, ("", None))
-            if part is None or part.subtracts or not _counts(part, event.event_time_ns):
+            if part is None or part.subtracts or not counts_at(part, event.event_time_ns):
                 return None
             event = msgspec.structs.replace(event, metric_code=code, load=part.name)
         return event if self._code in {None, event.metric_code} else None
 
 
-def _counts(part: Part, time_ns: int) -> bool:
-    return any(start <= time_ns < end for start, end in zip(part.spans[::2], part.spans[1::2], strict=True))
+def as_corrected(events: list[EventRecord], corrections: Corrections, *, keeps: bool) -> list[EventRecord]:
+    """Return events without those that corrections have taken out; with `keeps`, such events stay, and name their correction."""
+    if not len(corrections.out):
+        return events
+    offsets = np.array([event.offset for event in events], np.int64)
+    if not keeps:
+        return [
+            event
+            for event, is_out in zip(events, are_among(offsets, corrections.out).tolist(), strict=True)
+            if not is_out
+        ]
+    causes = corrections.causes(offsets)
+    return [
+        msgspec.structs.replace(event, correction=cause[0], replaced_by=cause[1])
+        if (cause := causes.get(event.offset))
+        else event
+        for event in events
+    ]

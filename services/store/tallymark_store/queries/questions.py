@@ -96,6 +96,8 @@ class Questions:
                 raise InvalidRequestError(
                     f"top must be at most {limits.QUERY_ROWS_MAX}", code=ErrorCode.TOO_LARGE
                 )
+            for account in request.without:
+                check_account(account)
         else:
             check_account(request.account_id)
         # These refuse dimensions that aren't declared, or are named twice.

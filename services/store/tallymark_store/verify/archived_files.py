@@ -19,6 +19,7 @@ import pyarrow.parquet as pq
 
 from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_store.archive import manifest as manifests
+from tallymark_store.archive.blanking import Blanking
 from tallymark_store.archive.event_columns import SORT_KEY, MalformedError, Slice, file_schema
 from tallymark_store.archive.manifest import ArchiveError, Manifest
 from tallymark_store.archive.metric_names import MetricNames
@@ -26,6 +27,7 @@ from tallymark_store.archive.name_column import NAME_COLUMN
 from tallymark_store.archive.parquet_files import checksum, open_file
 from tallymark_store.archive.retention import old_rows
 from tallymark_store.archive.slices import RUN_EVENTS, plan_slice
+from tallymark_store.fold.erased import NOBODY, Erased
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.queries.scan.record_source import RecordSource
 from tallymark_store.verify.findings import Report
@@ -70,6 +72,7 @@ class ArchiveFiles:
         self._cutoffs: dict[int, int] = {}  # by uid: earlier events may have been dropped
         # By uid: how many such events the log has that the archive lacks, at the compared offsets.
         self._gone: Counter[int] = Counter()
+        self._blanking = Blanking(NOBODY, {})
         names = disk.list()
         if manifests.NAME not in names:
             for name in names:
@@ -198,11 +201,14 @@ class ArchiveFiles:
 
     # ------------------------------------------------------------ against the log
 
-    def check_against_log(self, source: RecordSource, names: MetricNames, log_end: int) -> None:
+    def check_against_log(
+        self, source: RecordSource, names: MetricNames, log_end: int, erased: Erased = NOBODY
+    ) -> None:
         """Compare the files with the log, where the log still has their offsets.
 
-        Call it only if the files are sound.
+        Call it only if the files are sound. Erased events are compared by what they keep, but for their dimensions.
         """
+        self._blanking = Blanking(erased, {})
         manifest = self.manifest
         if manifest is None:
             return
@@ -237,6 +243,8 @@ class ArchiveFiles:
 
     def _without_old(self, table: pa.Table, sign: int) -> pa.Table:
         """Return the events that must be on both sides, and count the others."""
+        if self._blanking.rows_of(table).any():
+            table = self._blanking.blanked(table)
         if not self._cutoffs:
             return table
         old = old_rows(table, self._cutoffs)

@@ -316,7 +316,13 @@ class PartitionCheck:
         from tallymark_store.archive.metric_names import MetricNames
         from tallymark_store.archive.parquet_files import open_file
         from tallymark_store.verify.archived_files import log_tables, tables_of
-        from tallymark_store.verify.recount import Gone, PeriodTotals, compare, running_totals
+        from tallymark_store.verify.recount import (
+            Gone,
+            PeriodTotals,
+            compare,
+            leave_erased_sets,
+            running_totals,
+        )
 
         report, number = self._report, self._number
         disk = self._disk.at("archive").at(folder(number))
@@ -325,7 +331,7 @@ class PartitionCheck:
         names = MetricNames(newest.fold.schemas)
         count = report.count
         try:
-            files.check_against_log(source, names, index.log_end)
+            files.check_against_log(source, names, index.log_end, newest.fold.erased)
             if manifest.end_offset > index.log_end:
                 report.advise(advice.OTHER)  # the archive has events that the log has lost
             elif report.count > count:
@@ -351,14 +357,20 @@ class PartitionCheck:
             if files.away:
                 report.note(f"partition {number} was not counted again: files of its archive are elsewhere")
                 return
-            gone = Gone(running.fold.schemas, manifest.dropped, running.applied)
+            gone = Gone(
+                running.fold.schemas, manifest.dropped, running.applied, len(running.fold.corrections.out)
+            )
             passes = max(1, -(-running.fold.state.cell_count // _PASS_CELLS))
             for part in range(passes):
                 report.progress(
                     f"partition {number}: counting again from the archive, {part + 1} of {passes}"
                 )
                 counted = PeriodTotals(
-                    running.fold.schemas, running.applied, (part, passes), running.fold.rules
+                    running.fold.schemas,
+                    running.applied,
+                    (part, passes),
+                    running.fold.rules,
+                    running.fold.corrections.out,
                 )
                 for file in manifest.files:
                     if file.start_offset < running.applied:
@@ -375,7 +387,10 @@ class PartitionCheck:
                     )
                 recounted = counted.result()
                 told = running_totals(running.fold, (part, passes))
+                for totals in (told, recounted):
+                    leave_erased_sets(totals, running.fold.schemas, newest.fold.erased)
                 gone.count(told, recounted)
+                gone.unseen -= counted.taken_out
                 for total in compare(running.fold.schemas, gone.without(told), gone.without(recounted)):
                     report.find(
                         f"the running total of account {total.account}, metric {total.code!r}, in the period from "

@@ -20,6 +20,8 @@ from tallymark_core.layouts import Cell, Counters, Metric
 from tallymark_protocol.model import AggType
 from tallymark_store.fold import Fold
 from tallymark_store.fold import cells as c
+from tallymark_store.fold.corrections import NO_OFFSETS, are_among
+from tallymark_store.fold.erased import Erased
 from tallymark_store.fold.rules import FIRST, LogRules
 from tallymark_store.fold.schemas import K_FIXED, K_LIFETIME, SchemaTable
 from tallymark_store.fold.spilled_copies import spilled_copies
@@ -64,12 +66,20 @@ class PeriodTotals:
         upto: events at and above it don't count.
         share: (which share of the accounts is counted, of how many).
         rules: of the log, as of that offset.
+        out: ascending offsets of the events that corrections have taken out.
     """
 
     def __init__(
-        self, schemas: SchemaTable, upto: int, share: tuple[int, int] = (0, 1), rules: LogRules = FIRST
+        self,
+        schemas: SchemaTable,
+        upto: int,
+        share: tuple[int, int] = (0, 1),
+        rules: LogRules = FIRST,
+        out: Ints = NO_OFFSETS,
     ) -> None:
         self._rules = rules
+        self._out = out
+        self.taken_out: int = 0  # how many such events there were
         self._schemas = schemas
         self._upto = upto
         self._share = share
@@ -83,6 +93,9 @@ class PeriodTotals:
         offsets = table.column("offset").to_numpy()
         accounts = table.column("account").to_numpy()
         counted = (offsets < self._upto) & is_share(accounts, self._share)
+        is_out = counted & are_among(offsets, self._out)
+        self.taken_out += int(is_out.sum())
+        counted &= ~is_out
         if not counted.any():
             return
         if not counted.all():
@@ -211,9 +224,13 @@ class Gone:
 
     Attributes:
         skipped: how many totals were left out of the comparison.
+        unseen: events that corrections have taken out, and that no recount has met. They are dropped, and no total misses them.
     """
 
-    def __init__(self, schemas: SchemaTable, dropped: Sequence[Dropped], upto: int) -> None:
+    def __init__(
+        self, schemas: SchemaTable, dropped: Sequence[Dropped], upto: int, taken_out: int = 0
+    ) -> None:
+        self.unseen = taken_out
         self.skipped = 0
         self._upto = upto  # offsets from here on were not counted
         self._periods: dict[
@@ -256,9 +273,15 @@ class Gone:
         for slot, (item, _, _) in sorted(self._periods.items()):
             missing = self._missing[slot]
             is_all = not item.is_at_most and item.end_offset <= self._upto
-            if missing > item.events or (is_all and missing < item.events):
+            if missing > item.events or (is_all and missing + self.unseen < item.events):
                 found.append((item, missing))
         return found
+
+
+def leave_erased_sets(totals: npt.NDArray[Any], schemas: SchemaTable, erased: Erased) -> None:
+    """Set the size of erased accounts' sets to 0 in totals: their strings are gone, and only their operations can be counted."""
+    is_set = schemas.agg_types[totals["slot"]] == AggType.COUNT_UNIQUE
+    totals["low"][is_set & (erased.offsets_of(totals["account"]) >= 0)] = 0
 
 
 def period_starts(schemas: SchemaTable, slot: int, times: Ints) -> Ints:

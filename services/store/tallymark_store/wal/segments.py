@@ -74,6 +74,11 @@ class SegmentStore:
         """The sum of all segment files."""
         return sum(list(self._sizes.values()))
 
+    @property
+    def has_ready(self) -> bool:
+        """Whether the next segment is prepared."""
+        return bool(self._ready)
+
     def numbers(self) -> list[int]:
         """Return the numbers of all segment files."""
         return sorted(self._sizes)

@@ -133,6 +133,7 @@ class WalWriter:
         self._next_number = next_number
         self._marker_due = marker_due  # the last synced group holds records
         self._damage_due = False  # a partition was marked as damaged since the last marker
+        self._left_segment = -1  # no further group begins in this segment once the next segment is ready
         self._buffer_bytes_max = buffer_bytes_max
         self._failure: BaseException | None = None
         self._open: Group | None = None
@@ -345,7 +346,7 @@ class WalWriter:
         A new segment has room for `left` bytes more.
         """
         start = align(self._position)
-        if start + room > self._limit:
+        if start + room > self._limit or (self._segment == self._left_segment and self.segments.has_ready):
             bytes_min = 2 * SEGMENT_HEADER_BYTES + room + left
             segment, segment_size = self.segments.take(bytes_min, is_control=is_control)
             self._segment, self._limit = segment, segment_size - SEGMENT_HEADER_BYTES
@@ -359,6 +360,17 @@ class WalWriter:
         self._next_number += 1
         self.buffer_bytes += GROUP_HEADER_BYTES
         return group
+
+    @property
+    def segment(self) -> int:
+        """The number of the segment that has the newest record."""
+        return self._segment
+
+    def leave_segment(self) -> None:
+        """Have the next group begin a new segment, so that the present one can be dropped. An idle log is due a marker."""
+        with self._lock:
+            self._left_segment = self._segment
+            self._marker_due = True
 
     def _close(self) -> None:
         if self._open is not None:

@@ -16,6 +16,7 @@ from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.archive import incoming_archive, merge_policy, slices
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive.archives import Archives
+from tallymark_store.archive.archiving import Archiving
 from tallymark_store.archive.manifest import ArchiveError, Manifest
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.checkpoints import checkpoint, recovery
@@ -180,7 +181,7 @@ def send_the_state_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     lend = Sending._lend
 
     def alone(self: Any, number: int, copy_id: str) -> Any:
-        self._archiver = None
+        self._archiving = Archiving()
         return lend(self, number, copy_id)
 
     monkeypatch.setattr(Sending, "_lend", alone)
@@ -301,7 +302,7 @@ async def test_a_late_readers_error_does_not_condemn_a_new_archive() -> None:
     store: Any = SimpleNamespace(folding=SimpleNamespace(check_kept=lambda _: None))
     unused: Any = None
     reading: Any = PartitionReads(
-        store, unused, unused, archiver=world.archiver, offload=unused, aside=unused
+        store, unused, unused, archiving=Archiving(world.archiver), offload=unused, aside=unused
     )
     reads = iter([error, "answer"])
 
@@ -313,11 +314,11 @@ async def test_a_late_readers_error_does_not_condemn_a_new_archive() -> None:
 
     reading._in_steps = in_steps
     partition: Any = SimpleNamespace(partition=0, index=SimpleNamespace(log_start=7))
-    assert await reading._run(partition, lambda: None) == "answer"
+    assert await reading.run(partition, lambda: None) == "answer"
     present = world.archiver.archives[0].reader.damaged(world.manifest().files[0], "it is missing")  # type: ignore[union-attr]
     reads = iter([present])
     with pytest.raises(ArchiveDamagedError):
-        await reading._run(partition, lambda: None)
+        await reading.run(partition, lambda: None)
     assert world.archiver.archives.end_offset(0) == 0
 
 

@@ -23,6 +23,7 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.model import AggType, MetricSchema
 from tallymark_store.archive.archiver import Archiver
+from tallymark_store.archive.archiving import Archiving
 from tallymark_store.checkpoints import recycling
 from tallymark_store.wal import DamagedError, WalConfig
 
@@ -303,7 +304,7 @@ async def test_a_copy_made_of_a_snapshot_never_answers_for_what_it_lacks() -> No
         assert await checkpoint(cluster, leader) > 0
         for node in cluster.nodes.values():
             if node.snapshots is not None:
-                node.snapshots.sending._archiver = None  # as of one that has no archive
+                node.snapshots.sending._archiving = Archiving()  # as of one that has no archive
         await cluster.start(name)
         await cluster.until(lambda: cluster.nodes[name].snapshots.installed)  # type: ignore[union-attr]
         start = cluster.nodes[name].store.partitions[0].index.log_start

@@ -741,7 +741,7 @@ async def counted_again(cluster: Cluster, *, waits: bool = True) -> Checkpointer
     await cluster.until(lambda: fold.state.spilled_cell_count == fold.state.cell_count)
     await node.checkpointer.take()
     rot(cluster)
-    node.checkpointer._recycler._is_on = True
+    node.parts.archiving.drops_log = True
     with pytest.raises(UnavailableError, match="being counted again from the log"):
         await cluster.count("a", 1)
     if not waits:

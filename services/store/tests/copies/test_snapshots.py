@@ -17,6 +17,7 @@ from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.messages import Appended, StoreDigest, StoreEvents
 from tallymark_runtime.clock import ManualClock
 from tallymark_runtime.disk import DiskError, DiskFullError, MemoryDisk
+from tallymark_store.archive.archiving import Archiving
 from tallymark_store.checkpoints import (
     checkpoint,
     incoming_checkpoint,
@@ -823,7 +824,7 @@ async def test_snapshots_that_come_in_together_have_to_fit_together() -> None:
     replicating = SimpleNamespace(send=lambda number, to, message: sent.append(message))
     store: Any = SimpleNamespace(replicating=replicating, wal=SimpleNamespace(segment_bytes=100))
     fetcher = Fetcher(
-        store, archiver=None, clock=ManualClock(), config=ReplicaConfig(), offload=asyncio.to_thread
+        store, archiving=Archiving(), clock=ManualClock(), config=ReplicaConfig(), offload=asyncio.to_thread
     )
     disk = MemoryDisk(2 * PIECE_BYTES + 99)
     other, transfer = transfer_of(offer(), PIECE_BYTES), transfer_of(offer(), PIECE_BYTES)

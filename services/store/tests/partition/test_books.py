@@ -22,7 +22,7 @@ from tallymark_protocol.features import (
     grants_schema,
 )
 from tallymark_protocol.identifiers import encode_event_id
-from tallymark_protocol.messages import RefusalRow
+from tallymark_protocol.messages import CorrectionTerms, EventChoice, RefusalRow
 from tallymark_protocol.model import AggType, Allowance, Draw, Event, Feature
 from tallymark_protocol.period_names import current_billing_period, named_period, to_spec
 from tallymark_protocol.periods import ALL_TIME, cycle_of, day_of, from_ns, month_of
@@ -30,12 +30,14 @@ from tallymark_protocol.schema import Part, make_record
 from tallymark_protocol.voids import copy_properties
 from tallymark_protocol.zones import TIME_END_NS, UTC, transitions
 from tallymark_store.fold.account_totals import period_stats
+from tallymark_store.fold.correction_steps import Step, encode_correction, packed
 from tallymark_store.partition import judge
 from tallymark_store.partition.bookkeeping import billing_change, due_review, posting_record
 from tallymark_store.partition.ledger import ledger_digest, ledger_parts, restored_ledger
 from tallymark_store.partition.ledger.billings import BILLING
 from tallymark_store.partition.ledger.months import months_of_account, months_with_usage
 from tallymark_store.partition.ledger.postings import metric_keys
+from tallymark_store.partition.ledger.tables import number_of
 from tallymark_store.partition.ledger_changes import encode_ledger_change
 from tallymark_store.partition.refusals import Refusals
 from tallymark_store.wal import RecordKind
@@ -375,6 +377,17 @@ def test_late_takes_leave_the_present_window_to_the_others_of_their_call():
     ]
 
 
+@pytest.mark.parametrize("ages", [(3, 1), (1, 3)])
+def test_late_takes_of_one_call_share_an_expired_grant(ages):
+    """One take reaches the expired grant alone, the other take also a running grant."""
+    run = Run(1, None)
+    run.store(grant_event(1, "api", 100, expires_at=run.now + 3 * DAY + HOUR, id="expires"))
+    run.store(grant_event(1, "api", 10, starts_at=run.now + 2 * DAY, id="runs"))
+    run.wait(4 * DAY)
+    run.store(*(Event(1, "tokens", 45, run.now - age * DAY) for age in ages), takes=True)
+    assert run.ledger.standing(1, 0, run.now, run.now - DAY).left == 20
+
+
 def test_a_daily_allowance_goes_by_the_accounts_zone():
     run = Run(1, Allowance(10, "day"))
     run.set_billing(1, 1, AUCKLAND)
@@ -410,3 +423,25 @@ def test_refusals_take_fixed_memory():
         (0, 10),
         (10_000, 5),
     ]
+
+
+@pytest.mark.parametrize("days", [0, 3], ids=["remembered", "forgotten"])
+def test_a_reverted_correction_charges_what_the_correction_gave_back(days):
+    """30 events cost 60 of a daily 40. The month has the same overage again, also where the grant has forgotten the day."""
+    run = Run(1, Allowance(40, "day", "soft"))
+    run.now = run.ledger.month_of(1, 0, run.now).end_ns + HOUR
+    first, at = run.partition.log_end, run.now
+    run.store(*[Event(1, "tokens", 1)] * 30)
+    uses = packed([(1, 3, True, first + number, at, at, RATE) for number in range(30)])
+    run.now += days * DAY
+    run.store(Event(1, "tokens", 0))
+
+    def month_after(**fields):
+        step = Step(TOKENS.uid, CorrectionTerms("tokens", EventChoice(0, 1), name="all"), **fields)
+        run.driver.control(0, RecordKind.CORRECTION, encode_correction(step), step, run.now)
+        (month,) = run.ledger.tables.months[:1]
+        return number_of(month["included"]), number_of(month["over"])
+
+    assert month_after() == (40, 20)
+    assert month_after(given_back=uses) == (0, 0)
+    assert month_after(used_again=uses, refunded=run.partition.judged.refunds) == (40, 20)

@@ -11,13 +11,14 @@ import pytest
 
 from tallymark_protocol import int128
 from tallymark_protocol.aggregations import aggregation_of
+from tallymark_protocol.join_spans import clipped
 from tallymark_protocol.messages import GroupValue, Stats, StoreRealtime, StoreTotals
 from tallymark_protocol.model import AggType, MetricSchema
 from tallymark_protocol.part_sums import sum_of_parts
 from tallymark_protocol.periods import period_of
 from tallymark_protocol.schema import MetricRecord, Part, decode_record, encode_record, make_record
 from tallymark_protocol.zones import TIME_END_NS
-from tallymark_store.fold.parts import clipped, switched
+from tallymark_store.fold.parts import switched
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 from tallymark_store.queries.stepped_reads import empty_stats
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -30,6 +30,11 @@ class Balance(NamedTuple):
     past: Window | None = None
 
 
+# What an event can draw on, as bits. Two events compete for room where their reaches have a bit in common.
+PRESENT: Final = 1  # the running windows of the grants that are in force
+PAST: Final = 2  # windows that are over and grants that have expired, which only late events reach
+
+
 class Standing(NamedTuple):
     """What an account has of a feature for an event."""
 
@@ -38,7 +43,7 @@ class Standing(NamedTuple):
     over: int  # the overage so far
     overage_max: int  # up to which events are taken; UNLIMITED
     held: int = 0  # by reservations
-    is_apart: bool = False  # whether the event is late, and takes nothing that an event of the present could
+    reach: int = PRESENT  # or PAST, or both
 
 
 def balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int) -> list[Balance]:
@@ -89,7 +94,7 @@ def standing_of(found: list[Balance], now_ns: int, time_ns: int, *, has_books: b
     running = balances_in_force(found, now_ns)
     ends = [one.window.end_ns for one in running if one.window.end_ns < one.expires_ns]
     in_force = balances_in_force(found, min(time_ns, now_ns)) if has_books else running
-    lefts, overage_maxima, over, is_apart = [], [], 0, True
+    lefts, overage_maxima, over, reach = [], [], 0, 0
     for one in in_force:
         window = (
             Window(one.window, one.amount, one.used, one.beyond)
@@ -100,18 +105,20 @@ def standing_of(found: list[Balance], now_ns: int, time_ns: int, *, has_books: b
             lefts.append(UNLIMITED if window.amount == UNLIMITED else max(window.amount - window.used, 0))
             overage_maxima.append(one.overage_max)
             over += window.beyond
-            is_apart &= window is one.past or one not in running or not (lefts[-1] or one.overage_max)
+            if window is one.past or one not in running:
+                reach |= PAST
+            elif lefts[-1] or one.overage_max:
+                reach |= PRESENT
         elif has_books:  # nobody knows what a forgotten window has left, unless it had no end
             lefts.append(min(one.amount, 0))
             overage_maxima.append(min(one.overage_max, 0))
     left = _sum(lefts) if in_force else NOTHING
-    is_apart &= time_ns < now_ns and has_books
     return Standing(
         left,
         min(ends, default=TIME_END_NS),
         min(over, limits.VALUE_MAX),
         _sum(overage_maxima),
-        is_apart=is_apart,
+        reach=(reach or PAST) if time_ns < now_ns and has_books else PRESENT,
     )
 
 

@@ -96,16 +96,28 @@ def cost_of(voided: Voided, log: Iterable[tuple[int, FeatureRecord]], schemas: S
 
     `log` has each change of a feature with its offset.
     """
-    newest: dict[int, FeatureRecord] = {}
-    for offset, record in log:
-        if offset < voided.offset:
-            newest[record.uid] = record
-    uid = int(schemas.uids[voided.slot])
+    counts = not aggregation(schemas, voided.slot).has_values
+    return cost_at(
+        voided.offset, int(schemas.uids[voided.slot]), voided.value, voided.properties, log, counts=counts
+    )
+
+
+def cost_at(
+    offset: int,
+    uid: int,
+    value: int,
+    properties: Mapping[str, str],
+    log: Iterable[tuple[int, FeatureRecord]],
+    *,
+    counts: bool,
+) -> Cost | None:
+    """Return `cost_of` for the event at an offset, of the metric with a uid; `counts` as in `Drawing`."""
+    newest = {record.uid: record for changed, record in log if changed < offset}
     for record in newest.values():
         if uid in record.metrics and not record.deleted:
-            draw = record.feature.draws[record.metrics.index(uid)]
-            counts = not aggregation(schemas, voided.slot).has_values
-            cost = event_cost(draw, voided.value, voided.properties, counts=counts)
+            cost = event_cost(
+                record.feature.draws[record.metrics.index(uid)], value, properties, counts=counts
+            )
             return Cost(record.uid, cost, record.books is not None) if cost > 0 else None
     return None
 
@@ -203,6 +215,15 @@ def give_back_with_books(
     if less_over:
         core.post_overage(tables.ready(), offset, month_row, time_ns, -less_over)
     return kept
+
+
+def is_forgotten(tables: Tables, rows: list[int], windows: GrantWindows, voided: Voided, now_ns: int) -> bool:
+    """Return whether a grant that an event may have used has forgotten the window of the event's time."""
+    time_ns = min(voided.time_ns, voided.stored_ns)
+    sources = _Sources(
+        tables, windows, _in_force(tables.grants, rows, voided.offset, time_ns), time_ns, now_ns
+    )
+    return None in sources.windows.values()
 
 
 def _in_force(grants: Rows, rows: list[int], offset: int, time_ns: int) -> list[int]:

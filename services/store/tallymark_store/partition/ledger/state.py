@@ -27,14 +27,17 @@ from tallymark_protocol.single_events import (
     read_time,
 )
 from tallymark_store.fold import SchemaTable
+from tallymark_store.fold.correction_steps import Charges, Step
 from tallymark_store.fold.rules import EXACT_GIVING_BACK, GIVING_BACK, VERSION
-from tallymark_store.partition.ledger.balances import Balance, Standing, balances_of, standing_of
+from tallymark_store.partition.ledger.balances import PRESENT, Balance, Standing, balances_of, standing_of
 from tallymark_store.partition.ledger.billings import Billings
+from tallymark_store.partition.ledger.corrected_uses import CorrectedUses
 from tallymark_store.partition.ledger.draws import Drawing, draw_tables, event_cost
 from tallymark_store.partition.ledger.feature_rows import FeatureRows
 from tallymark_store.partition.ledger.first_billing import move_to_billing
 from tallymark_store.partition.ledger.given_back import (
     Amended,
+    Cost,
     Voided,
     cost_of,
     give_back,
@@ -146,7 +149,7 @@ class Ledger:
         # A window is over, and no event has begun the next one; or the event is late.
         has_books = self.features[place].books is not None
         found = standing_of(self.balances(account, place, append_ns), append_ns, time_ns, has_books=has_books)
-        return found if found.is_apart else found._replace(held=held)
+        return found._replace(held=held) if found.reach & PRESENT else found
 
     def standings(
         self, accounts: npt.NDArray[np.uint64], places: Ints, append_ns: int
@@ -246,7 +249,8 @@ class Ledger:
             # First: an event that is amended in this record may use what it gives back.
             for voided in voided_events(data, columns, slots, verdicts, self._metrics.voids):
                 amended = self._amended(voided, data, columns, slots, append_ns)
-                stays = self._give_back(voided, amended, schemas, base_offset, append_ns, is_exact=is_exact)
+                cost = cost_of(voided, self.feature_log, schemas)
+                stays = self._give_back(voided, cost, amended, base_offset, append_ns, is_exact=is_exact)
                 if stays:
                     kept[voided.amended] = stays
         done = 0
@@ -282,6 +286,35 @@ class Ledger:
                 self.postings.note_posted(offset, change.end)
         elif (place := self.place_of(change.feature)) >= 0:
             self._review(change.accounts, place, offset, append_ns)
+
+    def take_correction(self, step: Step, offset: int, append_ns: int) -> Charges:
+        """Take the step of a correction at an offset. Return the changes of `Step.refunded`."""
+        if not step.given_back and not step.used_again:
+            return []
+        self._rows.move_to(append_ns)
+
+        def give_back(event: Voided, cost: Cost) -> None:
+            self._give_back(event, cost, None, offset, append_ns, is_exact=True)
+
+        def draw(event: Voided, cost: Cost) -> None:
+            place = self.place_of(cost.uid)
+            use = (
+                event.account,
+                place,
+                cost.amount,
+                min(event.time_ns, event.stored_ns),
+                event.offset,
+                offset,
+                append_ns,
+            )
+            while (
+                cost.amount > 0
+                and not self.features[place].deleted
+                and not core.draw_cost(self.tables.native, *use)
+            ):
+                self._serve_need(offset, append_ns)
+
+        return CorrectedUses(self, offset, append_ns, give_back, draw).take(step)
 
     def _set_billing(self, change: SetBilling, offset: int, append_ns: int) -> None:
         account, is_first = change.account, not self.billings.rows_of(change.account)
@@ -428,15 +461,14 @@ class Ledger:
     def _give_back(
         self,
         voided: Voided,
+        cost: Cost | None,
         amended: Amended | None,
-        schemas: SchemaTable,
         offset: int,
         append_ns: int,
         *,
         is_exact: bool,
     ) -> int:
         """Give back what a voided event had used. Return the part that stays for the amended event."""
-        cost = cost_of(voided, self.feature_log, schemas)
         place = -1 if cost is None else self.place_of(cost.uid)
         if cost is None or place < 0:
             return 0

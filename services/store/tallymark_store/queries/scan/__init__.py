@@ -2,6 +2,7 @@
 
     record_source     which records the log has, their bytes, and whether the bytes are what was written
     archived_rows     what a scan asks of an archive
+    erased_events     what reads do about the events of erased accounts
     archived_files    the files of an archive, and what the archive has dropped
     scanned_metric    what a scan has to know of a metric, and the groups it finds
     bucket_plan       how a bucket parts into period cell, day cells and raw events

@@ -22,10 +22,18 @@ class ArchiveFile(msgspec.Struct, frozen=True):
     tail_bytes: int = 0  # of the indexes and the footer behind the pages; 0: not known
     tail_crc32c: int = 0  # of these bytes
     at_home: bool = False  # whether the archive's home has the file (`home`); this disk need not have it then
-    rewritten: int = 0  # how often the file was written again without dropped events
+    rewritten: int = (
+        0  # how often the file was written again without dropped events, or without erased content
+    )
     # (first uid, last uid, time) for ranges of metrics: no event of these metrics was both timed and appended before that time.
     # The file has no events of other metrics. Empty: nobody has looked into the file yet.
     due: tuple[tuple[int, int, int], ...] = ()
+    erased_below: int = 0  # the file has nothing that the erasures at lower offsets remove
+
+    @property
+    def clean_below(self) -> int:
+        """Return the lowest offset of an erasure that may concern the file: an erasure concerns earlier events only."""
+        return max(self.erased_below, self.start_offset)
 
     @property
     def object_name(self) -> str:

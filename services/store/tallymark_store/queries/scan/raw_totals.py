@@ -22,8 +22,11 @@ from tallymark_core.library import Structure, core
 from tallymark_protocol import limits
 from tallymark_protocol.aggregations import Aggregation
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
+from tallymark_store.fold.corrections import NO_OFFSETS
+from tallymark_store.fold.erased import NOBODY, Erased
 from tallymark_store.fold.rules import FIRST, LogRules
 from tallymark_store.fold.state_arrays import StateArrays
+from tallymark_store.queries.scan import erased_events
 from tallymark_store.queries.scan import scan_fields as k
 from tallymark_store.queries.scan.archived_rows import (
     Archived,
@@ -93,6 +96,8 @@ class TotalsScan:
         rows_max: int | None = None,
         archived: Archived | None = None,
         rules: LogRules = FIRST,
+        skipped: IntArray = NO_OFFSETS,
+        erased: Erased = NOBODY,
     ) -> None:
         """Prepare to scan the events below offset `applied`.
 
@@ -110,10 +115,15 @@ class TotalsScan:
             rows_max: the scan refuses to make more rows.
             archived: the archive, which is read below its end offset in place of the log.
             rules: of the log, as of `applied`.
+            skipped: ascending offsets of events that don't count.
+            erased: the erased accounts, as of `applied`.
         """
         for (_, before, _), (start, _, _) in itertools.pairwise(intervals):
             assert before <= start, "intervals are sorted and disjoint"
         self._source = source
+        self._skipped = skipped
+        self._intervals = intervals
+        self._applied = applied
         archived = usable(archived, source.log_start)
         last = min(metric.end_offset, applied)
         if intervals:
@@ -135,6 +145,19 @@ class TotalsScan:
         self._starts = np.array([interval[0] for interval in intervals], np.int64)
         self._ends = np.array([interval[1] for interval in intervals], np.int64)
         self._buckets = np.array([interval[2] for interval in intervals], np.int64)
+        self._check_erased: Callable[[Columns], None] | None = None
+        if erased.end:
+            is_free = any(metric.dimensions[place].any_value for place in (*dict(filters), *group_by))
+            if is_free and len(rows.base_offset):
+                erased_events.check_log(erased, account, int(rows.base_offset[0]))
+            self._check_erased = lambda found: erased_events.check_rows(
+                erased,
+                found,
+                uid=metric.uid,
+                account=account,
+                intervals=(self._starts, self._ends),
+                needs_free_values=is_free,
+            )
         self._code = np.frombuffer(metric.code.encode(), np.uint8)
         self._tables = DimensionTables(metric, filters, group_by)
         request = np.zeros(ScanRequest.WORDS, np.int64)
@@ -190,6 +213,28 @@ class TotalsScan:
         """Return the rows so far (`layouts.ScanRow`)."""
         return self._rows[: int(self._state[ScanState.ROWS])]
 
+    @property
+    def uniques(self) -> IntArray:
+        """Return the entries of all sets (`layouts.ScanUnique`), among free ones.
+
+        Raises:
+            InvalidRequestError: the sets are too large to be in memory at once.
+        """
+        if self._request[ScanRequest.PASSES] > 1:
+            raise InvalidRequestError(
+                "the periods hold too many distinct values: choose one account", code=ErrorCode.TOO_LARGE
+            )
+        return self._uniques
+
+    def extend(self, end_offset: int) -> None:
+        """Have a scan that is done go on with the log's records up to a later offset. The log has to have them."""
+        assert self.done, "a scan reads one range of offsets at a time"
+        rows = rows_of_intervals(rows_between(self._source, self._applied, end_offset), self._intervals)
+        self._cursor, self._archived, self._applied = RecordCursor(self._source, rows), None, end_offset
+        self._memo = np.empty(int(rows.event_count.max(initial=0)) + 1, np.int64)
+        self._request[ScanRequest.PASS] = 0
+        self.done = not len(self._cursor)
+
     def run(self) -> None:
         """Do the rest of the work."""
         while not self.step(RUN_EVENTS):
@@ -237,6 +282,8 @@ class TotalsScan:
         columns = archived.columns
         if columns is None:
             return
+        if self._check_erased is not None:
+            self._check_erased(columns)
         memo = self._memo_of(columns)
         self._state[ScanState.EVENT] = 0
         while (status := self._scan_columns(columns, memo)) != k.DONE:
@@ -300,6 +347,8 @@ class TotalsScan:
             row_index_size=len(self._row_index),
             uniques=self._uniques,
             unique_room=len(self._uniques),
+            skipped=self._skipped,
+            skipped_count=len(self._skipped),
             state=self._state,
         )
 

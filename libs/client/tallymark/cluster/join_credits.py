@@ -1,0 +1,203 @@
+"""Moving the credits of a joined account, and moving them back.
+
+Two accounts may lie in different partitions, so no record can take from the one and give to the other. A move has three steps, each of
+which counts once, whoever repeats it:
+
+1. The amount of the grant becomes 0. Its usage stays granted, so nothing is left.
+2. The other account gets a grant of what the first step has taken. The id of that grant is used once for ever.
+3. The amount of the grant becomes what stayed granted. Usage that a correction takes out then comes back to the grant, and pays for
+   the amended event, or for the event that a revert puts back.
+
+Between the first two steps the credits are in neither account. What the first step has taken follows from the grant's events and its balance.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import NamedTuple
+
+from tallymark.answers.entitlements import granted
+from tallymark.answers.results import StoredEvent
+from tallymark.reading.querying import AsyncQueryCalls
+from tallymark_protocol import int128, limits
+from tallymark_protocol.errors import AlreadyExistsError, InvalidRequestError, NotFoundError, erased_account
+from tallymark_protocol.features import UNLIMITED, change_event, grant_event, grants_metric, terms_of
+from tallymark_protocol.identifiers import encode_event_id
+from tallymark_protocol.instants import rfc3339
+from tallymark_protocol.messages import (
+    Entitlement,
+    EntitlementResult,
+    FeatureList,
+    FeaturesResult,
+    GrantBalance,
+    JoinCredit,
+    JoinInfo,
+    QueryEvents,
+)
+from tallymark_protocol.zones import TIME_END_NS
+
+
+class _GoneError(InvalidRequestError):
+    """The event of a grant is gone, and with it the grant's id."""
+
+
+class _Grants(NamedTuple):
+    """The grants of one account and feature."""
+
+    client: AsyncQueryCalls
+    account: int
+    feature: str
+    timeout: float | None
+
+    async def balances(self) -> EntitlementResult:
+        """Return what the account has of each grant; nothing where the feature was deleted."""
+        asked = Entitlement(self.account, self.feature)
+        try:
+            found: EntitlementResult = await self.client._call(asked, EntitlementResult, self.timeout)
+        except NotFoundError:
+            return EntitlementResult([], 0, 0)
+        return found
+
+    async def balance(self, offset: int) -> GrantBalance | None:
+        """Return what the account has of the grant that was made at an offset; None where the grant went with its feature."""
+        return next((one for one in (await self.balances()).grants if one.offset == offset), None)
+
+    def question(
+        self, first_offset: int = 0, end_offset: int = TIME_END_NS, event_id: str = ""
+    ) -> QueryEvents:
+        """Return the question for some of the grants' events."""
+        return QueryEvents(
+            self.account,
+            0,
+            TIME_END_NS,
+            grants_metric(self.feature),
+            limit=limits.PAGE_EVENTS_MAX,
+            first_offset=first_offset,
+            end_offset=end_offset,
+            event_ids=[encode_event_id(event_id)] if event_id else [],
+        )
+
+    async def made_at(self, offset: int) -> StoredEvent:
+        """Return the event that made a grant. Raises InvalidRequestError where the event is gone."""
+        async for event in self.client._events(self.question(offset, offset + 1), self.timeout):
+            if event.id is not None:
+                return event
+        raise self.gone()
+
+    async def with_id(self, event_id: str) -> StoredEvent:
+        """Return the first event with an id. Raises InvalidRequestError where the event is gone."""
+        async for event in self.client._events(self.question(event_id=event_id), self.timeout):
+            return event
+        raise self.gone()
+
+    async def check_unerased(self) -> None:
+        """Raise the error of `erased_account` where the account is erased."""
+        with suppress(NotFoundError):  # the feature was deleted
+            async for _ in self.client._events(self.question(0, 1), self.timeout):
+                pass
+
+    def gone(self) -> _GoneError:
+        """Return the error for a grant whose id nobody knows."""
+        return _GoneError(
+            f"the event that made a grant of {self.feature!r} is gone, so its credits can't move: call with move_credits=False "
+            "(--leave-credits), and grant them by hand"
+        )
+
+
+async def credits_of(client: AsyncQueryCalls, account: int, timeout: float | None) -> list[JoinCredit]:
+    """Return an account's credits: the grants that come once, have something left, and are of a feature that usage draws on.
+
+    Raises:
+        InvalidRequestError: the event of such a grant is gone.
+    """
+    asked = FeatureList(knows_prices=True, knows_books=True)
+    features: FeaturesResult = await client._call(asked, FeaturesResult, timeout)
+    found = []
+    for feature in features.features:
+        if not feature.draws:
+            continue
+        grants = _Grants(client, account, feature.code, timeout)
+        known = await grants.balances()
+        for one in known.grants:
+            if one.every == 0 and one.amount > int128.from_bytes(one.used) and one.expires_ns > known.now_ns:
+                await grants.made_at(one.offset)
+                found.append(JoinCredit(feature.code, one.offset))
+    return found
+
+
+async def move(
+    client: AsyncQueryCalls, join: JoinInfo, timeout: float | None, *, insists: bool
+) -> dict[str, int]:
+    """Carry out what is left of the moves of a join, and of its separation if it has ended. Return by feature what the last ones moved.
+
+    Raises:
+        InvalidRequestError: the event of a grant is gone. Unless the caller `insists`, such a grant stays as it is.
+            No credits move from or to an erased account.
+    """
+    moved: dict[str, int] = {}
+    for credit in join.credits:
+        own, other = (
+            _Grants(client, one, credit.feature, timeout) for one in (join.account_id, join.into_id)
+        )
+        name = f"join/{join.account_id}/{(join.changes + 1) // 2}/{credit.offset}"
+        try:
+            await other.check_unerased()
+            made = await _move(own, credit.offset, other, name)
+            if made is not None and not join.is_joined:
+                made = await _move(other, made.offset, own, f"{name}/back")
+        except InvalidRequestError as error:
+            if erased_account(error) is None and (insists or not isinstance(error, _GoneError)):
+                raise
+            continue
+        if made is not None:
+            moved[credit.feature] = min(moved.get(credit.feature, 0) + int(made.value), limits.VALUE_MAX)
+    return moved
+
+
+async def _move(source: _Grants, offset: int, target: _Grants, name: str) -> StoredEvent | None:
+    """Move the rest of a grant, and return the event of the new grant, whose id is `name`; None where the feature was deleted."""
+    client, timeout, feature = source.client, source.timeout, source.feature
+    if await source.balance(offset) is None:
+        return None
+    made = await source.made_at(offset)
+    assert made.id is not None, "`made_at` has looked"
+    closing = change_event(source.account, feature, made.id, amount=0, id=f"{name}/out")
+    granted(await client.ingest(closing, timeout=timeout), feature)
+    had = await _amount_before(source, made, f"{name}/out")
+    balance = await source.balance(offset)
+    if balance is None:
+        return None
+    # The balance's amount is what stays granted. A grant of 0 is made too: a repeat must find the amount decided.
+    rest = 0 if UNLIMITED in {had, balance.amount} else max(had - balance.amount, 0)
+    event = grant_event(
+        target.account,
+        feature,
+        None if had == UNLIMITED else rest,
+        starts_at=rfc3339(min(balance.starts_ns, balance.expires_ns - 1)),
+        expires_at=None if balance.expires_ns >= TIME_END_NS else rfc3339(balance.expires_ns),
+        id=name,
+    )
+    with suppress(AlreadyExistsError):  # an earlier call has decided the amount
+        granted(await client.ingest(event, timeout=timeout), feature)
+    arrived = await target.with_id(name)
+    if had != UNLIMITED and (kept := had - int(arrived.value)) > 0:
+        keeping = change_event(source.account, feature, made.id, amount=kept, id=f"{name}/kept")
+        granted(await client.ingest(keeping, timeout=timeout), feature)
+    return arrived
+
+
+async def _amount_before(grants: _Grants, made: StoredEvent, closing: str) -> int:
+    """Return the amount that a grant had before the first event with an id: others may have changed the grant a moment earlier."""
+    assert made.id is not None, "a grant has an id"
+    amount, grant_id = int(made.value), encode_event_id(made.id)
+    async for event in grants.client._events(grants.question(made.offset), grants.timeout):
+        if event.id == closing:
+            return amount
+        terms = terms_of(int(event.value), event.properties)
+        if (
+            terms is not None
+            and terms.amount is not None
+            and (terms.changes == grant_id or event.offset == made.offset)
+        ):
+            amount = terms.amount
+    raise grants.gone()

@@ -1,0 +1,123 @@
+"""Adjustments, the changes of sealed totals: `client.adjustments`."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import msgspec
+
+from tallymark.answers.corrections import Adjustment, adjustment_of
+from tallymark.connections.account_numbers import Account
+from tallymark.connections.calling import AsyncCalls
+from tallymark.history.named_corrections import some_at_once
+from tallymark_protocol.correction_terms import check_settlement
+from tallymark_protocol.errors import InvalidRequestError, NotFoundError
+from tallymark_protocol.messages import AdjustmentList, AdjustmentSettle, AdjustmentsPage, Settlement
+
+_SETTLED_AT_ONCE: Final = 1_000
+
+
+class AsyncAdjustments:
+    """The adjustments of metrics: `client.adjustments`.
+
+    A correction leaves a sealed total as it is, and makes an adjustment: a line for a credit note, or for the next invoice. An adjustment
+    never changes, and is settled once. Every call can be repeated, and takes `timeout`, in seconds for each step.
+    """
+
+    def __init__(self, client: AsyncCalls) -> None:
+        self._client = client
+
+    async def list(
+        self,
+        metric_code: str,
+        *,
+        account: Account | None = None,
+        settled: bool = False,
+        timeout: float | None = None,
+    ) -> Sequence[Adjustment]:
+        """Return a metric's open adjustments, of one account or of all, the oldest first; with `settled`, the settled ones as well."""
+        number = None if account is None else await self._client._number_of(account, timeout)
+
+        async def read(partition: int) -> Sequence[Adjustment]:
+            call, found = AdjustmentList(partition, metric_code, number), []
+            while True:
+                page: AdjustmentsPage = await self._client._call(call, AdjustmentsPage, timeout)
+                found += [
+                    adjustment_of(info) for info in page.adjustments if settled or info.settlement is None
+                ]
+                if not page.cursor:
+                    return found
+                call = msgspec.structs.replace(call, cursor=page.cursor)
+
+        pages = await some_at_once(map(read, await self._client._partitions(number, timeout)))
+        return sorted((one for page in pages for one in page), key=lambda one: one.created_at)
+
+    async def settle(
+        self,
+        metric_code: str,
+        ids: Iterable[str] | str | None = None,
+        *,
+        credit_note: str | None = None,
+        invoice: str | None = None,
+        account: Account | None = None,
+        timeout: float | None = None,
+    ) -> Sequence[Adjustment]:
+        """Note that a credit note or an invoice has some adjustments, and return them. Write the document once this call has returned.
+
+        Args:
+            metric_code: the metric.
+            ids: of the adjustments. None: all open ones; the call then returns all that the document has.
+            credit_note: the number of the credit note; or
+            invoice: that of the invoice.
+            account: whose adjustments these are. A key that is bound to accounts names it.
+            timeout: seconds for each step.
+
+        Raises:
+            AlreadyExistsError: another document has settled one of them. Adjustments of other accounts may be settled all the same.
+            NotFoundError: the metric has no such adjustment; or, without `ids`, the document would have none.
+        """
+        if (credit_note is None) == (invoice is None):
+            raise InvalidRequestError("name a credit note or an invoice that settles the adjustments")
+        settlement = (
+            Settlement("invoice", invoice or "")
+            if credit_note is None
+            else Settlement("credit_note", credit_note)
+        )
+        check_settlement(settlement)
+        if ids is None:
+            known = await self.list(metric_code, account=account, settled=True, timeout=timeout)
+            ids = [
+                one.id
+                for one in known
+                if one.settled_by is None or Settlement(one.settled_by, one.reference) == settlement
+            ]
+            if not ids:
+                whose = "" if account is None else f" of {account!r:.80}"
+                raise NotFoundError(
+                    f"{metric_code!r} has no open adjustment{whose}: the document settles nothing"
+                )
+        number = None if account is None else await self._client._number_of(account, timeout)
+        partitions = {
+            str(partition): partition for partition in await self._client._partitions(number, timeout)
+        }
+        by_partition: defaultdict[int, list[str]] = defaultdict(list)
+        for name in dict.fromkeys([ids] if isinstance(ids, str) else ids):
+            partition = (
+                partitions.get(str(name).partition("-")[0])
+                if isinstance(name, str) and name.isascii()
+                else None
+            )
+            if partition is None:
+                raise NotFoundError(f"{metric_code!r} has no adjustment {name!r:.80}")
+            by_partition[partition].append(name)
+        found: list[Adjustment] = []
+        for partition, names in sorted(by_partition.items()):
+            for first in range(0, len(names), _SETTLED_AT_ONCE):
+                call = AdjustmentSettle(
+                    partition, metric_code, number, names[first : first + _SETTLED_AT_ONCE], settlement
+                )
+                page: AdjustmentsPage = await self._client._call(call, AdjustmentsPage, timeout)
+                found += map(adjustment_of, page.adjustments)
+        return found

@@ -1,0 +1,344 @@
+"""Corrections with a name, which void or amend many events in one step: `client.corrections`."""
+
+from __future__ import annotations
+
+import asyncio
+import operator
+from collections import defaultdict
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from decimal import Decimal
+from fractions import Fraction
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from tallymark.answers.books import is_unknown_call
+from tallymark.answers.corrections import Correction, CorrectionEffect, correction_of, effect_of
+from tallymark.answers.results import PeriodLike, StoredEvent, period_of_argument
+from tallymark.cluster.cluster_calls import AsyncClusterCalls
+from tallymark.connections.account_numbers import Account
+from tallymark_protocol import limits, messages
+from tallymark_protocol.correction_terms import check_same, check_terms, reverted_error
+from tallymark_protocol.errors import InvalidRequestError, NotFoundError
+from tallymark_protocol.loads import LoadState
+from tallymark_protocol.messages import Amendment, CorrectionTerms, EventChoice, Filter
+from tallymark_protocol.period_names import OWN_KINDS
+from tallymark_protocol.periods import Period, resolve
+from tallymark_protocol.zones import TIME_END_NS
+
+T = TypeVar("T")
+
+_PARTITIONS_AT_ONCE: Final = 4
+
+
+class AsyncCorrections:
+    """The corrections of metrics: `client.corrections`.
+
+    `preview` says what would change, and `apply` changes exactly the events that were stored by then. An event is out of the totals while
+    at least one correction in force covers it. A sealed total stays: `client.adjustments` has its change.
+
+    Every call can be repeated. `timeout` is for each of a call's steps, in seconds: the work may take longer.
+    """
+
+    def __init__(self, client: AsyncClusterCalls) -> None:
+        self._client = client
+
+    async def preview(
+        self,
+        metric_code: str,
+        period: PeriodLike | StoredEvent,
+        *,
+        account: Account | None = None,
+        where: Mapping[str, str | Sequence[str]] | None = None,
+        id_prefix: str = "",
+        load: str | None = None,
+        repeats: bool = False,
+        value: int | None = None,
+        factor: int | str | Decimal | Fraction | None = None,
+        properties: Mapping[str, str | None] | None = None,
+        timeout: float | None = None,
+    ) -> CorrectionEffect:
+        """Say which events a correction would cover, and which totals would change. Nothing changes.
+
+        The events are voided, unless `value`, `factor` or `properties` say how they are amended.
+
+        Args:
+            metric_code: the metric, of any aggregation.
+            period: in which the events are timed; or a single event, as `list_events` has it.
+            account: whose events; None: everybody's.
+            where: by property the value that the events have, or several values.
+            id_prefix: with which their ids begin.
+            load: the name of the load that has them; "": no load has them.
+            repeats: only events that equal an earlier one of the period in account, time, value and properties.
+            value: the right value of each event.
+            factor: by which each value is multiplied, such as "1/1000". No value is rounded.
+            properties: the right values of some properties; None takes a property away.
+            timeout: seconds for each step.
+
+        Raises:
+            InvalidRequestError: the events can't be amended so, there are too many, or raw events of their periods are gone.
+            NotFoundError: there is no such metric, or no such load.
+        """
+        if isinstance(period, StoredEvent):
+            choice = choice_of(period)
+        else:
+            number = None if account is None else await self._client._number_of(account, timeout)
+            bounds = await self._bounds(metric_code, period, number, timeout)
+            choice = EventChoice(max(bounds.start_ns, 0), min(bounds.end_ns, TIME_END_NS), number)
+        if load:
+            await self._client.loads.get(metric_code, load, timeout=timeout)
+        filters = [Filter(key, _values(values)) for key, values in sorted((where or {}).items(), key=str)]
+        choice = msgspec.structs.replace(
+            choice, where=filters, id_prefix=id_prefix, load=load, repeats=bool(repeats)
+        )
+        amendment = Amendment(whole_value(value), _fraction(factor), None, dict(properties or {}))
+        is_void = value is None and factor is None and properties is None
+        return await self._preview(
+            CorrectionTerms(metric_code, choice, None if is_void else amendment), timeout
+        )
+
+    async def _bounds(
+        self, code: str, period: PeriodLike, account: int | None, timeout: float | None
+    ) -> Period:
+        spec, client = period_of_argument(period), self._client
+        if account is not None and spec.kind in OWN_KINDS:  # the account may have months of its own
+            return (await client.query(account, code, spec, timeout=timeout)).period
+        schema, zones = (
+            await client.metrics.get(code, timeout=timeout),
+            await client.metrics.zones([code], timeout=timeout),
+        )
+        return resolve(spec, client._server_ns(), schema.period_type, schema.billing_cycle_day, zones[code])
+
+    async def _preview(self, terms: CorrectionTerms, timeout: float | None) -> CorrectionEffect:
+        partitions = await self._client._partitions(terms.choice.account_id, timeout)
+        answers = await self._ask(messages.CorrectionPreview, terms, partitions, timeout)
+        until = {
+            partition: answer.until
+            for partition, answer in zip(partitions, answers, strict=True)
+            if answer.events
+        }
+        return effect_of(msgspec.structs.replace(terms, until=until), answers)
+
+    async def apply(
+        self,
+        preview: CorrectionEffect | CorrectionTerms,
+        name: str,
+        *,
+        reason: str = "",
+        author: str = "",
+        with_load: str = "",
+        timeout: float | None = None,
+    ) -> CorrectionEffect:
+        """Put a correction in force: each account's totals change in one step, and all have changed once the call returns.
+
+        The accounts get back what the events had used of their grants. No alert is taken back or raised again.
+
+        Args:
+            preview: as `preview` has returned it, or its `terms`.
+            name: among the metric's corrections. A call with the name of the same correction finishes it.
+            reason: why, for those who read the history.
+            author: who is responsible.
+            with_load: a staged load of the metric, whose events take the place of the voided ones. It is applied right afterwards.
+            timeout: seconds for each step.
+
+        Raises:
+            AlreadyExistsError: another correction has the name, or this one was reverted.
+            InvalidRequestError: the preview has found no event; or as `preview`.
+        """
+        terms = preview.terms if isinstance(preview, CorrectionEffect) else preview
+        terms = _checked(
+            msgspec.structs.replace(terms, name=name, reason=reason, author=author, with_load=with_load),
+            is_preview=False,
+        )
+        for known in await self._find(terms.metric_code, terms.choice.account_id, name, timeout):
+            if known.reverted_at is not None:
+                raise reverted_error(name)
+            check_same(known.terms, terms)
+            terms = known.terms  # so it covers no event that came after its first preview
+        if not terms.until:
+            raise InvalidRequestError("the correction covers no event")
+        if with_load:
+            await self._client.loads.get(terms.metric_code, with_load, timeout=timeout)
+        answers = await self._ask(messages.CorrectionApply, terms, sorted(terms.until), timeout)
+        if with_load:
+            await self._client.loads.apply(terms.metric_code, with_load, timeout=timeout)
+        return effect_of(terms, answers)
+
+    async def revert(
+        self, metric_code: str, name: str, *, account: Account | None = None, timeout: float | None = None
+    ) -> CorrectionEffect:
+        """End a correction for good, with the load that it has applied. Its events count again, unless other corrections cover them.
+
+        A key that is bound to accounts names the correction's `account`.
+
+        Raises:
+            NotFoundError: the metric has no such correction.
+            InvalidRequestError: raw events of the periods concerned are gone, or the correction isn't of that `account` alone.
+        """
+        known = await self.get(metric_code, name, account=account, timeout=timeout)
+        terms = known.terms
+        if account is not None and terms.choice.account_id is None:
+            raise InvalidRequestError(
+                f"the correction {name!r} is of all accounts, and can only be reverted for all: name no account"
+            )
+        if terms.with_load and known.erased_accounts and known.reverted_at is None:
+            raise InvalidRequestError(
+                f"the correction {name!r} has replaced events of an erased account, which would lose both these events and the "
+                "load's: correct the load instead"
+            )
+        answers = await self._ask(messages.CorrectionRevert, terms, sorted(terms.until), timeout)
+        for load in await self._client.loads.list(metric_code, timeout=timeout) if terms.with_load else ():
+            if load.name == terms.with_load and load.state is LoadState.APPLIED:
+                await self._client.loads.revert(metric_code, load.name, timeout=timeout)
+        return effect_of(terms, answers)
+
+    async def get(
+        self, metric_code: str, name: str, *, account: Account | None = None, timeout: float | None = None
+    ) -> Correction:
+        """Return a correction. Raises NotFoundError; InvalidRequestError where several accounts have a correction of that name."""
+        number = None if account is None else await self._client._number_of(account, timeout)
+        found = await self._find(metric_code, number, name, timeout) if name else ()
+        found = [one for one in found if one.terms.choice.account_id == number] or found
+        if not found:
+            raise NotFoundError(f"{metric_code!r} has no correction {name!r:.80}")
+        if len(found) > 1:
+            raise InvalidRequestError(f"several accounts have a correction {name!r:.80}: name the account")
+        return found[0]
+
+    async def list(
+        self, metric_code: str, *, account: Account | None = None, timeout: float | None = None
+    ) -> Sequence[Correction]:
+        """Return a metric's corrections, the oldest first; with `account`, only those of its events."""
+        number = None if account is None else await self._client._number_of(account, timeout)
+        return await self._find(metric_code, number, "", timeout)
+
+    async def _steps(self, code: str, timeout: float | None) -> int:
+        """Return a number that grows whenever a correction changes a metric's totals."""
+        calls = [
+            messages.CorrectionList(partition, code, cursor=-1)
+            for partition in await self._client._partitions(None, timeout)
+        ]
+        try:
+            pages = await some_at_once(
+                self._client._call(call, messages.CorrectionsPage, timeout) for call in calls
+            )
+        except InvalidRequestError as error:
+            if is_unknown_call(error):
+                return 0
+            raise
+        return sum(page.steps for page in pages)
+
+    async def _find(
+        self, code: str, account: int | None, name: str, timeout: float | None
+    ) -> Sequence[Correction]:
+        # By name and account: a key that is bound to an account can't see that another partition has the name.
+        infos: defaultdict[tuple[str, int | None], list[messages.CorrectionInfo]] = defaultdict(list)
+
+        async def read(partition: int) -> None:
+            call = messages.CorrectionList(partition, code, account, name)
+            while True:
+                page: messages.CorrectionsPage = await self._client._call(
+                    call, messages.CorrectionsPage, timeout
+                )
+                for info in page.corrections:
+                    infos[info.terms.name, info.terms.choice.account_id].append(info)
+                if not page.cursor:
+                    return
+                call = msgspec.structs.replace(call, cursor=page.cursor)
+
+        partitions = await self._client._partitions(account, timeout)
+        await some_at_once(map(read, partitions))
+        found = [correction_of(own, len(own[0].terms.until.keys() & partitions)) for own in infos.values()]
+        return sorted(found, key=lambda one: (one.created_at, one.name))
+
+    async def _ask(
+        self,
+        kind: type[messages.CorrectionPreview],
+        terms: CorrectionTerms,
+        partitions: Iterable[int],
+        timeout: float | None,
+    ) -> Sequence[messages.CorrectionEffect]:
+        """Have the leaders of partitions do some work, and wait for its end."""
+        terms = _checked(terms, is_preview=kind is messages.CorrectionPreview)
+
+        async def ask(partition: int) -> messages.CorrectionEffect:
+            call = kind(partition, terms, self._client._rng.getrandbits(63))
+            while True:  # the leader holds each call for a second
+                effect: messages.CorrectionEffect = await self._client._call(
+                    call, messages.CorrectionEffect, timeout
+                )
+                if effect.is_done:
+                    return effect
+
+        return await some_at_once(map(ask, partitions))
+
+
+def choice_of(event: StoredEvent) -> EventChoice:
+    """Return the choice of a single event."""
+    return EventChoice(event.timestamp_ns, event.timestamp_ns + 1, event.account_id, offset=event.offset)
+
+
+async def some_at_once(calls: Iterable[Awaitable[T]]) -> list[T]:
+    """Return the answers to calls, of which a few are under way at a time. No call is begun after one has failed."""
+    waiting, answers = iter(enumerate(calls)), {}
+    errors: list[Exception] = []
+
+    async def work() -> None:
+        while not errors and (found := next(waiting, None)) is not None:
+            try:
+                answers[found[0]] = await found[1]
+            except Exception as error:
+                errors.append(error)
+
+    await asyncio.gather(*(work() for _ in range(_PARTITIONS_AT_ONCE)))
+    if errors:
+        raise errors[0]
+    return [answers[number] for number in sorted(answers)]
+
+
+def _checked(terms: CorrectionTerms, *, is_preview: bool) -> CorrectionTerms:
+    """Return terms that were made of a caller's arguments. Raises InvalidRequestError."""
+    try:
+        terms = msgspec.msgpack.decode(msgspec.msgpack.encode(terms), type=CorrectionTerms)
+    except (msgspec.MsgspecError, TypeError, ValueError, OverflowError) as error:
+        raise InvalidRequestError(
+            f"the texts of a correction are strings, and its numbers have 64 bits: {error}"
+        ) from None
+    check_terms(terms, is_preview=is_preview)
+    return terms
+
+
+def _values(values: Any) -> list[Any]:
+    return sorted(values, key=str) if isinstance(values, list | tuple | set | frozenset) else [values]
+
+
+def whole_value(value: Any) -> int | None:
+    """Return the right value of an event. Raises InvalidRequestError."""
+    try:
+        return None if value is None else operator.index(value)
+    except TypeError:
+        raise InvalidRequestError(
+            f"a value is a whole number, not {value!r:.40}: use `scale` for decimals"
+        ) from None
+
+
+def _fraction(factor: int | str | Decimal | Fraction | None) -> tuple[int, int] | None:
+    if factor is None:
+        return None
+    text = str(factor)
+    try:
+        # An exponent could make a number of any size.
+        found = (
+            None
+            if len(text) > 60 or isinstance(factor, float) or _has_large_exponent(text)
+            else Fraction(text)
+        )
+    except (ValueError, ZeroDivisionError):
+        found = None
+    if found is None or max(abs(found.numerator), found.denominator) > limits.VALUE_MAX:
+        raise InvalidRequestError(f'a factor is exact, such as 1000, "0.5" or "1/3", not {factor!r:.40}')
+    return found.numerator, found.denominator
+
+
+def _has_large_exponent(text: str) -> bool:
+    return len(text.lower().partition("e")[2].strip().lstrip("+-")) > 2

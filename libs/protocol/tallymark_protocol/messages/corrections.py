@@ -1,0 +1,182 @@
+"""Messages about corrections, and about the adjustments that they cause in sealed periods.
+
+A correction lies in the partitions whose events it covers. So each call names a partition, and the caller asks all that are concerned.
+"""
+
+from __future__ import annotations
+
+from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.events import EventRecord
+from tallymark_protocol.messages.totals import Filter
+
+
+class EventChoice(Message, frozen=True):
+    """The events of a metric that are timed in a range, and pass all other conditions."""
+
+    start_ns: int
+    end_ns: int
+    account_id: int | None = None  # None: all accounts
+    where: list[Filter] = []  # of any properties, declared or not
+    id_prefix: str = ""  # of the id as lists show it
+    load: str | None = None  # the load that has the events; "": no load; None: any or none
+    repeats: bool = False  # only events that equal an earlier one of the range in all but their ids
+    offset: int = -1  # only the event at this offset; needs an account
+
+
+class Amendment(Message, frozen=True):
+    """How an event differs that is stored in place of a chosen one."""
+
+    value: int | None = None
+    factor: tuple[int, int] | None = None  # by which the value is multiplied: numerator and denominator
+    time_ns: int | None = None  # needs a choice of one event
+    properties: dict[str, str | None] = {}  # None takes a property away
+
+
+class CorrectionTerms(Message, frozen=True):
+    """A correction, as its author has asked for it."""
+
+    metric_code: str
+    choice: EventChoice
+    amendment: Amendment | None = None  # None: the events are voided
+    name: str = ""
+    reason: str = ""
+    author: str = ""
+    until: dict[int, int] = {}  # by each partition concerned, the offset below which events are covered
+    with_load: str = ""  # the load whose events take the place of the voided ones
+    may_adjust: bool = True  # False: the correction is refused if it concerns a sealed period
+
+
+class CorrectionPreview(Message, frozen=True, tag="correction_preview"):
+    """Ask what a correction would change in a partition. The answer is a CorrectionEffect."""
+
+    partition: int
+    terms: CorrectionTerms
+    token: int  # chosen at random; a call with the same token asks for the same work
+
+
+class CorrectionApply(CorrectionPreview, frozen=True, tag="correction_apply"):
+    """Put a correction in force in a partition, or finish that."""
+
+
+class CorrectionRevert(CorrectionPreview, frozen=True, tag="correction_revert"):
+    """End a correction in a partition, also before it has arrived there."""
+
+
+class TotalChange(Message, frozen=True):
+    """An account's total in a billing period, without and with a correction. A total is 16 bytes; None: there is none."""
+
+    account_id: int
+    metric_code: str
+    start_ns: int
+    end_ns: int
+    before: bytes | None
+    after: bytes | None
+    events: int  # by how many events the total grows
+    is_sealed: bool  # the total stays, and the change is an adjustment
+    account: str = ""  # the account's name, if it has one
+
+
+class CorrectionEffect(Message, frozen=True):
+    """What a correction changes in a partition."""
+
+    is_done: bool = True  # False: the leader is at work; call again
+    until: int = 0  # the offset below which events were chosen
+    events: int = 0  # of the metric itself that are covered
+    out_already: int = 0  # of these, the events that another correction has taken out
+    changes: list[TotalChange] = []  # the first ones
+    change_count: int = 0
+    examples: list[EventRecord] = []
+    firsts: list[EventRecord] = []  # for repeats: by example, the event that it repeats
+    uncorrected: list[str] = []  # metrics that have some of the events in a load of their own, which stays
+    is_new: bool = True  # False: an earlier call had done the work
+
+
+class CorrectionList(Message, frozen=True, tag="correction_list"):
+    """Ask for a page of a partition's corrections of a metric, the oldest first."""
+
+    partition: int
+    metric_code: str
+    account_id: int | None = None  # only corrections that cover events of this account
+    name: str = ""  # only this correction
+    cursor: int = 0  # -1: no page is wanted, only `steps`
+
+
+class CorrectionInfo(Message, frozen=True):
+    """A correction in one partition."""
+
+    terms: CorrectionTerms
+    events: int  # that it has covered; of the account, if the call names one
+    created_ns: int
+    reverted_ns: int  # 0: it is in force
+    is_complete: bool  # False: the work was cut off, and the same call goes on with it
+    erased_accounts: int = 0  # of the accounts whose events it has covered
+
+
+class CorrectionsPage(Message, frozen=True):
+    """The answer to CorrectionList."""
+
+    corrections: list[CorrectionInfo]
+    cursor: int = 0  # of the next page; 0: there is none
+    steps: int = 0  # for the cursor -1; grows whenever a correction changes the metric's totals in the partition, also that of another metric
+
+
+class Settlement(Message, frozen=True):
+    """How an adjustment was settled."""
+
+    way: str  # "credit_note" or "invoice"
+    reference: str  # names the credit note or the invoice
+
+
+class AdjustmentInfo(Message, frozen=True):
+    """A change of a sealed total."""
+
+    id: str
+    change: TotalChange
+    correction: str  # its name
+    is_revert: bool  # whether the end of the correction is the cause
+    created_ns: int
+    settlement: Settlement | None = None
+    settled_ns: int = 0
+
+
+class AdjustmentList(Message, frozen=True, tag="adjustment_list"):
+    """Ask for a page of a partition's adjustments of a metric, the oldest first."""
+
+    partition: int
+    metric_code: str
+    account_id: int | None = None
+    cursor: int = 0
+
+
+class AdjustmentSettle(Message, frozen=True, tag="adjustment_settle"):
+    """Settle adjustments of a partition, all or none. The answer is an AdjustmentsPage with them."""
+
+    partition: int
+    metric_code: str
+    account_id: int | None  # whose adjustments these are; None: anybody's
+    ids: list[str]
+    settlement: Settlement
+
+
+class AdjustmentsPage(Message, frozen=True):
+    """Adjustments."""
+
+    adjustments: list[AdjustmentInfo]
+    cursor: int = 0  # as in CorrectionsPage
+
+
+CorrectionCall = (
+    CorrectionPreview
+    | CorrectionApply
+    | CorrectionRevert
+    | CorrectionList
+    | AdjustmentList
+    | AdjustmentSettle
+)
+
+
+class StoreCorrections(Message, frozen=True, tag="store_corrections"):
+    """Pass a call on to the leader of its partition."""
+
+    call: CorrectionCall
+    second_metrics: list[str] = []  # that count the metric's events as well, or once did

@@ -1,0 +1,68 @@
+"""Messages about erasures of accounts."""
+
+from __future__ import annotations
+
+from tallymark_protocol.messages.base import Message
+
+
+class AccountErase(Message, frozen=True, tag="account_erase"):
+    """Begin to erase an account. The answer comes once the account takes no events and has no name."""
+
+    account: str  # a name, or a number in decimal
+
+
+class ErasureGet(Message, frozen=True, tag="erasure_get"):
+    """Ask what is left of an account whose erasure was begun."""
+
+    account: str  # as in AccountErase
+
+
+class ErasureList(Message, frozen=True, tag="erasure_list"):
+    """Ask for all erasures. No store is asked what is left."""
+
+
+class ErasureInfo(Message, frozen=True):
+    """The erasure of an account."""
+
+    account_id: int
+    requested_ns: int
+    finished_ns: int  # when a call found that nothing is left; 0: no call has found that
+    left: list[str] = []  # sentences that say where something is left; empty in a list
+
+
+class ErasuresResult(Message, frozen=True):
+    """Erasures, the oldest first."""
+
+    erasures: list[ErasureInfo]
+
+
+class StoreErasable(Message, frozen=True, tag="store_erasable"):
+    """Ask a partition's leader which account an erasure would concern.
+
+    The answer is an AccountsResult with the account, or with none for a name that no account ever had.
+    """
+
+    partition: int
+    account: str  # as in AccountErase
+
+
+class StoreErase(Message, frozen=True, tag="store_erase"):
+    """Have a partition's leader log an erasure that the coordinator has. The answer is a LeftResult."""
+
+    account_id: int
+
+
+class StoreLeft(Message, frozen=True, tag="store_left"):
+    """Ask any store where it still has data of an erased account."""
+
+    account_id: int
+
+
+class LeftResult(Message, frozen=True):
+    """The places at which a store still has data of an erased account."""
+
+    places: list[str]
+
+
+ErasureCall = AccountErase | ErasureGet | ErasureList
+StoreErasureCall = StoreErasable | StoreErase | StoreLeft

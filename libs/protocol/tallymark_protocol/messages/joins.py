@@ -1,0 +1,88 @@
+"""Messages about joined accounts."""
+
+from __future__ import annotations
+
+from tallymark_protocol.messages.base import Message
+
+
+class JoinCredit(Message, frozen=True):
+    """A grant of the joined account whose rest moves to the account that stays."""
+
+    feature: str
+    offset: int  # of the event that made the grant
+
+
+class AccountJoin(Message, frozen=True, tag="account_join"):
+    """Have an account's usage count for another account. The answer is a JoinsResult; the caller then moves the credits."""
+
+    account_id: int
+    into_id: int
+    found: int = 0  # `JoinInfo.changes` as the caller has read it
+    credits: list[JoinCredit] = []
+
+
+class AccountSeparate(Message, frozen=True, tag="account_separate"):
+    """End the join of an account. The answer is a JoinsResult; the caller then moves the credits back."""
+
+    account_id: int
+    found: int = 0  # as in AccountJoin
+    leaves_credits: bool = False  # whether the credits stay with the other account
+
+
+class JoinSettle(Message, frozen=True, tag="join_settle"):
+    """Say that the credits of an account's last join or separation have moved. The answer is a JoinsResult."""
+
+    account_id: int
+    found: int  # as in AccountJoin
+    moved: dict[str, int] = {}  # by feature
+
+
+class JoinList(Message, frozen=True, tag="join_list"):
+    """Ask for the last join of each account, ended ones included. The answer is a JoinsResult."""
+
+    account_id: int | None = None  # only that of this account
+    metric_code: str = ""  # the answer also has the terms of this metric
+
+
+class JoinInfo(Message, frozen=True):
+    """The last join of an account."""
+
+    account_id: int
+    into_id: int
+    changes: int  # how often the account was joined or separated: odd while the account is joined
+    changed_ns: int
+    credits: list[JoinCredit] = []
+    moved: dict[str, int] | None = None  # as in JoinSettle; None: the credits have yet to move
+    account: str = ""  # the names of both accounts, where they have any
+    into: str = ""
+
+    @property
+    def is_joined(self) -> bool:
+        """Whether the join is in force."""
+        return self.changes % 2 == 1
+
+
+class JoinTerm(Message, frozen=True):
+    """A range of event time in which an account's events of a metric count for another account."""
+
+    account_id: int
+    into_id: int
+    into: str  # the name of that account, where it has one
+    start_ns: int
+    end_ns: int
+
+
+class JoinsResult(Message, frozen=True):
+    """Joins, by the numbers of the joined accounts."""
+
+    joins: list[JoinInfo]
+    terms: list[JoinTerm] = []
+
+
+class QueryJoins(Message, frozen=True, tag="query_joins"):
+    """Have a query node go by the joins as of a revision of the coordinator. The answer is a JoinsResult without joins."""
+
+    revision: int
+
+
+JoinCall = AccountJoin | AccountSeparate | JoinSettle | JoinList

@@ -1,0 +1,154 @@
+"""Erased accounts in the alerts service: in its memory, and in the coordinator's records of webhooks and senders.
+
+Once a partition's leader has logged an erasure, no store answers with the account's name. Then every instance takes the name out of
+the alerts that it holds, and one of them clears the records. Dead letters need nothing: a letter has the place of its alert, and
+the alert is read anew. A webhook or sender that names the account goes on under the account's number.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from collections.abc import Callable, Collection, Iterable
+from typing import Final
+
+import msgspec
+
+from tallymark_alerts.senders.customers import set_customers
+from tallymark_alerts.senders.records import SENDERS, Sender, State, state_in, state_key
+from tallymark_alerts.webhooks.coordinator_records import TOTAL, WEBHOOKS, Total, Webhook
+from tallymark_protocol import limits
+from tallymark_protocol.account_names import numbers_of, plain_number
+from tallymark_protocol.errors import TallymarkError, UnavailableError
+from tallymark_protocol.messages import Call, SenderCreate, SenderCustomers, WebhookCreate
+from tallymark_runtime.cluster_records import decode_value
+from tallymark_runtime.coordinator import Compare, Coordinator, Put, as_read, unchanged
+from tallymark_runtime.erasures import Erasure, ErasureCatalog, advance, erased_error
+
+_log = logging.getLogger(__name__)
+
+RETRY_S: Final = 1.0  # after the records couldn't be cleared
+_CHOICES: Final = 8  # of a name's numbers, so many are compared with erased accounts
+
+
+class Erasures:
+    """An instance's part in erasures. `start` it, `close` it.
+
+    Args:
+        coordinator: the cluster's coordinator.
+        partition_count: of the cluster.
+        forget_name: takes an account's name out of the alerts in this instance's memory.
+    """
+
+    def __init__(
+        self, coordinator: Coordinator, partition_count: int, forget_name: Callable[[int], None]
+    ) -> None:
+        self._coordinator = coordinator
+        self._partition_count = partition_count
+        self._forget_name = forget_name
+        self._catalog = ErasureCatalog(coordinator, self._on_change)
+        self._due: set[int] = set()  # accounts whose erasure is logged, and whose records aren't cleared
+        self._changed = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        """Learn the erasures, and begin to clear records."""
+        await self._catalog.start()
+        self._task = asyncio.get_running_loop().create_task(self._run())
+
+    async def close(self) -> None:
+        """Stop. Another instance, or the next start, clears the records that are left."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+        await self._catalog.close()
+
+    async def check(self, call: Call) -> None:
+        """Refuse a call that would store the name or the customer of an erased account. Raises InvalidRequestError."""
+        accounts: Iterable[int] = ()
+        if isinstance(call, WebhookCreate | SenderCreate):
+            accounts = call.account_ids
+        elif isinstance(call, SenderCustomers):
+            accounts = [account for account, customer in call.customers.items() if customer]
+        if accounts:
+            await self._catalog.renew()
+        for account in accounts:
+            if account in self._catalog.found:
+                raise erased_error(account)
+
+    def _on_change(self, account: int, erasure: Erasure) -> None:
+        if erasure.is_logged:
+            # At each later step again: an older answer of a store may have been on its way.
+            self._forget_name(account)
+        if erasure.is_logged and not erasure.is_cleared:
+            self._due.add(account)
+            self._changed.set()
+        else:
+            self._due.discard(account)
+
+    async def _run(self) -> None:
+        while True:
+            await self._changed.wait()
+            self._changed.clear()
+            try:
+                await self._clear(sorted(self._due)[: limits.SENDER_CUSTOMERS_CALL_MAX])
+            except TallymarkError as error:
+                _log.warning("erased accounts stay in webhooks and senders for now: %s", error.message)
+                await asyncio.sleep(RETRY_S)
+            if self._due:
+                self._changed.set()
+
+    async def _clear(self, accounts: list[int]) -> None:
+        if not accounts:
+            return
+        stored = (await set_customers(self._coordinator, SenderCustomers({}))).customers
+        if gone := {account: "" for account in accounts if account in stored}:
+            await set_customers(self._coordinator, SenderCustomers(gone))
+        await self._clear_webhooks(set(accounts))
+        await self._clear_senders(set(accounts))
+        for account in accounts:
+            await advance(self._coordinator, account, is_cleared=True)
+            self._due.discard(account)
+
+    async def _clear_webhooks(self, erased: set[int]) -> None:
+        for item in (await self._coordinator.range(WEBHOOKS)).items:
+            webhook = decode_value(Webhook, item)
+            accounts = self._renamed(webhook.accounts, erased.intersection(webhook.account_ids))
+            if accounts == webhook.accounts:
+                continue
+            value = msgspec.msgpack.encode(msgspec.structs.replace(webhook, accounts=accounts))
+            counted = await self._coordinator.get(TOTAL)
+            total = Total(1, len(item.value)) if counted is None else decode_value(Total, counted)
+            total = Total(total.count, total.bytes + len(value) - len(item.value))
+            await self._change(
+                [unchanged(item), as_read(TOTAL, counted)],
+                [Put(item.key, value), Put(TOTAL, msgspec.msgpack.encode(total))],
+            )
+
+    async def _clear_senders(self, erased: set[int]) -> None:
+        """Write every sender anew, with an empty state: its rounds begin again, and forget the names and customers they knew."""
+        for item in (await self._coordinator.range(SENDERS)).items:
+            sender = decode_value(Sender, item)
+            accounts = self._renamed(sender.accounts, erased.intersection(sender.account_ids))
+            key = state_key(item.key[len(SENDERS) :].decode())
+            state = State(heard_ns=state_in(await self._coordinator.get(key)).heard_ns)
+            value = msgspec.msgpack.encode(msgspec.structs.replace(sender, accounts=accounts))
+            await self._change(
+                [unchanged(item)], [Put(item.key, value), Put(key, msgspec.msgpack.encode(state))]
+            )
+
+    async def _change(self, conditions: list[Compare], changes: list[Put]) -> None:
+        if not (await self._coordinator.txn(conditions, changes)).succeeded:
+            raise UnavailableError("another call has changed a webhook or a sender at the same time")
+
+    def _renamed(self, accounts: list[str], erased: Collection[int]) -> list[str]:
+        """Return accounts as callers named them, with numbers in place of the names of erased ones."""
+
+        def renamed(account: str) -> str:
+            if not erased or plain_number(account) is not None:
+                return account
+            numbers = itertools.islice(numbers_of(account.encode(), self._partition_count), _CHOICES)
+            return next((str(number) for number in numbers if number in erased), account)
+
+        return [renamed(account) for account in accounts]

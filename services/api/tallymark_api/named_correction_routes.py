@@ -1,0 +1,365 @@
+"""Corrections of many events, and the adjustments of sealed totals, over HTTP."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import Adjustment, CorrectionEffect, InvalidRequestError, TotalChange
+from tallymark_api import limits, values
+from tallymark_api.asking import interval, period_of
+from tallymark_api.documents import EventOut, Interval
+from tallymark_api.reading import event_out
+from tallymark_api.routes import Answer, Call, Permit, Repeats, Route, Surroundings, metric_in_path
+from tallymark_protocol.access import Right, check_subject
+from tallymark_protocol.errors import ErrorCode, NotFoundError
+
+_TIMEOUT: Final = limits.CALL_SECONDS
+
+
+class Choice(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Events of a range. They are voided, unless `value`, `factor` or `properties` say how they are amended."""
+
+    account: Annotated[str | None, Meta(description="null: all accounts.")]
+    period: Annotated[str | None, Meta(description="As for `/v1/usage`; or `from` and `to`.")] = None
+    start: str | None = msgspec.field(name="from", default=None)
+    end: str | None = msgspec.field(name="to", default=None)
+    where: Annotated[
+        dict[str, str | list[str]], Meta(description="By property its value, or several values.")
+    ] = {}
+    id_prefix: str = ""
+    load: Annotated[str | None, Meta(description='Only events of this load; "": of no load.')] = None
+    repeats: Annotated[
+        bool, Meta(description="Only events that equal an earlier one in all but their ids.")
+    ] = False
+    value: Any = None
+    factor: Annotated[str | None, Meta(description='Such as "1000" or "1/1000".')] = None
+    properties: dict[str, str | None] | None = None
+
+
+class NewCorrection(Choice, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """A correction."""
+
+    name: str
+    reason: str = ""
+    author: str = ""
+    until: Annotated[
+        dict[int, int] | None, Meta(description="Of the preview; null: the events that are stored by now.")
+    ] = None
+    with_load: Annotated[str, Meta(description="A staged load that is applied in place of the events.")] = ""
+
+
+class ChangeOut(msgspec.Struct, frozen=True, kw_only=True):
+    """An account's total in a billing period, without and with a correction."""
+
+    account: str
+    metric: str
+    period: Interval
+    before: str | None
+    after: str | None
+    difference: str
+    events: Annotated[int, Meta(description="By how many events the total grows.")]
+    is_sealed: Annotated[bool, Meta(description="True: the total stays, and the change is an adjustment.")]
+
+
+class EffectOut(msgspec.Struct, frozen=True, kw_only=True):
+    """What a correction would change, or has changed."""
+
+    events: int
+    out_already: Annotated[
+        int, Meta(description="Of these, the events that another correction has taken out.")
+    ]
+    changes: Annotated[list[ChangeOut], Meta(description="At most 1,000 of each partition.")]
+    change_count: int
+    examples: list[EventOut]
+    firsts: Annotated[list[EventOut], Meta(description="For repeats: by example, the event that it repeats.")]
+    until: Annotated[
+        dict[int, int], Meta(description="By partition, the offset below which events are covered.")
+    ]
+    is_new: Annotated[bool, Meta(description="False: an earlier request had done all the work.")]
+
+
+class CorrectionOut(msgspec.Struct, frozen=True, kw_only=True):
+    """A correction."""
+
+    name: str
+    kind: Literal["void", "amend"]
+    state: Literal["in_force", "reverted", "incomplete"]
+    of_all_accounts: bool
+    events: int
+    period: Interval
+    reason: str
+    author: str
+    created_at: str | None
+    reverted_at: str | None
+
+
+class CorrectionsOut(msgspec.Struct, frozen=True):
+    """Corrections, the oldest first."""
+
+    corrections: list[CorrectionOut]
+
+
+class AdjustmentOut(ChangeOut, frozen=True, kw_only=True):
+    """A change of a sealed total."""
+
+    id: str
+    correction: str
+    is_revert: bool
+    created_at: str | None
+    settled_by: Annotated[str | None, Meta(description="`credit_note` or `invoice`; null: it is open.")]
+    reference: str | None
+
+
+class AdjustmentsOut(msgspec.Struct, frozen=True):
+    """Adjustments, the oldest first."""
+
+    adjustments: list[AdjustmentOut]
+
+
+class OfAccount(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The query parameter that a key needs which is bound to accounts."""
+
+    account: str | None = None
+
+
+class AdjustmentParams(OfAccount, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The query parameters of a list of adjustments."""
+
+    settled: Annotated[Literal["true", "false"], Meta(description="The settled ones as well.")] = "false"
+
+
+class Settling(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Adjustments, and the credit note or the invoice that has them."""
+
+    ids: Annotated[list[str] | None, Meta(description="null: all open ones.")]
+    account: str | None = None
+    credit_note: str | None = None
+    invoice: str | None = None
+
+
+def _account(named: Choice | OfAccount | Settling) -> int | str | None:
+    return None if named.account is None else values.account(named.account)
+
+
+async def _preview(around: Surroundings, code: str, choice: Choice) -> CorrectionEffect:
+    if (choice.period, choice.start, choice.end) == (None, None, None):
+        raise InvalidRequestError("name a period, or from and to")
+    schema = await around.metrics.lookup(code)
+    if schema is None:
+        raise NotFoundError(f"there is no metric {code!r:.80}", code=ErrorCode.UNKNOWN_METRIC)
+    return await around.client.corrections.preview(
+        code,
+        period_of(choice.period, choice.start, choice.end),
+        account=_account(choice),
+        where=choice.where,
+        id_prefix=choice.id_prefix,
+        load=choice.load,
+        repeats=choice.repeats,
+        value=None if choice.value is None else values.number_of(choice.value, schema.places),
+        factor=choice.factor,
+        properties=choice.properties,
+        timeout=_TIMEOUT,
+    )
+
+
+async def preview(around: Surroundings, call: Call) -> Answer:
+    """Say what a correction would change."""
+    return Answer(200, await _effect(around, call, await _preview(around, call.path["code"], call.document)))
+
+
+async def apply(around: Surroundings, call: Call) -> Answer:
+    """Put a correction in force."""
+    new: NewCorrection = call.document
+    terms = (await _preview(around, call.path["code"], new)).terms
+    if new.until is not None:
+        known = await around.client._partitions(terms.choice.account_id, _TIMEOUT)
+        if not new.until.keys() <= set(known):
+            raise InvalidRequestError("`until` is that of the same choice's preview")
+        terms = msgspec.structs.replace(terms, until=new.until)
+    effect = await around.client.corrections.apply(
+        terms, new.name, reason=new.reason, author=new.author, with_load=new.with_load, timeout=_TIMEOUT
+    )
+    return Answer(200, await _effect(around, call, effect))
+
+
+async def revert(around: Surroundings, call: Call) -> Answer:
+    """End a correction."""
+    code, name, account = call.path["code"], call.path["name"], _account(call.params)
+    found = await around.client.corrections.get(code, name, account=account, timeout=_TIMEOUT)
+    check_subject(call.grants, code, found.terms.choice.account_id)
+    effect = await around.client.corrections.revert(code, name, account=account, timeout=_TIMEOUT)
+    return Answer(200, await _effect(around, call, effect))
+
+
+async def list_corrections(around: Surroundings, call: Call) -> Answer:
+    """List a metric's corrections."""
+    found = await around.client.corrections.list(
+        call.path["code"], account=_account(call.params), timeout=_TIMEOUT
+    )
+    shown = [
+        CorrectionOut(
+            name=one.name,
+            kind="void" if one.terms.amendment is None else "amend",
+            state=one.state,
+            of_all_accounts=one.terms.choice.account_id is None,
+            events=one.events,
+            period=interval(one.period),
+            reason=one.reason,
+            author=one.author,
+            created_at=values.shown_instant(one.created_at),
+            reverted_at=values.shown_instant(one.reverted_at),
+        )
+        for one in found
+    ]
+    return Answer(200, CorrectionsOut(shown))
+
+
+async def list_adjustments(around: Surroundings, call: Call) -> Answer:
+    """List a metric's adjustments."""
+    params: AdjustmentParams = call.params
+    found = await around.client.adjustments.list(
+        call.path["code"], account=_account(params), settled=params.settled == "true", timeout=_TIMEOUT
+    )
+    return Answer(200, await _adjustments(around, found))
+
+
+async def settle(around: Surroundings, call: Call) -> Answer:
+    """Settle adjustments."""
+    wanted: Settling = call.document
+    found = await around.client.adjustments.settle(
+        call.path["code"],
+        wanted.ids,
+        credit_note=wanted.credit_note,
+        invoice=wanted.invoice,
+        account=_account(wanted),
+        timeout=_TIMEOUT,
+    )
+    return Answer(200, await _adjustments(around, found))
+
+
+async def _changes(around: Surroundings, changes: Iterable[TotalChange]) -> list[dict[str, Any]]:
+    """Return the fields of `ChangeOut` for each change."""
+    found = []
+    for change in changes:
+        schema = await around.metrics.lookup(change.metric_code)
+        decimals = schema.decimals if schema is not None and schema.aggregation.has_units else None
+        totals = {"before": change.before, "after": change.after, "difference": change.difference}
+        found.append(
+            {name: values.shown_amount(total, decimals) for name, total in totals.items()}
+            | {"account": change.account, "metric": change.metric_code, "period": interval(change.period)}
+            | {"events": change.events, "is_sealed": change.is_sealed}
+        )
+    return found
+
+
+async def _effect(around: Surroundings, call: Call, effect: CorrectionEffect) -> EffectOut:
+    code, covered = effect.terms.metric_code, call.grants.metrics
+    schema = await around.metrics.lookup(code)
+    decimals = {code: None if schema is None else schema.places}
+    changes = [change for change in effect.changes if covered is None or change.metric_code in covered]
+    return EffectOut(
+        events=effect.events,
+        out_already=effect.out_already,
+        changes=[ChangeOut(**fields) for fields in await _changes(around, changes)],
+        change_count=effect.change_count - len(effect.changes) + len(changes),
+        examples=[event_out(event, decimals) for event in effect.examples],
+        firsts=[event_out(event, decimals) for event in effect.firsts],
+        until=effect.terms.until,
+        is_new=effect.is_new,
+    )
+
+
+async def _adjustments(around: Surroundings, found: Sequence[Adjustment]) -> AdjustmentsOut:
+    shown = [
+        AdjustmentOut(
+            **fields,
+            id=one.id,
+            correction=one.correction,
+            is_revert=one.is_revert,
+            created_at=values.shown_instant(one.created_at),
+            settled_by=one.settled_by,
+            reference=one.reference or None,
+        )
+        for one, fields in zip(found, await _changes(around, (one.change for one in found)), strict=True)
+    ]
+    return AdjustmentsOut(shown)
+
+
+def _accounts(named: Choice | OfAccount | Settling) -> list[int | str] | None:
+    account = _account(named)
+    return None if account is None else [account]
+
+
+_BY_DOCUMENT: Final = Permit((Right.MANAGE,), lambda call: _accounts(call.document), metric_in_path)
+_LISTING: Final = Permit((Right.READ, Right.MANAGE), lambda call: _accounts(call.params), metric_in_path)
+_CORRECTIONS: Final = "/v1/metrics/{code}/corrections"
+_ADJUSTMENTS: Final = "/v1/metrics/{code}/adjustments"
+ROUTES = [
+    Route(
+        "POST",
+        f"{_CORRECTIONS}/preview",
+        "Preview a correction",
+        preview,
+        {200: EffectOut},
+        _BY_DOCUMENT,
+        body=Choice,
+        repeats=Repeats.HARMLESS,
+        description="Says which events would be covered, and which totals would change. Nothing changes.",
+    ),
+    Route(
+        "POST",
+        _CORRECTIONS,
+        "Correct many events",
+        apply,
+        {200: EffectOut},
+        _BY_DOCUMENT,
+        body=NewCorrection,
+        finishes=True,
+        description="Voids or amends the chosen events. The same request again finishes a correction that was cut off.",
+    ),
+    Route(
+        "GET",
+        _CORRECTIONS,
+        "List corrections",
+        list_corrections,
+        {200: CorrectionsOut},
+        _LISTING,
+        params=OfAccount,
+    ),
+    Route(
+        "POST",
+        f"{_CORRECTIONS}/{{name}}/revert",
+        "Revert a correction",
+        revert,
+        {200: EffectOut},
+        _LISTING._replace(rights=(Right.MANAGE,)),
+        params=OfAccount,
+        finishes=True,
+        description="Its events count again, unless other corrections cover them.",
+    ),
+    Route(
+        "GET",
+        _ADJUSTMENTS,
+        "List adjustments",
+        list_adjustments,
+        {200: AdjustmentsOut},
+        _LISTING,
+        params=AdjustmentParams,
+        description="The changes that corrections have made to sealed totals, and that no credit note or invoice has yet.",
+    ),
+    Route(
+        "POST",
+        f"{_ADJUSTMENTS}/settle",
+        "Settle adjustments",
+        settle,
+        {200: AdjustmentsOut},
+        _BY_DOCUMENT,
+        body=Settling,
+        finishes=True,
+        description="An adjustment is settled once: another credit note or invoice is refused.",
+    ),
+]

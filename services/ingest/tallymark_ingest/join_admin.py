@@ -1,0 +1,351 @@
+"""Joins of accounts: made and ended by transactions on the coordinator's keys `joins/<account>`.
+
+A change concerns no period of which a statement may exist. So a gateway first takes the key `joining`, and then asks the accounts'
+leaders for the time of their logs; a query node answers no question for a statement while that key exists. The key also has changes
+take turns. The caller moves the credits afterwards, and says so with `JoinSettle`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import AsyncIterator, Callable
+from typing import Final
+
+import msgspec
+
+from tallymark_ingest.account_names import Ask
+from tallymark_ingest.node_releases import ALL_ROLES, check_nodes
+from tallymark_protocol import joins
+from tallymark_protocol.access import EVERYTHING, Grants, covers_feature
+from tallymark_protocol.account_months import base_of
+from tallymark_protocol.account_names import NAMED_MIN
+from tallymark_protocol.errors import (
+    ErrorCode,
+    InvalidRequestError,
+    NotFoundError,
+    TallymarkError,
+    UnavailableError,
+)
+from tallymark_protocol.identifiers import check_account_id, partition_of
+from tallymark_protocol.join_spans import open_since
+from tallymark_protocol.joins import Bounds, JoinRecord
+from tallymark_protocol.messages import (
+    AccountJoin,
+    AccountSeparate,
+    AccountsResult,
+    BillingGet,
+    BillingResult,
+    Consistency,
+    JoinCall,
+    JoinInfo,
+    JoinList,
+    JoinSettle,
+    JoinsResult,
+    JoinTerm,
+    QueryJoins,
+    StoreBooks,
+    StoreNameList,
+    StoreTotals,
+    TotalsResult,
+)
+from tallymark_protocol.periods import month_of
+from tallymark_protocol.schema import MetricRecord
+from tallymark_runtime.clock import Clock
+from tallymark_runtime.cluster_records import METRICS, metric_key, metric_of
+from tallymark_runtime.coordinator.port import Compare, Coordinator, Delete, Put, Target, absent, unchanged
+from tallymark_runtime.erasures import erased_error, erasure_key
+from tallymark_runtime.join_records import JOINING, JOINS, JOINS_VERSION, join_key, join_records
+from tallymark_runtime.late_changes import changed
+from tallymark_runtime.peer import PeerClient
+from tallymark_runtime.transport import call_deadline
+
+_TURN_S: Final = 5.0  # after which the key `joining` of a gateway that has died is gone
+_PAUSE_S: Final = 0.02  # between attempts to take that key, or to reach a query node
+_TELL_S: Final = 1.0  # for a query node to answer
+
+
+class JoinAdmin:
+    """Answers each `JoinCall`.
+
+    Args:
+        coordinator: has the records.
+        clock: tells when a change is made.
+        rng: for the jitter of connecting.
+        partition_count: of the cluster.
+        ask_leader: asks a partition's leader once.
+        query_nodes: returns the addresses at which nodes reach the query nodes.
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        clock: Clock,
+        rng: random.Random,
+        partition_count: int,
+        ask_leader: Ask,
+        query_nodes: Callable[[], list[str]],
+    ) -> None:
+        self._coordinator = coordinator
+        self._clock = clock
+        self._rng = rng
+        self._partition_count = partition_count
+        self._ask_leader = ask_leader
+        self._query_nodes = query_nodes
+
+    async def answer(self, call: JoinCall, grants: Grants = EVERYTHING) -> JoinsResult:
+        """Carry out a call. A list has the credits of the features that the caller's `grants` cover.
+
+        Raises:
+            InvalidRequestError: the accounts can't be joined; the message says why.
+            NotFoundError: the account was never joined.
+            UnavailableError: a node is away or runs an older release; with the code CHANGED, another call came first.
+        """
+        if call.account_id is not None:
+            check_account_id(call.account_id)
+        if isinstance(call, JoinList):
+            records = [_covered(record, grants) for record in await self._listed(call.account_id)]
+            item = await self._coordinator.get(metric_key(call.metric_code)) if call.metric_code else None
+            return await self._shown(records, None if item is None else metric_of(item).uid)
+        if isinstance(call, JoinSettle):
+            return await self._shown([await self._settle(call)])
+        if isinstance(call, AccountJoin):
+            check_account_id(call.into_id)
+            if len(call.credits) > joins.CREDITS_MAX:
+                raise InvalidRequestError(
+                    f"the account has credits in {len(call.credits)} grants, and at most {joins.CREDITS_MAX} move with a join",
+                    code=ErrorCode.TOO_LARGE,
+                )
+            await check_nodes(
+                self._coordinator, lambda node: node.knows_joins, "doesn't join accounts", ALL_ROLES
+            )
+        async with self._turn() as is_mine:
+            record, revision = await self._change(call, is_mine)
+        await self._tell_query_nodes(revision)
+        return await self._shown([record])
+
+    # ------------------------------------------------------------ changes
+
+    @contextlib.asynccontextmanager
+    async def _turn(self) -> AsyncIterator[Compare]:
+        """Hold the key `joining` for a block, and yield the condition that this gateway still holds the key."""
+        while await self._coordinator.get(JOINING) is not None:
+            if _left_s() < 4 * _PAUSE_S:
+                raise _busy()
+            await asyncio.sleep(_PAUSE_S)
+        lease = await self._coordinator.lease_grant(_TURN_S)
+        try:
+            try:
+                taken = await self._coordinator.txn([absent(JOINING)], [Put(JOINING, b"", lease)])
+            except NotFoundError:  # the lease has run out already
+                raise _busy() from None
+            if not taken.succeeded:
+                raise _busy()
+            yield Compare(JOINING, Target.MOD_REVISION, "=", taken.revision)
+        finally:
+            with contextlib.suppress(TallymarkError):  # the lease runs out by itself
+                await self._coordinator.lease_revoke(lease)
+
+    async def _change(self, call: AccountJoin | AccountSeparate, is_mine: Compare) -> tuple[JoinRecord, int]:
+        """Store a change, unless an earlier call has. Return the account's record, and a revision that has the change."""
+        items = (await self._coordinator.range(JOINS)).items
+        records = join_records(items)
+        own = records.get(call.account_id)
+        if isinstance(call, AccountJoin):
+            is_done = own is not None and own.is_joined and own.into_id == call.into_id
+        elif own is None:
+            raise _never_joined()
+        else:
+            is_done = not own.is_joined
+        if own is not None and is_done:
+            return own, max(item.mod_revision for item in items)
+        if call.found != (0 if own is None else own.changes):
+            raise _overtaken()
+        now_ns = self._clock.now_ns()
+        if isinstance(call, AccountJoin):
+            joins.check_join(records, call.account_id, call.into_id)
+            for account in (call.account_id, call.into_id):
+                if await self._coordinator.get(erasure_key(account)) is not None:
+                    raise erased_error(account)
+            bounds = await self._bounds([call.account_id, call.into_id])
+            record = joins.joined(
+                records, call.account_id, call.into_id, bounds, grants=call.credits, now_ns=now_ns
+            )
+        else:
+            own = records[call.account_id]
+            if call.leaves_credits and own.moved is None:
+                raise InvalidRequestError(
+                    "the credits of the join have yet to move: join the accounts again first"
+                )
+            bounds = await self._bounds([own.account_id, own.into_id])
+            record = joins.separated(own, bounds, now_ns, leaves_credits=call.leaves_credits)
+        stored = await self._coordinator.txn(
+            [is_mine], [_put(record), Put(JOINS_VERSION, b""), Delete(JOINING)]
+        )
+        if not stored.succeeded:
+            raise UnavailableError("the change took too long, and was not made: call again")
+        return record, stored.revision
+
+    async def _bounds(self, accounts: list[int]) -> Bounds:
+        """Return for each metric from which event time on a change concerns two accounts."""
+        metrics = [metric_of(item) for item in (await self._coordinator.range(METRICS)).items]
+        metrics = [metric for metric in metrics if joins.is_joinable(metric.schema.code)]
+        sealed = next((one.schema.code for one in metrics if one.schema.grace_seconds is not None), None)
+        log_ns = 0 if sealed is None else max([await self._log_ns(one, sealed) for one in accounts])
+        billings = [await self._billing(one) for one in accounts]
+        now_ns = self._clock.now_ns()
+        return {
+            metric.uid: max(
+                open_since(metric.schema, metric.zone, log_ns), _running_since(metric, billings, now_ns)
+            )
+            for metric in metrics
+        }
+
+    async def _log_ns(self, account: int, code: str) -> int:
+        """Return the time by which an account's log seals periods, as the question for a statement learns it."""
+        partition = partition_of(account, self._partition_count)
+        asked = StoreTotals(partition, code, account, [(0, 0)], consistency=Consistency.QUORUM, by_part=True)
+        found: TotalsResult = await self._ask_leader(partition, asked, TotalsResult)
+        return found.log_ns
+
+    async def _billing(self, account: int) -> BillingResult:
+        partition = partition_of(account, self._partition_count)
+        found: BillingResult = await self._ask_leader(
+            partition, StoreBooks(partition, BillingGet(account)), BillingResult
+        )
+        return found
+
+    async def _settle(self, call: JoinSettle) -> JoinRecord:
+        for _ in range(2):  # whoever comes in between settles this very change, or makes the next one
+            item = await self._coordinator.get(join_key(call.account_id))
+            if item is None:
+                raise _never_joined()
+            (record,) = join_records([item]).values()
+            if record.changes != call.found:
+                break
+            if record.moved is not None:
+                return record
+            if not call.moved.keys() <= {credit.feature for credit in record.credits}:
+                raise InvalidRequestError("the join has no credits of these features")
+            record = msgspec.structs.replace(record, moved=call.moved)
+            if (await self._coordinator.txn([unchanged(item)], [_put(record)])).succeeded:
+                return record
+        raise _overtaken()
+
+    async def _tell_query_nodes(self, revision: int) -> None:
+        """Wait until every query node goes by the joins as of a revision. A node that starts later reads them by itself.
+
+        Raises:
+            UnavailableError: a query node can't say so in time.
+        """
+
+        async def tell(address: str) -> None:
+            peer = PeerClient(address, rng=self._rng)
+            try:
+                while address in self._query_nodes():
+                    try:
+                        await peer.call(QueryJoins(revision), JoinsResult, timeout_s=_TELL_S)
+                    except TallymarkError as error:
+                        if _left_s() < _TELL_S or not (error.retriable or error.code == ErrorCode.CLOSED):
+                            raise UnavailableError(
+                                f"the change is made, but the query node at {address} doesn't go by it yet: {error.message}. Call "
+                                "again to wait for it"
+                            ) from error
+                        await asyncio.sleep(_PAUSE_S)
+                    else:
+                        return
+            finally:
+                await peer.close()
+
+        await asyncio.gather(*map(tell, dict.fromkeys(self._query_nodes())))
+
+    # ------------------------------------------------------------ reading
+
+    async def _listed(self, account: int | None) -> list[JoinRecord]:
+        if account is None:
+            items = (await self._coordinator.range(JOINS)).items
+        else:
+            item = await self._coordinator.get(join_key(account))
+            items = [] if item is None else [item]
+        return [record for _, record in sorted(join_records(items).items())]
+
+    async def _shown(self, records: list[JoinRecord], uid: int | None = None) -> JoinsResult:
+        """Return records with the names of their accounts, which only the stores keep; and the terms of the metric with a uid."""
+        terms = [
+            (record.account_id, term.into_id, term.range_of(uid))
+            for record in records
+            for term in record.terms
+            if uid is not None
+        ]
+        numbers = {one for record in records for one in (record.account_id, record.into_id)}
+        homes: dict[int, list[int]] = {}
+        for number in sorted(numbers | {into for _, into, _ in terms}):
+            if number >= NAMED_MIN:
+                homes.setdefault(partition_of(number, self._partition_count), []).append(number)
+        pages = await asyncio.gather(
+            *(
+                self._ask_leader(home, StoreNameList(home, numbers=numbers), AccountsResult)
+                for home, numbers in homes.items()
+            )
+        )
+        names = {info.account_id: info.account for page in pages for info in page.accounts}
+        return JoinsResult(
+            [
+                JoinInfo(
+                    record.account_id,
+                    record.into_id,
+                    record.changes,
+                    record.changed_ns,
+                    record.credits,
+                    record.moved,
+                    names.get(record.account_id, ""),
+                    names.get(record.into_id, ""),
+                )
+                for record in records
+            ],
+            [JoinTerm(account, into, names.get(into, ""), *span) for account, into, span in terms],
+        )
+
+
+def _running_since(metric: MetricRecord, billings: list[BillingResult], now_ns: int) -> int:
+    """Return from when on two accounts are in their running months; 0 where neither account has a billing day.
+
+    The earlier months of such accounts end on different days: usage that moved there could be on two invoices, or on none.
+    """
+    starts = [billing.start_ns for billing in billings if billing.day]
+    if starts and len(starts) < len(billings):
+        base = base_of(metric.schema, metric.zone)
+        starts.append(month_of(now_ns, metric.zone).start_ns)
+        starts.append(0 if base is None else base(now_ns).start_ns)
+    return max(starts, default=0)
+
+
+def _covered(record: JoinRecord, grants: Grants) -> JoinRecord:
+    """Return a record without the features of which a caller may not know."""
+    return msgspec.structs.replace(
+        record,
+        credits=[credit for credit in record.credits if covers_feature(grants, credit.feature)],
+        moved=record.moved
+        and {code: amount for code, amount in record.moved.items() if covers_feature(grants, code)},
+    )
+
+
+def _put(record: JoinRecord) -> Put:
+    return Put(join_key(record.account_id), msgspec.msgpack.encode(record))
+
+
+def _left_s() -> float:
+    return call_deadline() - asyncio.get_running_loop().time()
+
+
+def _busy() -> UnavailableError:
+    return UnavailableError("other accounts are being joined or separated at the same time: call again")
+
+
+def _overtaken() -> UnavailableError:
+    return changed("the account", "was joined or separated by another call")
+
+
+def _never_joined() -> NotFoundError:
+    return NotFoundError("the account was never joined into another account")

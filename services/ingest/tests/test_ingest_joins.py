@@ -1,0 +1,67 @@
+"""Joins at a gateway, while nodes run an older release, and while the gateway loses its turn."""
+
+import random
+
+import msgspec
+import pytest
+
+from tallymark_ingest.join_admin import JoinAdmin
+from tallymark_protocol.access import Grants, Right
+from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+from tallymark_protocol.messages import (
+    AccountJoin,
+    AccountSeparate,
+    BillingResult,
+    JoinCredit,
+    JoinList,
+    JoinSettle,
+)
+from tallymark_runtime.clock import ManualClock
+from tallymark_runtime.cluster_records import Node, node_key
+from tallymark_runtime.coordinator import MemoryCoordinator
+from tallymark_runtime.join_records import JOINING
+
+
+def admin_of(coordinator, ask=None):
+    async def no_billing(*_):
+        return BillingResult()
+
+    return JoinAdmin(coordinator, ManualClock(), random.Random(1), 2, ask or no_billing, list)
+
+
+@pytest.mark.parametrize("role", ["ingest", "store", "query", "alerts"])
+async def test_no_account_is_joined_while_a_node_knows_no_joins(role):
+    coordinator = MemoryCoordinator(ManualClock())
+    await coordinator.put(node_key(role, "old"), msgspec.msgpack.encode(Node("old", "old:1", role)))
+    with pytest.raises(UnavailableError, match="'old' runs a release that doesn't join accounts"):
+        await admin_of(coordinator).answer(AccountJoin(1, 2))
+
+
+async def test_a_gateway_that_has_lost_its_turn_stores_nothing():
+    """Statements may have been made meanwhile."""
+    coordinator = MemoryCoordinator(ManualClock())
+
+    async def ask(*_):
+        await coordinator.delete(JOINING)
+        return BillingResult()
+
+    admin = admin_of(coordinator, ask)
+    with pytest.raises(UnavailableError, match="was not made"):
+        await admin.answer(AccountJoin(1, 2))
+    assert (await admin.answer(JoinList())).joins == []
+
+
+async def test_credits_that_are_on_their_way_are_not_forgotten():
+    admin = admin_of(MemoryCoordinator(ManualClock()))
+    await admin.answer(AccountJoin(1, 2, 0, [JoinCredit("credits", 5)]))
+    with pytest.raises(InvalidRequestError, match="have yet to move"):
+        await admin.answer(AccountSeparate(1, 1, leaves_credits=True))
+    await admin.answer(AccountSeparate(1, 1))
+    with pytest.raises(UnavailableError, match="by another call"):
+        await admin.answer(JoinSettle(1, 1, {"credits": 3}))
+    with pytest.raises(InvalidRequestError, match="have yet to move back"):
+        await admin.answer(AccountJoin(1, 3, 2))
+    await admin.answer(JoinSettle(1, 2, {"credits": 3}))
+    (shown,) = (await admin.answer(JoinList(), Grants(frozenset(Right), metrics=frozenset({"calls"})))).joins
+    assert (shown.credits, shown.moved) == ([], {})  # a key for other metrics
+    assert (await admin.answer(AccountJoin(1, 3, 2))).joins[0].changes == 3

@@ -1,0 +1,182 @@
+"""Showing what a correction changes, and adjustments."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from tallymark_node.cli.common import Units, clocks
+
+if TYPE_CHECKING:
+    from tallymark import Adjustment, AsyncClient, CorrectionEffect, TotalChange
+    from tallymark_protocol.zones import ZoneTable
+
+_CHANGES: Final = 20  # in a table
+_EXAMPLES: Final = 5
+
+
+def many(count: int, noun: str) -> str:
+    """Return a number with its noun."""
+    return f"{count:,} {noun}{'s' * (count != 1)}"
+
+
+class EffectShown(NamedTuple):
+    """Shows changes of totals in the units and time zones of their metrics."""
+
+    units: Units
+    totals: Units  # of the metrics whose totals have units
+    zones: dict[str, ZoneTable]
+
+    @classmethod
+    async def of(cls, client: AsyncClient) -> EffectShown:
+        """Read the units and zones of all metrics."""
+        schemas = await client.metrics.list()
+        with_units = [schema for schema in schemas if schema.aggregation.has_units]
+        return cls(
+            Units(schemas, scaled=False), Units(with_units, scaled=False), await clocks(client, schemas)
+        )
+
+    def preview(self, effect: CorrectionEffect) -> None:
+        """Print which events a correction would cover, and which totals would change."""
+        from tallymark_node import output
+        from tallymark_node.cli.events import event_row
+
+        done = "voided" if effect.terms.amendment is None else "amended"
+        again = (
+            f"; other corrections have taken {effect.out_already:,} of them out already"
+            if effect.out_already
+            else ""
+        )
+        output.line(f"{many(effect.events, 'event')} would be {done}{again}. For example:")
+        rows = []
+        for number, event in enumerate(effect.examples[:_EXAMPLES]):
+            time, _, value, properties, event_id, place = event_row(event, self.units)
+            first = effect.firsts[number] if effect.firsts else None
+            repeated = () if first is None else (first.id_text or f"{first.partition}:{first.offset}",)
+            rows.append((event.account, time, value, properties, event_id, place, *repeated))
+        columns = (
+            "account",
+            "time (UTC)",
+            "value",
+            "properties",
+            "id",
+            "place",
+            *(("repeats",) if effect.firsts else ()),
+        )
+        output.table(columns, rows, numbers={2})
+        output.line()
+        self.changes(effect)
+
+    def changes(self, effect: CorrectionEffect) -> None:
+        """Print the totals that change."""
+        from tallymark_node import output
+
+        if not effect.change_count:
+            output.line("no total changes")
+            return
+        rows = [
+            (*self._cells(change), "sealed: an adjustment" * change.is_sealed)
+            for change in effect.changes[:_CHANGES]
+        ]
+        output.table(
+            ("account", "metric", "period", "before", "after", "difference", ""), rows, numbers={3, 4, 5}
+        )
+        if effect.change_count > len(rows):
+            output.line(f"and {many(effect.change_count - len(rows), 'more total')}")
+        if any(change.is_sealed for change in effect.changes):
+            output.line(
+                "a sealed total stays as it is: `tallymark statement --difference` lists the adjustments"
+            )
+        for code in effect.uncorrected:
+            output.line(
+                f"{code} has some of the events among its earlier ones: `tallymark metrics backfill {code}` corrects them"
+            )
+
+    def adjustments(self, found: Sequence[Adjustment]) -> None:
+        """Print adjustments."""
+        from tallymark_node import output
+
+        rows = [
+            (
+                one.id,
+                *self._cells(one.change),
+                f"end of {one.correction}" if one.is_revert else one.correction,
+                "open" if one.settled_by is None else f"{one.settled_by.replace('_', ' ')} {one.reference}",
+            )
+            for one in found
+        ]
+        output.table(
+            (
+                "adjustment",
+                "account",
+                "metric",
+                "period",
+                "before",
+                "after",
+                "difference",
+                "correction",
+                "settled",
+            ),
+            rows,
+            numbers={4, 5, 6},
+        )
+
+    def _cells(self, change: TotalChange) -> tuple[str, ...]:
+        from tallymark_node import output
+
+        code = change.metric_code
+        before, after, difference = (
+            output.number(total, self.totals.of(code))
+            for total in (change.before, change.after, change.difference)
+        )
+        period = output.span(change.period.start_ns, change.period.end_ns, self.zones.get(code))
+        return change.account, code, period, before, after, "+" * (change.difference > 0) + difference
+
+    def json(self, effect: CorrectionEffect) -> dict[str, Any]:
+        """Return what a correction changes, for JSON."""
+        from tallymark_node.cli.events import event_json
+
+        return {
+            "name": effect.terms.name or None,
+            "is_new": effect.is_new,
+            "events": effect.events,
+            "out_already": effect.out_already,
+            "changes": [self._change_json(change) for change in effect.changes],
+            "change_count": effect.change_count,
+            "examples": [event_json(event, self.units) for event in effect.examples],
+            "firsts": [event_json(event, self.units) for event in effect.firsts],
+            "uncorrected": effect.uncorrected,
+        }
+
+    def adjustment_json(self, one: Adjustment) -> dict[str, Any]:
+        """Return an adjustment for JSON."""
+        from tallymark_node import output
+        from tallymark_protocol.instants import to_ns
+
+        return {
+            "id": one.id,
+            **self._change_json(one.change),
+            "correction": one.correction,
+            "is_revert": one.is_revert,
+            "created_at": output.iso(to_ns(one.created_at)),
+            "settled_by": one.settled_by,
+            "reference": one.reference or None,
+        }
+
+    def _change_json(self, change: TotalChange) -> dict[str, Any]:
+        from tallymark_node import output
+
+        totals = {"before": change.before, "after": change.after, "difference": change.difference}
+        decimals = self.totals.of(change.metric_code)
+        return {
+            "account": change.account,
+            **output.exact(account_id=change.account_id),
+            "metric": change.metric_code,
+            "period": output.period_json(change.period.start_ns, change.period.end_ns),
+            **{
+                name: None if total is None else output.decimal(total, decimals)
+                for name, total in totals.items()
+            },
+            "events": change.events,
+            "is_sealed": change.is_sealed,
+        }

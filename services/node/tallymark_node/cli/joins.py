@@ -1,0 +1,119 @@
+"""`tallymark accounts join`, `separate` and `joins`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected
+
+if TYPE_CHECKING:
+    from tallymark import AsyncClient, Join
+
+
+@click.command(short_help="Have an account's usage count for another account.")
+@click.argument("account", type=ACCOUNT)
+@click.option("--into", type=ACCOUNT, required=True, metavar="ACCOUNT", help="The account that stays.")
+@click.option("--leave-credits", is_flag=True, help="Move no credits.")
+@client_command
+async def join(options: Options, account: int | str, into: int | str, leave_credits: bool) -> None:
+    """Have the usage of ACCOUNT count for another account, in all periods that aren't sealed, and move its credits there.
+
+    Events stay where they were sent. Limits and alerts stay with each account. After a failure, run the command again.
+    """
+    async with connected(options) as client:
+        await _show(
+            options, client, await client.accounts.join(account, into=into, move_credits=not leave_credits)
+        )
+
+
+@click.command(short_help="Undo the join of an account.")
+@click.argument("account", type=ACCOUNT)
+@click.option("--leave-credits", is_flag=True, help="Move no credits back.")
+@client_command
+async def separate(options: Options, account: int | str, leave_credits: bool) -> None:
+    """Undo the join of ACCOUNT, in all periods that aren't sealed, and move back what is left of its credits.
+
+    After a failure, run the command again.
+    """
+    async with connected(options) as client:
+        await _show(options, client, await client.accounts.separate(account, move_credits=not leave_credits))
+
+
+@click.command()
+@client_command
+async def joins(options: Options) -> None:
+    """List joined accounts."""
+    from tallymark_node import output
+
+    async with connected(options) as client:
+        found = await client.accounts.joins()
+        decimals = await _decimals(client) if found else {}
+    if options.as_json:
+        output.document([_document(one, decimals) for one in found])
+    elif found:
+        rows = [
+            (one.account, one.into, one.changed_at.strftime("%Y-%m-%d %H:%M:%S"), _credits(one, decimals))
+            for one in found
+        ]
+        output.table(("account", "joined into", "since (UTC)", "credits moved"), rows)
+    else:
+        output.line("no account is joined")
+
+
+async def _show(options: Options, client: AsyncClient, found: Join) -> None:
+    from tallymark_node import output
+
+    decimals = await _decimals(client) if found.credits else {}
+    if options.as_json:
+        output.document(_document(found, decimals))
+        return
+    account, into = output.printable(found.account), output.printable(found.into)
+    if found.is_joined:
+        output.line(f"the usage of {account} counts for {into}, in all periods that weren't sealed")
+    else:
+        output.line(f"the usage of {account} no longer counts for {into}, except in periods that were sealed")
+    output.line(f"credits moved to {into if found.is_joined else account}: {_credits(found, decimals)}")
+
+
+async def _decimals(client: AsyncClient) -> dict[str, int]:
+    """Return the decimals of the features' amounts."""
+    from tallymark_protocol.features import GRANTS_PREFIX
+
+    return {
+        schema.code.removeprefix(GRANTS_PREFIX): schema.decimals or 0
+        for schema in await client.metrics.list()
+        if schema.code.startswith(GRANTS_PREFIX)
+    }
+
+
+def _credits(found: Join, decimals: dict[str, int]) -> str:
+    from tallymark_node import output
+
+    if found.credits is None:
+        return f"not yet: run `accounts {'join' if found.is_joined else 'separate'}` again"
+    moved = [
+        f"{output.number(amount, decimals.get(code, 0))} of {code}" for code, amount in found.credits.items()
+    ]
+    return ", ".join(moved) or "none"
+
+
+def _document(found: Join, decimals: dict[str, int]) -> dict[str, Any]:
+    from tallymark_node import output
+    from tallymark_protocol.instants import to_ns
+
+    moved = {
+        code: output.plain(amount, decimals.get(code, 0)) for code, amount in (found.credits or {}).items()
+    }
+    return {
+        "account": found.account,
+        "into": found.into,
+        **output.exact(account_id=found.account_id, into_id=found.into_id),
+        "is_joined": found.is_joined,
+        "changed_at": output.iso(to_ns(found.changed_at)),
+        "credits": None if found.credits is None else moved,
+    }
+
+
+COMMANDS: list[click.Command] = [join, separate, joins]

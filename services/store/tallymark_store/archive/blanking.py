@@ -1,0 +1,176 @@
+"""Writes a file of the archive again without what erased accounts have left in it.
+
+An erased event keeps its row, with metric, account number, times, value, operation and offset: totals of raw events stay exact. The
+row loses its id, its properties and the account's name. A dimension's value that the metric doesn't declare becomes `ERASED_TEXT`.
+A string value becomes its hash, by which the sets of joined accounts are still united.
+
+Parquet keeps the words of a column in dictionaries, and a dictionary may have words of rows that were dropped or cut off. Nobody knows
+whose these words are, so a file with such words is written again as well.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_runtime.disk import Disk
+from tallymark_store.archive.cut import write_part
+from tallymark_store.archive.lazy_arrow import pa, pc, pq
+from tallymark_store.archive.manifest import ArchiveError, file_name, unreadable_is_damaged
+from tallymark_store.archive.merge import verify
+from tallymark_store.archive.name_column import NAME_COLUMN, AccountTexts
+from tallymark_store.archive.parquet_files import open_file
+from tallymark_store.engine.disk_room import DiskReserve
+from tallymark_store.fold.erased import ERASED_TEXT, Erased, erased_string
+from tallymark_store.fold.schemas import SchemaTable
+from tallymark_store.queries.scan.archived_files import ArchiveFile
+
+Mask = npt.NDArray[np.bool_]
+
+_WORDS: Final = ("dimensions", "properties", NAME_COLUMN)  # the columns whose dictionaries may be personal
+_GONE: Final = ("id", "id_kind", "properties", NAME_COLUMN)
+
+
+class Blanking(NamedTuple):
+    """What is taken out of rows. Any thread may use it."""
+
+    erased: Erased
+    # By uid: keys of dimensions with the values that they declare.
+    declared: Mapping[int, frozenset[tuple[str, str]]]
+
+    @classmethod
+    def of(cls, erased: Erased, schemas: SchemaTable) -> Blanking:
+        """Return what the erasures of a fold take out, given its metrics."""
+        records = (schemas.record(slot) for slot in range(schemas.count))
+        return cls(
+            erased,
+            {
+                record.uid: frozenset(
+                    (one.key, value) for one in record.schema.filters for value in one.values
+                )
+                for record in records
+            },
+        )
+
+    def rows_of(self, table: pa.Table) -> Mask:
+        """Return which rows of a table are erased."""
+        return self.erased.covers(table.column("account").to_numpy(), table.column("offset").to_numpy())
+
+    def blanked(self, table: pa.Table) -> pa.Table:
+        """Return the same rows without erased content, and with dictionaries of only the words that rows use."""
+        is_erased = self.rows_of(table)
+        mask = pa.array(is_erased)
+        for place, field in enumerate(table.schema):
+            if field.name not in (*_GONE, "value_text", "dimensions"):
+                continue
+            texts = table.column(place).cast(pa.string()).combine_chunks()
+            if field.name in _GONE:
+                texts = pc.if_else(mask, pa.scalar(None, pa.string()), texts)
+            elif field.name == "value_text":
+                is_text = pc.equal(table.column("value_kind").cast(pa.string()), "text").fill_null(False)
+                is_gone = pc.and_(mask, is_text.combine_chunks())
+                texts = pc.replace_with_mask(texts, is_gone, _hashed(texts.filter(is_gone)))
+            elif is_erased.any():
+                uids = table.column("metric_uid").to_numpy()[is_erased]
+                texts = pc.replace_with_mask(texts, mask, self._declared_only(uids, texts.filter(mask)))
+            if pa.types.is_dictionary(field.type):
+                texts = texts.dictionary_encode().cast(field.type)
+            table = table.set_column(place, field, texts)
+        return table
+
+    def _declared_only(self, uids: npt.NDArray[np.uint64], sets: pa.Array) -> pa.Array:
+        """Return the dimensions of erased rows, given their metrics. Python runs once for each different set."""
+        encoded = sets.dictionary_encode()
+        places = encoded.indices.fill_null(-1).to_numpy().astype(np.int64)
+        pairs, pair_of = np.unique(
+            np.column_stack((uids.view(np.int64), places)), axis=0, return_inverse=True
+        )
+        words = encoded.dictionary.to_pylist()
+        texts = [
+            None if place < 0 else self._set_of(uid % 2**64, words[place]) for uid, place in pairs.tolist()
+        ]
+        return pa.array(texts, pa.string()).take(pa.array(pair_of.reshape(-1)))
+
+    def _set_of(self, uid: int, text: str) -> str:
+        declared = self.declared.get(uid, frozenset())
+        kept = {
+            key: value if (key, value) in declared else ERASED_TEXT for key, value in json.loads(text).items()
+        }
+        return msgspec.json.encode(kept).decode()
+
+
+def _hashed(texts: pa.Array) -> pa.Array:
+    words = texts.dictionary_encode()
+    hashes = [erased_string(word) for word in words.dictionary.to_pylist()]
+    return pa.array(hashes, pa.string()).take(words.indices)
+
+
+def is_due(file: ArchiveFile, erased: Erased) -> bool:
+    """Return whether a file may have content of erased events, as far as its entry in the manifest tells."""
+    return file.clean_below < erased.end
+
+
+def blank(
+    disk: Disk,
+    file: ArchiveFile,
+    blanking: Blanking,
+    metadata: Mapping[str, str],
+    check: Callable[[], None],
+    room: DiskReserve,
+    accounts: AccountTexts | None,
+) -> ArchiveFile:
+    """Return the entry of a file without erased content: of the same file, or of a new one whose content is durable.
+
+    Raises:
+        ArchiveError: the file is damaged.
+        DiskFullError: the disk has no room for a second file of this size.
+        DiskError: the disk refused.
+    """
+    clean = msgspec.structs.replace(file, erased_below=blanking.erased.end)
+    with unreadable_is_damaged(file):
+        opened = open_file(disk, file.local_name)
+    # A new checksum must not cover rotten bytes, and a rotten file must not pass for clean.
+    verify(disk, file)
+    if not _has_content(opened, blanking.erased, file.clean_below, check):
+        return clean
+    name = file_name(file.start_offset, file.end_offset, file.rewritten + 1)
+    room.check(disk, name, file.bytes)
+
+    def every_row(_: int, group: pa.Table) -> Mask:
+        return np.ones(group.num_rows, np.bool_)
+
+    made = write_part(
+        disk, clean, opened, every_row, name, metadata, check, accounts, change=blanking.blanked
+    )
+    if made is None or made.rows != file.rows:
+        raise ArchiveError(f"the archive's file {file.name} has other rows than its manifest says")
+    return msgspec.structs.replace(made, name=name, rewritten=file.rewritten + 1)
+
+
+def _has_content(opened: pq.ParquetFile, erased: Erased, clean_below: int, check: Callable[[], None]) -> bool:
+    """Return whether a file has a row of an account that was erased from an offset on, or a word that no row uses."""
+    names = [name for name in _WORDS if name in opened.schema_arrow.names]
+    try:
+        for number in range(opened.num_row_groups):
+            check()
+            group = opened.read_row_group(number, columns=["account", *names], use_threads=False)
+            if (erased.offsets_of(group.column("account").to_numpy()) >= clean_below).any():
+                return True
+            if any(_has_unused(chunk) for name in names for chunk in group.column(name).chunks):
+                return True
+    except (MemoryError, pa.ArrowCapacityError):  # is no damage
+        raise
+    except (pa.ArrowException, OSError) as error:
+        raise ArchiveError(f"an archive's file cannot be read: {error}") from error
+    return False
+
+
+def _has_unused(column: pa.DictionaryArray) -> bool:
+    is_unused = pc.binary_length(column.dictionary).fill_null(0).to_numpy() > 0
+    is_unused[column.indices.drop_null().to_numpy()] = False
+    return bool(is_unused.any())

@@ -1,0 +1,149 @@
+"""The totals of billing periods without and with a correction, counted from raw events: for previews and adjustments."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from functools import partial
+
+import numpy as np
+
+from tallymark_core.layouts import ScanRow
+from tallymark_protocol import int128, limits
+from tallymark_protocol.join_spans import clipped
+from tallymark_protocol.messages import Stats, TotalChange
+from tallymark_store.correcting.metrics import Concerned
+from tallymark_store.correcting.plans import Plan, Standing
+from tallymark_store.correcting.reading import Reader
+from tallymark_store.fold.correction_steps import Ints, SealedValue
+from tallymark_store.fold.rules import LogRules
+from tallymark_store.queries.counted_parts import CountedTotals
+from tallymark_store.queries.stepped_reads import row_stats
+
+Bounds = tuple[int, int]
+Totals = dict[tuple[int, Bounds], CountedTotals]  # by account and period
+
+
+async def changes_of(reader: Reader, plan: Plan) -> list[tuple[int, TotalChange]]:
+    """Return the totals that a plan changes, each with the uid of its metric."""
+    found = []
+    metrics, rules = reader.metrics, reader.partition.fold.rules
+    for slot, keys in (await reader.offload(_periods_of, metrics, plan)).items():
+        before = await _totals(reader, slot, keys, plan.before, rules)
+        after = await _totals(reader, slot, keys, plan.after, rules)
+        found += await reader.offload(_differences, metrics, slot, before, after)
+    return found
+
+
+def _periods_of(metrics: Concerned, plan: Plan) -> dict[int, list[tuple[int, Bounds]]]:
+    """Return by the slot of a metric the accounts and periods that a plan concerns."""
+    found: defaultdict[int, set[tuple[int, Bounds]]] = defaultdict(set)
+    periods = {slot: _Periods(metrics, slot) for slot in metrics.slots}
+    for account, change in plan.changes.items():
+        for held in change.events:
+            if (slot := metrics.owner(held)) >= 0:
+                found[slot].add((account, periods[slot].of(held.event.event_time_ns)))
+    for row in plan.after.values:
+        # An amended event may have another time, in another period.
+        if row[SealedValue.OFFSET] >= 2**62 and (slot := row[SealedValue.SLOT]) in periods:
+            found[slot].add(
+                (row[SealedValue.ACCOUNT] & limits.ACCOUNT_ID_MAX, periods[slot].of(row[SealedValue.TIME]))
+            )
+    return {slot: sorted(found[slot]) for slot in metrics.slots if slot in found}
+
+
+class _Periods:
+    """Finds the billing periods of a metric's events, of which most have the period of the event before."""
+
+    def __init__(self, metrics: Concerned, slot: int) -> None:
+        self._find = partial(metrics.schemas.billing_period_of, slot)
+        self._last = 0, 0
+
+    def of(self, time_ns: int) -> Bounds:
+        """Return the period of an instant."""
+        if not self._last[0] <= time_ns < self._last[1]:
+            self._last = self._find(time_ns)
+        return self._last
+
+
+async def _totals(
+    reader: Reader, slot: int, keys: list[tuple[int, Bounds]], standing: Standing, rules: LogRules
+) -> Totals:
+    """Return some totals of a metric with its parts."""
+    metrics = reader.metrics
+    totals = {key: CountedTotals(rules) for key in keys}
+    accounts, periods = sorted({account for account, _ in keys}), sorted({period for _, period in keys})
+    only = accounts[0] if len(accounts) == 1 else None
+    loads = metrics.parts(slot, subtract=False)
+    for part_slot, part in [(slot, None), *loads, *metrics.parts(slot, subtract=True)]:
+        pieces, numbers = (periods, range(len(periods))) if part is None else clipped(periods, part.spans)
+        if pieces:
+            scan = await reader.run(
+                partial(reader.raw.totals, part_slot, only, pieces, standing.skipped, reader.end)
+            )
+            rows = rows_of(scan.rows, accounts, only)
+
+            def take(
+                rows: Iterable[list[int]] = rows,
+                numbers: Iterable[int] = numbers,
+                subtracts: bool = bool(part and part.subtracts),
+            ) -> None:
+                bounds = [periods[number] for number in numbers]
+                for row in rows:
+                    total = totals.get((row[ScanRow.ACCOUNT], bounds[row[ScanRow.BUCKET]]))
+                    if total is not None:
+                        total.take(row_stats(metrics.aggregation(slot), row), subtracts=subtracts)
+
+            await reader.offload(take)
+    await reader.offload(_add_values, metrics, slot, standing, totals)
+    return totals
+
+
+def rows_of(rows: Ints, accounts: list[int], only: int | None) -> list[list[int]]:
+    """Return the rows of a scan that are of some accounts, with their numbers; `only` is the account of a scan over one."""
+    if only is None:
+        rows = rows[np.isin(rows[:, ScanRow.ACCOUNT].view(np.uint64), np.array(accounts, np.uint64))]
+    found: list[list[int]] = rows.tolist()
+    for row in found:
+        row[ScanRow.ACCOUNT] = row[ScanRow.ACCOUNT] & limits.ACCOUNT_ID_MAX if only is None else only
+    return found
+
+
+def _add_values(metrics: Concerned, slot: int, standing: Standing, totals: Totals) -> None:
+    """Add the events that count in place of stored ones."""
+    periods = _Periods(metrics, slot)
+    for offset, own, account, time_ns, order_ns, value in standing.values:
+        if metrics.owner_at(own, time_ns) == slot and (
+            total := totals.get((account & limits.ACCOUNT_ID_MAX, periods.of(time_ns)))
+        ):
+            total.take(
+                Stats(1, int128.to_bytes(value), value, value, value, order_ns, offset), subtracts=False
+            )
+
+
+def _differences(
+    metrics: Concerned, slot: int, before: Totals, after: Totals
+) -> list[tuple[int, TotalChange]]:
+    record, found = metrics.schemas.record(slot), []
+
+    def total_of(stats: Stats) -> bytes | None:
+        total = record.schema.aggregation.total(
+            stats.count, int128.from_bytes(stats.sum), stats.max, stats.last_value, stats.unique
+        )
+        return None if total is None else int128.to_bytes(total)
+
+    for (account, period), totals in before.items():
+        old, new = totals.stats(), after[account, period].stats()
+        is_sealed = metrics.is_sealed(slot, period[0])
+        if total_of(old) != total_of(new) or (old.count != new.count and not is_sealed):
+            change = TotalChange(
+                account,
+                record.schema.code,
+                *period,
+                total_of(old),
+                total_of(new),
+                new.count - old.count,
+                is_sealed,
+            )
+            found.append((record.uid, change))
+    return found

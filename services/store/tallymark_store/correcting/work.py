@@ -1,0 +1,468 @@
+"""A correction's way through the leader of a partition. Read `Work` from top to bottom.
+
+Appends go on meanwhile. The work begins again where they disturb it: where a chosen event is voided, a metric changes, or a period
+is sealed. Work that was cut off goes on with the accounts that have no step yet.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import msgspec
+import numpy as np
+
+from tallymark_protocol import limits
+from tallymark_protocol.chunk import encode_events
+from tallymark_protocol.correction_terms import check_same, reverted_error
+from tallymark_protocol.errors import (
+    ErrorCode,
+    InvalidRequestError,
+    Reason,
+    UnavailableError,
+)
+from tallymark_protocol.features import FeatureRecord
+from tallymark_protocol.messages import (
+    CorrectionApply,
+    CorrectionEffect,
+    CorrectionPreview,
+    CorrectionRevert,
+    EventRecord,
+    TotalChange,
+)
+from tallymark_protocol.payload import payload_of_chunk
+from tallymark_protocol.voids import id_of_amended
+from tallymark_store.correcting.choosing import Chooser, id_text
+from tallymark_store.correcting.metrics import Concerned, Held
+from tallymark_store.correcting.plans import Change, Plan, Planner, amended, check_amended, left_of, uses_of
+from tallymark_store.correcting.reading import Reader, StoreReads, account_of, times_of
+from tallymark_store.correcting.recounts import Recount, recounts_of, tables_of
+from tallymark_store.correcting.totals import changes_of
+from tallymark_store.engine.own_appends import append_own
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
+from tallymark_store.fold.correction_steps import Ints, Step, packed
+from tallymark_store.fold.corrections import Correction, merged, without
+from tallymark_store.partition.named_records import named
+from tallymark_store.queries.raw_reads import Window
+from tallymark_store.queries.scan.erased_events import check_not_erased
+from tallymark_store.queries.stepped_reads import SteppedRead
+
+_ATTEMPTS_MAX: Final = 8
+_STEP_ACCOUNTS: Final = 200  # the fold and the ledger take a step in one turn of the loop
+_STEP_EVENTS: Final = 100_000  # a step takes no further account beyond them
+_CHANGES_SHOWN: Final = 1_000
+_EXAMPLES: Final = 5
+
+
+class _DisturbedError(Exception):
+    """The log has changed under the work."""
+
+
+class Tools(NamedTuple):
+    """The parts of a store that the work needs."""
+
+    store: Store
+    reads: StoreReads
+    offload: Offload
+    rng: random.Random
+
+
+class Work:
+    """Carries out one call. No other work on the partition's corrections runs meanwhile."""
+
+    def __init__(self, tools: Tools, call: CorrectionPreview, second_metrics: Sequence[str]) -> None:
+        self._tools = tools
+        self._store = tools.store
+        self._call = call
+        self._terms = call.terms
+        self._codes = [call.terms.metric_code, *second_metrics]
+        self._partition = tools.store.appends.leading(call.partition)
+        self._generation = tools.store.generation(call.partition)
+
+    async def run(self) -> CorrectionEffect:
+        """Do the work, and return its effect.
+
+        Raises:
+            InvalidRequestError: the events can't be corrected so, or raw events are gone.
+            AlreadyExistsError: another correction has the name.
+            UnavailableError: the leadership has ended, or the work was disturbed again and again; call again.
+        """
+        for _ in range(_ATTEMPTS_MAX):
+            try:
+                return await self._attempt()
+            except _DisturbedError:
+                continue
+        raise UnavailableError("the events are being corrected by others at the same time: call again")
+
+    async def _attempt(self) -> CorrectionEffect:
+        reader = await self._begin()
+        if reader is None:
+            return CorrectionEffect()
+        check_not_erased(reader.erased, self._terms.choice.account_id)
+        corrections, uid = self._partition.fold.corrections, self._uid(reader)
+        for unfinished in [one for one in corrections if one.uid == uid and len(one.due)]:
+            await self._store_due(reader, unfinished)
+            raise _DisturbedError
+        known = corrections.by_name.get((uid, self._terms.name))
+        if known is not None and type(self._call) is not CorrectionPreview:
+            check_same(known.terms, self._terms)
+        if isinstance(self._call, CorrectionRevert):
+            return await self._revert(reader, known)
+        if isinstance(self._call, CorrectionApply) and known is not None:
+            if known.reverted_ns:
+                raise reverted_error(self._terms.name)
+            if known.is_finished:
+                return CorrectionEffect(events=sum(known.accounts.values()), is_new=False)
+            self._terms = known.terms
+        return await self._apply(reader, known if isinstance(self._call, CorrectionApply) else None)
+
+    async def _begin(self) -> Reader | None:
+        """Have the fold reach the log's end, and return a reader of that state; None where the partition has no event of the metric."""
+        store, partition = self._store, self._partition
+        await store.catalog.catch_up()
+        self._check_leading()
+        store.raise_rules(partition)
+        if partition.schemas_stale:
+            store.control_records.refresh_schemas(partition)
+        sealing_ns = store.control_records.sealing_ns(partition)
+        await self._wait_folded()
+        schemas, records = partition.fold.schemas, map(store.catalog.get, self._codes)
+        slots = [-1 if record is None else schemas.slot_of_uid(record.uid) for record in records]
+        if slots[0] < 0:
+            return None
+        uid = schemas.record(slots[0]).uid
+        uids = {other for one in partition.fold.corrections if one.uid == uid for other in one.uids}
+        metrics = Concerned(schemas, [slot for slot in slots if slot >= 0], sorted(uids), sealing_ns)
+        return Reader(self._tools.reads, partition, metrics, partition.applied, self._tools.offload)
+
+    def _check_leading(self) -> None:
+        number = self._call.partition
+        if (
+            self._store.appends.leading(number) is not self._partition
+            or self._store.generation(number) != self._generation
+        ):
+            raise UnavailableError(
+                f"the leadership of partition {number} has changed", code=ErrorCode.NOT_LEADER
+            )
+
+    async def _wait_folded(self) -> None:
+        await self._store.wait_committed(self._partition, self._partition.log_end, self._generation)
+        await self._store.wait_applied(self._partition)
+        self._check_leading()
+
+    @staticmethod
+    def _uid(reader: Reader) -> int:
+        return reader.metrics.schemas.record(reader.metrics.slots[0]).uid
+
+    async def _planner(self, reader: Reader) -> Planner:
+        fold = self._partition.fold
+        planner: Planner = await reader.offload(
+            Planner, self._terms, reader.metrics, fold.corrections.as_now(), fold.rules
+        )
+        return planner
+
+    # ------------------------------------------------------------ planned
+
+    async def _apply(self, reader: Reader, known: Correction | None) -> CorrectionEffect:
+        """Plan the correction for the accounts that have no step yet; write the steps, unless this is a preview."""
+        terms, choice, metrics = self._terms, self._terms.choice, reader.metrics
+        is_preview = not isinstance(self._call, CorrectionApply)
+        until = reader.end if is_preview else min(terms.until.get(self._call.partition, 0), reader.end)
+        offsets = (0, until) if choice.offset < 0 else (choice.offset, min(choice.offset + 1, until))
+        window = Window(choice.account_id, (choice.start_ns, choice.end_ns), offsets)
+        voided = await reader.voided(window)
+        planner = await self._planner(reader)
+        out = await reader.offload(planner.standing.out)
+        chooser = Chooser(choice, metrics, voided, out)
+        for slot in (
+            metrics.slots[0],
+            *(slot for slot, _ in metrics.parts(metrics.slots[0], subtract=False)),
+        ):
+            if choice.repeats or choice.load in {None, metrics.load(slot)}:
+                await reader.each_page(slot, window, partial(chooser.take, slot))
+        chosen = [
+            held for held in chooser.chosen if known is None or held.event.account_id not in known.accounts
+        ]
+        if terms.amendment is not None:
+            chosen = [held for held in chosen if held.event.offset not in out]  # nothing takes their place
+            await reader.offload(check_amended, terms, chosen)
+        copies = await reader.copies(chosen)
+        plan = await reader.offload(planner.applied, chosen, copies, voided)
+        self._check_room(plan, len(out))
+        changes = await changes_of(reader, plan)
+        if not is_preview:
+            await self._write(reader, plan, changes)
+        examples = chosen[:: max(len(chosen) // _EXAMPLES, 1)][:_EXAMPLES]
+        firsts = [chooser.firsts[chooser.content(held.event)] for held in examples if choice.repeats]
+        lacking = {
+            slot
+            for found in copies.values()
+            for slot in metrics.slots[1:]
+            if slot not in {one.slot for one in found}
+        }
+        return msgspec.structs.replace(
+            self._effect(plan, changes),
+            until=until,
+            out_already=sum(held.event.offset in out for held in chosen),
+            examples=self._shown(metrics, examples),
+            firsts=self._shown(metrics, firsts),
+            uncorrected=_with_loads(metrics, sorted(lacking)),
+        )
+
+    async def _revert(self, reader: Reader, known: Correction | None) -> CorrectionEffect:
+        """Plan the end of the correction for the accounts that still have it, and write the steps."""
+        if known is not None and known.reverted_ns and known.is_finished:
+            return CorrectionEffect(events=sum(known.accounts.values()), is_new=False)
+        # A correction that has yet to arrive here is noted as reverted, so that it never comes into force.
+        known = known or Correction(self._uid(reader), self._terms, 0)
+        self._terms = known.terms
+        window = Window(known.terms.choice.account_id, known.times or (0, 0), (0, reader.end))
+        slots = [reader.metrics.schemas.slot_of_uid(uid) for uid in known.uids]
+        events = await reader.at(slots, window, await reader.offload(left_of, known))
+        voided = await reader.voided(window)
+        plan = await reader.offload((await self._planner(reader)).reverted, known, events, voided)
+        changes = await changes_of(reader, plan)
+        await self._write(reader, plan, changes)
+        backfilled = reader.metrics.slots[1:] if events else ()
+        return msgspec.structs.replace(
+            self._effect(plan, changes), uncorrected=_with_loads(reader.metrics, backfilled)
+        )
+
+    def _check_room(self, plan: Plan, covered: int) -> None:
+        covered += sum(len(change.events) for change in plan.changes.values())
+        if (
+            covered > limits.CORRECTED_EVENTS_MAX
+            or len(self._partition.fold.corrections.by_name) >= limits.CORRECTIONS_MAX
+        ):
+            raise InvalidRequestError(
+                f"a partition has room for {limits.CORRECTIONS_MAX:,} corrections that cover {limits.CORRECTED_EVENTS_MAX:,} events",
+                code=ErrorCode.TOO_LARGE,
+            )
+
+    def _effect(self, plan: Plan, changes: list[tuple[int, TotalChange]]) -> CorrectionEffect:
+        return CorrectionEffect(
+            events=sum(change.chosen for change in plan.changes.values()),
+            changes=named(self._partition.judged.names, [change for _, change in changes[:_CHANGES_SHOWN]]),
+            change_count=len(changes),
+        )
+
+    def _shown(self, metrics: Concerned, events: list[Held]) -> list[EventRecord]:
+        listed = [
+            msgspec.structs.replace(event, metric_code=self._codes[0], load=metrics.load(slot))
+            for slot, event in events
+        ]
+        return named(self._partition.judged.names, listed)
+
+    # ------------------------------------------------------------ counted again, and written
+
+    async def _write(self, reader: Reader, plan: Plan, changes: list[tuple[int, TotalChange]]) -> None:
+        """Write a step for some accounts at a time, and wait until all steps are committed."""
+        partition = self._partition
+        taken = [held for change in plan.changes.values() for held in change.taken_out]
+        back = [held for change in plan.changes.values() for held in change.put_back]
+        skipped = without(merged(partition.fold.corrections.out, _offsets(taken)), _offsets(back))
+        recounts = await recounts_of(reader, taken + back, skipped)
+        counted, batches = reader.end, list(_batches(plan.changes))
+        for accounts in batches:
+            own = [plan.changes[account] for account in accounts]
+            step = await reader.offload(
+                self._step, reader, plan, accounts, changes, list(partition.judged.ledger.feature_log)
+            )
+            events = [held for change in own for held in change.events]
+            counted = await self._reach_log_end(reader, recounts, events, counted)
+            cells, members = tables_of(recounts, accounts, partition.log_end)
+            refunded = [
+                (*key, amount)
+                for key, amount in partition.fold.corrections.refunded.items()
+                if key[0] in step.accounts
+            ]
+            step = msgspec.structs.replace(
+                step,
+                cells=packed(cells),
+                members=packed(members),
+                refunded=refunded,
+                is_last=accounts is batches[-1],
+            )
+            self._store.control_records.append_correction(partition, step)
+            if refunds := partition.judged.refunds:
+                self._store.control_records.append_correction(partition, _following(step, refunds=refunds))
+            if partition.judged.ledger.features:
+                self._store.bookkeeper.post(partition)
+            due = {offset for change in own for offset in change.due}
+            await self._replace(reader, step, [held for held in events if held.event.offset in due])
+            await self._wait_folded()
+
+    def _step(
+        self,
+        reader: Reader,
+        plan: Plan,
+        accounts: list[int],
+        changes: list[tuple[int, TotalChange]],
+        features: list[tuple[int, FeatureRecord]],
+    ) -> Step:
+        """Return the step of some accounts, without the recount."""
+        own, metrics = [plan.changes[account] for account in accounts], reader.metrics
+        events = [held for change in own for held in change.events]
+        taken, back = (
+            [held for one in own for held in one.taken_out],
+            [held for one in own for held in one.put_back],
+        )
+        times = [*times_of(events), *(plan.times or ())] if events else []
+        chosen = {account: change.chosen for account, change in zip(accounts, own, strict=True)}
+        return Step(
+            self._uid(reader),
+            self._terms,
+            is_revert=isinstance(self._call, CorrectionRevert),
+            uids=sorted(
+                {*plan.uids, *(metrics.schemas.record(slot).uid for slot in {held.slot for held in events})}
+            ),
+            times=(min(times), max(times)) if times else None,
+            accounts=chosen,
+            covered=packed([offset for one in own for offset in one.covered]),
+            values=packed([row for one in own for row in one.values]),
+            due=packed([offset for one in own for offset in one.due]),
+            kept_out=packed([offset for one in own for offset in one.kept_out]),
+            taken_out=packed(np.sort(_offsets(taken))),
+            put_back=packed(_offsets(back)),
+            adjustments=[
+                (uid, change) for uid, change in changes if change.is_sealed and change.account_id in chosen
+            ],
+            given_back=packed(uses_of(taken, metrics, features)),
+            used_again=packed(uses_of(back, metrics, features)),
+        )
+
+    async def _reach_log_end(
+        self, reader: Reader, recounts: list[Recount], events: list[Held], counted: int
+    ) -> int:
+        """Have the recounts go on from the offset `counted` to the log's end, and return that. The caller writes in the same turn."""
+        partition, scans = self._partition, [scan for recount in recounts for scan in recount.scans]
+        window, offsets = (
+            Window(account_of(events), times_of(events), (0, 0)),
+            {held.event.offset for held in events},
+        )
+        # The first round reads in steps what has come during the long scans; the second one reads the little rest at once.
+        for is_last in (False, True):
+            self._check_leading()
+            end = partition.log_end
+            is_current = reader.metrics.is_current(
+                partition.judged.schemas, self._store.control_records.sealing_ns(partition)
+            )
+            is_current &= partition.judged.erased.end == reader.erased.end
+            if not is_current or partition.index.log_start > (reader.end if is_last else counted):
+                raise _DisturbedError
+            for scan in scans:
+                scan.extend(end)
+            read, counted = SteppedRead(scans, lambda: None), end
+            if is_last:
+                read.run()
+            else:
+                await reader.run(lambda read=read: read)  # type: ignore[misc]
+        if not offsets.isdisjoint(reader.voided_between(window._replace(offsets=(reader.end, counted)))):
+            raise _DisturbedError
+        return counted
+
+    # ------------------------------------------------------------ amended
+
+    async def _store_due(self, reader: Reader, correction: Correction) -> None:
+        """Store the events that a correction was about to store when its work was cut off."""
+        window = Window(correction.terms.choice.account_id, correction.times or (0, 0), (0, reader.end))
+        slots = [reader.metrics.schemas.slot_of_uid(uid) for uid in correction.uids]
+        events = await reader.at(slots, window, set(correction.due.tolist()))
+        step = Step(correction.uid, correction.terms, is_last=correction.is_finished)
+        if erased := set(correction.due.tolist()) - {held.event.offset for held in events}:
+            self._check_leading()
+            refused = packed([(offset, -1) for offset in sorted(erased)])
+            self._store.control_records.append_correction(self._partition, _following(step, replaced=refused))
+        await self._replace(reader, step, events)
+
+    async def _replace(self, reader: Reader, step: Step, events: list[Held]) -> None:
+        """Store events in place of those that a step has covered, and write where they lie. Their ids let them be stored once.
+
+        Raises:
+            InvalidRequestError: the leader has refused some of them.
+        """
+        if not events:
+            return
+        store, number, name = self._store, self._call.partition, step.terms.name
+        new = [amended(step.terms, held.event) for held in events]
+        producer, refusals = self._tools.rng.getrandbits(64), set()
+        for chunk in encode_events(new, producer, 1, store.clock.now_ns()).chunks:
+            self._check_leading()
+            for outcome in (await append_own(store, number, payload_of_chunk(chunk.data))).chunks or ():
+                if outcome.error is not None:
+                    raise UnavailableError(outcome.error.message)
+                refusals |= {Reason(reason) for _, reason, _ in outcome.exceptions}
+        await self._wait_folded()
+        later = Reader(
+            self._tools.reads, self._partition, reader.metrics, self._partition.applied, reader.offload
+        )
+        times = [event.timestamp for event in new if isinstance(event.timestamp, int)]
+        window = Window(account_of(events), (min(times), max(times) + 1), (events[0].event.offset, later.end))
+        parents = {id_of_amended(number, held.event.offset, name): held.event.offset for held in events}
+        stored = [
+            Held(slot, event)
+            for slot in sorted({held.slot for held in events})
+            for event in await later.events(
+                slot,
+                window._replace(offsets=(min(parents.values()), later.end)),
+                lambda event: id_text(event) in parents,
+            )
+        ]
+        pairs = _pairs(parents, stored, await later.copies(events), await later.copies(stored))
+        uids = [later.metrics.schemas.record(slot).uid for slot in later.metrics.slots]
+        self._check_leading()
+        if self._partition.judged.erased.end != reader.erased.end:
+            raise _DisturbedError  # the record would bring the texts of the terms back
+        store.control_records.append_correction(
+            self._partition, _following(step, replaced=packed(pairs), times=window.times, uids=uids)
+        )
+        if len(stored) < len(events):
+            await self._wait_folded()
+            why = ", ".join(
+                sorted(reason.name.lower().replace("_", " ") for reason in refusals if reason.rejected)
+            )
+            raise InvalidRequestError(
+                f"{len(events) - len(stored):,} amended events were refused ({why}): revert the correction {name!r}"
+            )
+
+
+def _with_loads(metrics: Concerned, slots: Sequence[int]) -> list[str]:
+    """Return the codes of the second metrics that have earlier events in a load, which no correction reaches."""
+    return [metrics.schemas.record(slot).schema.code for slot in slots if metrics.parts(slot, subtract=False)]
+
+
+def _following(step: Step, **fields: Any) -> Step:
+    """Return a step that adds something to the step before."""
+    return Step(step.uid, step.terms, step.is_revert, step.is_last, **fields)
+
+
+def _pairs(
+    parents: dict[str, int], stored: list[Held], old: dict[int, list[Held]], new: dict[int, list[Held]]
+) -> list[tuple[int, int]]:
+    """Return `Step.replaced`. `parents` has the covered offsets by the new ids; `old` and `new` have the copies in second metrics."""
+    own = {parents[id_text(held.event)]: held.event.offset for held in stored}
+    pairs = [(parent, own.get(parent, -1)) for parent in parents.values()]
+    for parent, offset in own.items():
+        copied = {slot: copy.offset for slot, copy in old.get(parent, ())}
+        pairs += [(copied.get(slot, parent), copy.offset) for slot, copy in new.get(offset, ())]
+    return pairs
+
+
+def _offsets(events: list[Held]) -> Ints:
+    return np.array([held.event.offset for held in events], np.int64)
+
+
+def _batches(changes: dict[int, Change]) -> Iterator[list[int]]:
+    """Yield the accounts of each step. There is one step at least."""
+    accounts: list[int] = []
+    events = 0
+    for account in sorted(changes):
+        if len(accounts) == _STEP_ACCOUNTS or events >= _STEP_EVENTS:
+            yield accounts
+            accounts, events = [], 0
+        accounts.append(account)
+        events += len(changes[account].events)
+    yield accounts

@@ -1,0 +1,115 @@
+"""The content of CORRECTION records: the steps of a correction, and the settlement of adjustments.
+
+A step has all that a correction changes for some accounts, so a correction is in force for each account at once. Tables are
+int64 numbers, little-endian, row by row, and compressed by zlib.
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import Final
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_protocol.messages import CorrectionTerms, Settlement, TotalChange
+
+Ints = npt.NDArray[np.int64]
+# By account, uid of a feature and start of a month: an amount of the feature.
+Charges = list[tuple[int, int, int, int]]
+
+_TABLE_BYTES_MAX: Final = 512 * 1024 * 1024
+
+
+class Use:
+    """The columns of a table of events that have used a feature."""
+
+    ACCOUNT, FEATURE, HAS_BOOKS, OFFSET, STORED, TIME, COST = range(7)
+    WORDS = 7
+
+
+class SealedValue:
+    """The columns of a table of the values that a correction gives events of sealed periods."""
+
+    OFFSET, SLOT, ACCOUNT, TIME, ORDER_TIME, VALUE = range(6)
+    WORDS = 6
+
+
+class Step(msgspec.Struct, frozen=True, tag="step", forbid_unknown_fields=True, omit_defaults=True):
+    """A correction comes into force for some accounts, or ends for them."""
+
+    uid: int  # of the metric
+    terms: CorrectionTerms
+    is_revert: bool = False
+    is_last: bool = False  # no account is left
+    # Where the events lie that the correction covers, or has stored: the uids of their metrics, and the range of their times.
+    uids: list[int] = []
+    times: tuple[int, int] | None = None
+    accounts: dict[int, int] = {}  # that the step concerns, each with the number of its chosen events
+    # The correction gets these tables. A revert has the rows that the correction loses.
+    covered: bytes = b""  # offsets
+    values: bytes = b""  # `SealedValue`
+    due: bytes = b""  # offsets of covered events in whose place others have yet to be stored
+    replaced: bytes = (
+        b""  # the offset of a covered event, and that of the event in its place; -1: it was refused
+    )
+    kept_out: bytes = b""  # offsets of events that never count again
+    # What becomes of the totals.
+    taken_out: bytes = b""  # offsets
+    put_back: bytes = b""  # offsets
+    cells: bytes = b""  # `layouts.Cell`
+    members: bytes = b""  # `layouts.CountedMember`
+    adjustments: list[tuple[int, TotalChange]] = []  # each with the uid of its metric
+    # What becomes of grants: see `partition.ledger.corrected_uses`.
+    given_back: bytes = b""  # `Use`
+    used_again: bytes = b""  # `Use`
+    refunded: Charges = []  # the accounts' entries of `Corrections.refunded`
+    refunds: Charges = []  # the changes of these entries that the ledger has made for the step before
+
+
+class Settle(msgspec.Struct, frozen=True, tag="settle", forbid_unknown_fields=True):
+    """Adjustments are settled."""
+
+    ids: list[str]
+    settlement: Settlement
+
+
+CorrectionChange = Step | Settle
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(CorrectionChange).decode
+
+
+def encode_correction(change: CorrectionChange) -> bytes:
+    """Return the payload of a CORRECTION record."""
+    return _encode(change)
+
+
+def decode_correction(payload: bytes) -> CorrectionChange:
+    """Return the change in a CORRECTION record.
+
+    Raises:
+        RemoteProtocolError: a later release has written the record, or its bytes are damaged.
+    """
+    try:
+        change: CorrectionChange = _decode(payload)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise RemoteProtocolError(f"this software can't read a record of a correction: {error}") from error
+    return change
+
+
+def packed(numbers: npt.ArrayLike) -> bytes:
+    """Return a table as a record has it."""
+    data = np.asarray(numbers, "<i8").tobytes()
+    return data and zlib.compress(data, 1)
+
+
+def unpacked(data: bytes, width: int = 0) -> Ints:
+    """Return a table of a record with rows of some width; without one, a plain list of numbers. Raises RemoteProtocolError."""
+    try:
+        numbers = np.frombuffer(zlib.decompressobj().decompress(data, _TABLE_BYTES_MAX), "<i8")
+        return numbers.reshape(-1, width) if width else numbers
+    except (zlib.error, ValueError) as error:
+        raise RemoteProtocolError(f"a table of a correction is malformed: {error}") from error

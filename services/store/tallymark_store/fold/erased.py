@@ -1,0 +1,82 @@
+"""The erased accounts of a partition, as of an offset of its log (ADR 29).
+
+A NAMES record erases an account. The account's events below that record keep their time, value and declared dimension values, so
+every total stays. Their ids, other properties and texts go. A partition keeps this set twice, like its rules: at the judge's offset,
+and at the fold's.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+
+Words = npt.NDArray[np.uint64]
+Ints = npt.NDArray[np.int64]
+
+ERASED_TEXT: Final = "tallymark.erased"  # stands in place of a value that was erased
+_HASHED: Final = f"{ERASED_TEXT}#"
+
+
+def erased_string(value: str) -> str:
+    """Return the hash that stands in place of a counted string. The hash of such a hash is that hash."""
+    if value.startswith(_HASHED):
+        return value
+    return _HASHED + hashlib.blake2b(value.encode(), digest_size=16).hexdigest()
+
+
+class Erased:
+    """Accounts, each with the offset of the record that erased it. Nobody changes the set, so any thread may read it.
+
+    Attributes:
+        accounts: ascending.
+        offsets: by account.
+        end: the offset behind the last of the records; 0 where no account is erased.
+    """
+
+    __slots__ = ("accounts", "end", "offsets")
+
+    def __init__(self, accounts: Words, offsets: Ints) -> None:
+        self.accounts = accounts
+        self.offsets = offsets
+        self.end = int(offsets.max(initial=-1)) + 1
+
+    def offset_of(self, account: int) -> int:
+        """Return the offset of the record that erased an account; -1 for any other account."""
+        return int(self.offsets_of(np.array([account], np.uint64))[0]) if self.end else -1
+
+    def offsets_of(self, accounts: Words) -> Ints:
+        """Return `offset_of` for many accounts."""
+        if not self.end:
+            return np.full(len(accounts), -1, np.int64)
+        places = np.minimum(self.accounts.searchsorted(accounts), len(self.accounts) - 1)
+        return np.where(self.accounts[places] == accounts, self.offsets[places], -1)
+
+    def covers(self, accounts: Words, offsets: Ints) -> npt.NDArray[np.bool_]:
+        """Return which events are erased, given their accounts and offsets."""
+        return offsets < self.offsets_of(accounts)
+
+    def plus(self, accounts: Iterable[int], offset: int) -> Erased:
+        """Return the set behind a record that erases accounts. An account keeps the offset of its first erasure."""
+        new = np.setdiff1d(np.array(list(accounts), np.uint64), self.accounts)
+        places = self.accounts.searchsorted(new)
+        return Erased(np.insert(self.accounts, places, new), np.insert(self.offsets, places, offset))
+
+    def table(self) -> Ints:
+        """Return the set for a checkpoint: a row of account and offset for each account."""
+        return np.column_stack((self.accounts.view(np.int64), self.offsets))
+
+    @classmethod
+    def of_table(cls, table: Any) -> Erased:
+        """Return the set that `table` has made. Raises ValueError for other arrays."""
+        rows = np.asarray(table, np.int64).reshape(-1, 2)
+        accounts, offsets = rows[:, 0].copy().view(np.uint64), rows[:, 1].copy()
+        if (accounts[:-1] >= accounts[1:]).any() or (offsets < 0).any():
+            raise ValueError("the erased accounts are out of order")
+        return cls(accounts, offsets)
+
+
+NOBODY: Final = Erased(np.zeros(0, np.uint64), np.zeros(0, np.int64))

@@ -1,0 +1,107 @@
+"""Erasing accounts in a fold: the values of free dimensions that only erased accounts have used get another text.
+
+A free dimension declares no values, so the fold keeps every text that events bring. Cells refer to these texts by number: they stay as
+they are, in memory and in files. A text that another account has used under the same key stays, because it is that account's data.
+
+A metric and its parts number their values apart. So a text is kept or replaced under all metrics at once, and gets the same
+replacement everywhere: a voided event is still subtracted from its group.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.layouts import Cell, Counters, Dimension, DimensionCounters, DimensionValue
+from tallymark_store.fold import cells
+from tallymark_store.fold.day_cells import everywhere
+from tallymark_store.fold.dimensions import C_CODES, VALUES, Dimensions
+from tallymark_store.fold.erased import ERASED_TEXT, Erased
+from tallymark_store.fold.fold import Fold
+from tallymark_store.fold.state import HELD
+
+_REPLACED: Final = -1  # as the first offset of a value: its text is a replacement
+_CELLS_MAX: Final = 1 << 20  # that are looked at in one step
+
+
+def erase(fold: Fold, accounts: Collection[int], offset: int) -> None:
+    """Apply the record at `offset`, which erases accounts.
+
+    Raises:
+        DamagedError: a file of cells is damaged; the fold is unchanged.
+    """
+    assert not fold.state.held, HELD
+    erased = fold.erased.plus(accounts, offset)
+    replacements = _replacements(fold, erased)
+    if replacements:
+        fold.dimensions = _with_texts(fold.dimensions, replacements)
+    fold.erased = erased
+    fold.corrections.erase(set(accounts))
+
+
+def _replacements(fold: Fold, erased: Erased) -> dict[int, bytes]:
+    """Return the new texts of values, by their numbers."""
+    dimensions = fold.dimensions
+    arrays = dimensions.arrays
+    values = arrays.values[: int(dimensions.counters[DimensionCounters.VALUES])]
+    is_free = arrays.dimensions[values[:, DimensionValue.OWNER], Dimension.ANY] != 0
+    is_free &= values[:, DimensionValue.SINCE] != _REPLACED
+    if not is_free.any():
+        return {}
+    is_used = _used_by_others(fold, erased, len(values))
+    owners: defaultdict[bytes, list[int]] = defaultdict(list)  # the free dimensions, by their keys
+    keys = [arrays.pool[start:end].tobytes() for start, end, _ in arrays.dimensions.tolist()]
+    for owner in np.flatnonzero(arrays.dimensions[:, Dimension.ANY]).tolist():
+        owners[keys[owner]].append(owner)
+
+    def numbers_of(text: bytes, owner: int) -> list[int]:
+        found = (dimensions.number_of(text, other) for other in owners[keys[owner]])
+        return [number for number in found if number >= 0]
+
+    replacements: dict[int, bytes] = {}
+    for number in np.flatnonzero(is_free & ~is_used).tolist():
+        owner, start, end, _ = values[number].tolist()
+        equal = [] if number in replacements else numbers_of(arrays.pool[start:end].tobytes(), owner)
+        if equal and not is_used[equal].any():
+            text = f"{ERASED_TEXT}.{fold.partition}.{number}".encode()
+            while numbers_of(text, owner):  # an event has brought this very text
+                text += b"+"
+            replacements |= dict.fromkeys(equal, text)
+    return replacements
+
+
+def _used_by_others(fold: Fold, erased: Erased, value_count: int) -> npt.NDArray[np.bool_]:
+    """Return for each value whether a cell of an account that isn't erased refers to it."""
+    combo_count = fold.dimensions.combo_count
+    has_combo = np.zeros(combo_count, np.bool_)
+    for state in everywhere(fold, -1, -(2**63), 2**63 - 1):
+        count = int(state.counters[Counters.CELLS])
+        for first in range(0, count, _CELLS_MAX):
+            rows = state.cells[first : min(first + _CELLS_MAX, count)]
+            combos = (rows[:, Cell.KEY] >> 32) & 0xFFFFFFFF
+            # A freed row has the combination of a period cell.
+            days = np.flatnonzero((combos != cells.PERIOD) & (combos != cells.NO_COMBO))
+            is_other = erased.offsets_of(rows[days, Cell.ACCOUNT].view(np.uint64)) < 0
+            has_combo[combos[days[is_other]]] = True
+    is_used = np.zeros(VALUES + value_count, np.bool_)
+    is_used[fold.dimensions.arrays.combos[:combo_count][has_combo, C_CODES:]] = True
+    return is_used[VALUES:]
+
+
+def _with_texts(dimensions: Dimensions, texts: dict[int, bytes]) -> Dimensions:
+    """Return dimensions in which some values have other texts. Reads that are under way keep the old object."""
+    parts = dimensions.snapshot()
+    values, pool = parts["dimension_values"], parts["dimension_pool"]
+    end = len(pool)
+    for number, text in texts.items():
+        row = values[number]
+        pool[row[DimensionValue.START] : row[DimensionValue.END]] = 0
+        row[DimensionValue.START], row[DimensionValue.END] = end, end + len(text)
+        row[DimensionValue.SINCE] = _REPLACED
+        end += len(text)
+    parts["dimension_pool"] = np.concatenate((pool, np.frombuffer(b"".join(texts.values()), np.uint8)))
+    return Dimensions.restore(parts, seed=dimensions.arrays.seed)

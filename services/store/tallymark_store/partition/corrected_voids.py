@@ -1,0 +1,36 @@
+"""Copies that would void an event which a correction has taken out already: the event would be subtracted twice.
+
+The caller has found the event before the correction came. It is refused as if another call had voided the event, and looks again.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from tallymark_protocol.errors import Reason
+from tallymark_protocol.payload import parse_properties
+from tallymark_protocol.single_events import metric_numbers, read_event
+from tallymark_protocol.voids import voided_place
+from tallymark_store.fold.corrections import are_among
+from tallymark_store.partition.prepared import Bytes, Ints
+
+if TYPE_CHECKING:
+    from tallymark_store.partition.partition import Partition
+
+
+def refuse_corrected(
+    partition: Partition, payload: Bytes, columns: Ints, slots: Ints, verdicts: Bytes
+) -> None:
+    """Write the verdicts of such copies among a payload's events."""
+    if not partition.has_corrections:
+        return
+    is_copy = np.isin(slots, list(partition.judged.schemas.voids_slots))[metric_numbers(payload, columns)]
+    rows = np.flatnonzero(is_copy & (verdicts == 0))
+    places = [
+        voided_place(parse_properties(read_event(payload, columns, row).properties)) for row in rows.tolist()
+    ]
+    offsets = np.array([-1 if place is None else min(place.offset, 2**63 - 1) for place in places], np.int64)
+    for out in (partition.fold.corrections.out, *partition.judged.taken_out.values()):
+        verdicts[rows[are_among(offsets, out)]] = Reason.REFUSED_TOGETHER

@@ -1,0 +1,93 @@
+"""Reads of one slot's raw events, whatever corrections, voids and loads say of them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from tallymark_store.fold import Fold
+from tallymark_store.fold.correction_steps import Ints
+from tallymark_store.queries.questions import Questions
+from tallymark_store.queries.scan.archived_rows import Archived
+from tallymark_store.queries.scan.event_pages import EventsScan
+from tallymark_store.queries.scan.raw_totals import ROWS_MAX, TotalsScan
+from tallymark_store.queries.scan.record_source import RecordSource
+from tallymark_store.queries.scan.scanned_metric import GroupKey
+from tallymark_store.queries.stepped_reads import SteppedRead
+
+_PAGE_EVENTS: Final = 100_000
+_PAGE_BYTES: Final = 64 * 1024 * 1024
+_UNIQUES_MAX: Final = 8 << 20
+
+
+class Window(NamedTuple):
+    """Some events of a metric."""
+
+    account: int | None  # None: of all accounts
+    times: tuple[int, int]  # half-open
+    offsets: tuple[int, int]  # half-open
+
+
+class RawReads:
+    """Prepares such reads. The arguments are those of `answers.Reads`, and its questions."""
+
+    def __init__(
+        self, questions: Questions, fold: Fold, source: RecordSource, archive: Callable[[], Archived | None]
+    ) -> None:
+        self._questions = questions
+        self._fold = fold
+        self._source = source
+        self._archive = archive
+
+    def events(self, slot: int, window: Window) -> SteppedRead[EventsScan]:
+        """Prepare the first page of a window's events."""
+        scan = EventsScan(
+            self._source,
+            account=window.account,
+            metric=self._questions.metric(slot),
+            start_ns=window.times[0],
+            end_ns=window.times[1],
+            from_offset=window.offsets[0],
+            applied=window.offsets[1],
+            limit=_PAGE_EVENTS,
+            bytes_max=_PAGE_BYTES,
+            archived=self._archive(),
+        )
+        return SteppedRead([scan], lambda: scan)
+
+    def totals(
+        self,
+        slot: int,
+        account: int | None,
+        buckets: Sequence[tuple[int, int]],
+        skipped: Ints,
+        end_offset: int,
+        groups: Sequence[GroupKey] = (),
+    ) -> SteppedRead[TotalsScan]:
+        """Prepare to add up the events below an offset, by account and bucket.
+
+        Args:
+            slot: of the metric.
+            account: None: all accounts.
+            buckets: sorted and disjoint ranges of time.
+            skipped: ascending offsets of events that don't count.
+            end_offset: exclusive.
+            groups: of all the metric's dimensions, or nothing. The scan's first groups are these, in this order.
+        """
+        metric = self._questions.metric(slot)
+        scan = TotalsScan(
+            self._source,
+            metric,
+            account=account,
+            intervals=[(start, end, number) for number, (start, end) in enumerate(buckets)],
+            applied=end_offset,
+            group_by=range(len(metric.dimensions)) if groups else (),
+            uniques_max=_UNIQUES_MAX,
+            rows_max=ROWS_MAX,
+            archived=self._archive(),
+            rules=self._fold.rules,
+            skipped=skipped,
+        )
+        if groups:
+            scan.tables.add_groups(groups)
+        return SteppedRead([scan], lambda: scan)

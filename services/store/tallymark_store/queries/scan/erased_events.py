@@ -1,0 +1,115 @@
+"""What reads do about the events of erased accounts: lists leave them out, and totals that need erased texts are refused.
+
+An erased event keeps its time, its value and the declared values of its dimensions, so most totals of raw events stay exact.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+import numpy as np
+
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
+from tallymark_protocol.messages import EventRecord, StoreEvents
+from tallymark_protocol.sent_usage import LEDGER_PREFIX
+from tallymark_store.fold.erased import Erased, erased_string
+from tallymark_store.queries.scan.archived_rows import Columns, IntArray
+
+_TAG_TEXT: Final = 1  # of a value that is a string
+
+
+def check_listable(erased: Erased, request: StoreEvents) -> None:
+    """Refuse to list the events of an erased account. Raises InvalidRequestError.
+
+    A sender's ledger is listed without its erased entries, so that one account doesn't stop the sender's rounds.
+    """
+    if not request.as_members and not (request.metric_code or "").startswith(LEDGER_PREFIX):
+        check_not_erased(erased, request.account_id)
+
+
+def check_not_erased(erased: Erased, account: int | None) -> None:
+    """Refuse a call about the events of an erased account. Raises InvalidRequestError."""
+    if account is not None and erased.offset_of(account) >= 0:
+        raise InvalidRequestError(
+            f"account {account} was erased: its events can't be listed or corrected, and its totals are kept",
+            code=ErrorCode.EVENTS_DROPPED,
+            details={"erased_account": account},
+        )
+
+
+def without_erased(erased: Erased, events: list[EventRecord]) -> list[EventRecord]:
+    """Return the events that aren't erased; the log has erased events until it is dropped."""
+    if not erased.end:
+        return events
+    accounts = np.array([event.account_id for event in events], np.uint64)
+    is_erased = erased.covers(accounts, np.array([event.offset for event in events], np.int64))
+    return [event for event, gone in zip(events, is_erased.tolist(), strict=True) if not gone]
+
+
+def as_members(events: list[EventRecord]) -> list[EventRecord]:
+    """Return operations on sets in the form in which erased and other accounts have the same members."""
+    return [
+        msgspec.structs.replace(
+            event,
+            event_id=None,
+            value=erased_string(event.value) if isinstance(event.value, str) else event.value,
+        )
+        for event in events
+    ]
+
+
+def check_log(erased: Erased, account: int | None, first_offset: int) -> None:
+    """Refuse a scan by a free dimension while its records of the log, from an offset on, may have erased events.
+
+    Raises:
+        UnavailableError: the log has values that the cells have lost, so the two parts of the answer wouldn't fit together.
+    """
+    if first_offset < (erased.end - 1 if account is None else erased.offset_of(account)):
+        raise UnavailableError(
+            "an account is being erased, and this query needs raw events by a dimension without declared values: try again "
+            "in a minute"
+        )
+
+
+def check_rows(
+    erased: Erased,
+    rows: Columns,
+    *,
+    uid: int,
+    account: int | None,
+    intervals: tuple[IntArray, IntArray],
+    needs_free_values: bool,
+) -> None:
+    """Refuse a scan that counts an archived event by something that was erased of the event.
+
+    Args:
+        erased: the erased accounts.
+        rows: of the archive.
+        uid: of the scan's metric.
+        account: of the scan; None: all accounts.
+        intervals: the starts and the ends of the scan's sorted intervals.
+        needs_free_values: whether the scan filters or groups by a dimension without declared values.
+
+    Raises:
+        InvalidRequestError: the scan needs such an event's free value, or its value is a string.
+    """
+    if not needs_free_values and not (rows.kind == _TAG_TEXT).any():
+        return
+    accounts, (starts, ends) = rows.account.view(np.uint64), intervals
+    place = ends.searchsorted(rows.time_ns, side="right")
+    is_needed = (place < len(ends)) & (starts.take(place, mode="clip") <= rows.time_ns)
+    is_needed &= erased.covers(accounts, rows.offset) & (rows.uid.view(np.uint64) == np.uint64(uid))
+    if account is not None:
+        is_needed &= accounts == np.uint64(account)
+    if not needs_free_values:
+        is_needed &= rows.kind == _TAG_TEXT
+    if is_needed.any():
+        first = int(np.broadcast_to(accounts, is_needed.shape)[is_needed][0])
+        what = "values of a dimension without declared values" if needs_free_values else "strings"
+        kept = "whole days in the metric's time zone" if needs_free_values else "whole billing periods"
+        raise InvalidRequestError(
+            f"this query needs {what} of raw events, and account {first} was erased: ask for {kept}, or for another account",
+            code=ErrorCode.EVENTS_DROPPED,
+            details={"erased_account": first},
+        )

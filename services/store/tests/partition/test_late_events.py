@@ -1,0 +1,67 @@
+"""A payload without the content of late events equals one whose late events never had any."""
+
+from __future__ import annotations
+
+import random
+
+import numpy as np
+import pytest
+
+from tallymark_protocol.identifiers import encode_event_id, encode_text
+from tallymark_protocol.payload import COLUMNS, OK, validate_payload
+from tallymark_protocol.single_events import read_event
+from tallymark_store.fold.erased import NOBODY
+from tallymark_store.partition.late_events import withheld
+
+from ..payload_builder import event
+from ..store_driver import payload_of
+
+ERASED = NOBODY.plus([2**63 + 5, 3], 10)
+
+
+def placed(events):
+    data, columns = (
+        np.frombuffer(payload_of(events, [(1, 0, 0, len(events), 0)]), np.uint8),
+        np.zeros(COLUMNS, np.int64),
+    )
+    assert validate_payload(data, 0, len(data), columns) == OK
+    return data, columns
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_only_late_events_lose_their_content(seed: int) -> None:
+    """Whichever columns the payload has, and also where a late event shares its properties with another one."""
+    rng = random.Random(seed)
+    has_ids, has_texts, has_sets = (rng.random() < 0.7 for _ in range(3))
+    sent, wanted = [], []
+    for number in range(rng.choice((1, 2, 20))):
+        account = rng.choice((1, 3, 2**63 + 5, 2**64 - 1))
+        is_late = account in {3, 2**63 + 5}
+        word = "private" if is_late else "public"
+        fields = {
+            "id": encode_event_id(f"{word}{number}") if has_ids and rng.random() < 0.8 else None,
+            "text": encode_text(word) if has_texts and rng.random() < 0.5 else None,
+            "properties": rng.choice(({}, {"shared": "1"}, {word: word})) if has_sets else {},
+        }
+        sent.append(event(account, value=0, **fields))
+        wanted.append(event(account, value=0) if is_late else sent[-1])
+    found = withheld(ERASED, *placed(sent))
+    is_late = [one["account"] in {3, 2**63 + 5} for one in sent]
+    if not any(is_late):
+        assert found is None
+        return
+    assert found.is_late.tolist() == is_late
+    assert b"private" not in found.payload.tobytes()
+    for number in range(len(sent)):
+        assert read_event(found.payload, found.columns, number) == read_event(*placed(wanted), number)
+
+
+def test_a_ledger_takes_entries_that_name_no_customer() -> None:
+    """A sender has to write down what it reports, or it would stop for all accounts."""
+    entries = [
+        event(3, "tallymark.sent.x", properties={"step": "planned", "end": "1"}),
+        event(3, "tallymark.sent.x", properties={"step": "planned", "customer": "cus_1"}),
+        event(3, "usage", properties={"step": "planned", "end": "1"}),
+    ]
+    assert withheld(ERASED, *placed(entries[:1])) is None
+    assert withheld(ERASED, *placed(entries)).is_late.tolist() == [False, True, True]
