@@ -7,6 +7,7 @@ answered, and copies become equal. At the end the ledger, the log and the totals
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import gc
 import random
@@ -496,6 +497,7 @@ def undisturbed() -> Iterator[None]:
     """
     was_enabled = gc.isenabled()
     hook = sys.unraisablehook
+    asyncio.set_event_loop(None)  # or a coroutine that is closed may create a real loop, which nobody closes
     gc.disable()
     gc.freeze()  # older objects are not this run's garbage, and take long to scan
     sys.unraisablehook = lambda _: None

@@ -8,7 +8,7 @@ which counts once, whoever repeats it:
 3. The amount of the grant becomes what stayed granted. Usage that a correction takes out then comes back to the grant, and pays for
    the amended event, or for the event that a revert puts back.
 
-Between the first two steps the credits are in neither account. What the first step has taken follows from the grant's events and its balance.
+Between the first two steps the credits are in neither account. The amount that the first step has taken follows from the grant's events and its balance.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
 
         Args:
             account_id: the account, by number or by name.
-            metric_code: the metric. One that is no count and no sum is counted again, by a correction that is named after the event's place.
+            metric_code: a metric that is no count and no sum is counted again, by a correction that is named after the event's place.
             id: the event's id; or
             place: its partition and offset, as in `StoredEvent`.
             reason: why, for those who read the account's history.

@@ -1,6 +1,6 @@
 """Getting erased accounts out of a store's files, and saying what is left of them.
 
-Behind its record, an erasure has changed the state in memory, and the log gets nothing of the account any more. What is left lies in
+Behind its record, an erasure has changed the state in memory, and the log gets nothing of the account any more. The remaining data lies in
 the log up to that record, in older checkpoints, and in the archive, whose files the archiver blanks. No record of the log is ever
 changed. Instead the log leaves its present segment, all partitions are archived and get checkpoints, and the old segments are dropped.
 

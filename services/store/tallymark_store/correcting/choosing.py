@@ -29,7 +29,7 @@ def check_count(events: int) -> None:
 
 
 class Chooser:
-    """Gathers the events that a choice covers. Those of one slot come in the order of their offsets.
+    """Gathers the events that a choice covers. The events of one slot come in the order of their offsets.
 
     Args:
         choice: without its range and account, which all events have.

@@ -1,6 +1,6 @@
 """What a step of a correction does to grants: events that it takes out give back, and events that it puts back use up again.
 
-Events give back by the rule of voids (`given_back`). Those of an account that no grant, window or month tells apart do so together.
+Events give back by the rule of voids (`given_back`). An account's events that no grant, window or month tells apart do so together.
 
 A grant remembers two windows. An event of an earlier one first gives back overage, then credits. `Step.refunded` says how much of both
 corrections have given back in a month, and an event that is put back is charged no more than that.
