@@ -15,6 +15,7 @@ from tallymark_store.partition.ledger import Ledger
 from tallymark_store.queries.scan.raw_totals import TotalsScan
 
 from .call_simulation import Options
+from .correction_simulation import DEATHS_IN_AMENDMENTS
 from .mutations import Mutation, Patch
 
 _QUIET = Options(faults=False, backup=False)
@@ -120,7 +121,7 @@ ALL = [
     Mutation(
         "lose_amended_events_at_a_failover",
         "amended events are stored after a failover",
-        Options(stores=3, kinds=("kill", "end_lease", "power")),
+        DEATHS_IN_AMENDMENTS,
         _lose_amended_events_at_a_failover,
     ),
     Mutation(

@@ -10,10 +10,12 @@ FIX-3  an account has used as much of a feature as its events that count
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest import mock
 
 import msgspec
 
@@ -36,6 +38,7 @@ from tallymark import (
 )
 from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.periods import DAY_NS, Period
+from tallymark_store.correcting.work import Work
 from tallymark_store.wal import WalConfig
 
 from .backups import Operator, restored_cluster
@@ -53,6 +56,7 @@ TODAY_NS = EPOCH_NS // DAY_NS * DAY_NS
 DAYS = [Period(TODAY_NS + day * DAY_NS, TODAY_NS + (day + 1) * DAY_NS) for day in (-2, -1, 0)]
 # Of the feature that "spent" draws on; that metric has events of today alone, and is never sealed.
 INCLUDED = 10**6
+DEATHS_IN_AMENDMENTS = Options(stores=3, kinds=("kill",))
 _LENGTH_NS = 4 * SECOND
 _STEPS, _CALLS, _ACCOUNTS = 5, 100, 3
 TIMEOUT_S = 30.0
@@ -84,6 +88,7 @@ class CorrectionSimulation(CallSimulation):
         self._voided: list[Event] = []  # that callers have tried to void
         self._sealed: dict[tuple[Any, str], Any] = {}  # the totals of the day that is sealed from the start
         self._busy = set(METRICS)
+        self._deaths_left = 2 if self.options.kinds == DEATHS_IN_AMENDMENTS.kinds else 0
         self._unlisted: set[int] = set()  # numbers of accounts that the checks of lists pass over
         self._attempts: list[Callable[[], bool]] = []  # each says whether it is over
         self._configure(self.cluster)
@@ -104,6 +109,27 @@ class CorrectionSimulation(CallSimulation):
             )
 
     def _run(self) -> None:
+        replace = Work._replace
+
+        async def replace_or_die(work: Work, reader: Any, step: Any, events: list[Any]) -> None:
+            """Have a leader die between a committed step and its amended events, a moment that drawn faults rarely meet."""
+            if events and self._deaths_left and self._busy:
+                self._deaths_left -= 1
+                await work._wait_folded()
+                self.world.after(0, self._kill, work._store)
+                await asyncio.sleep(0.01)
+            await replace(work, reader, step, events)
+
+        with mock.patch.object(Work, "_replace", replace_or_die):
+            self._correct_among_faults()
+
+    def _kill(self, store: object) -> None:
+        for process in self.processes.values():
+            if process.store is store:
+                process.crash("killed before amended events", is_power_lost=False)
+                self.faults._restart_later(process)
+
+    def _correct_among_faults(self) -> None:
         world, rng, cluster = self.world, self.rng, self.cluster
         cluster.start()
         self._go(cluster.is_serving, "started")
