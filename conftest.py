@@ -7,6 +7,8 @@ import hypothesis
 import pytest
 from _pytest.assertion import rewrite
 
+from tallymark_runtime import process
+
 # Tests that repeat themselves: with other random numbers, or with a crash at another step.
 REPEATED = frozenset({"seed", "step", "block"})
 QUICK = 1  # `make test` runs the first of these repeats only
@@ -48,12 +50,14 @@ def pytest_collection_modifyitems(items):
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_collection(session):
-    """Load the test modules without a search for garbage: modules stay."""
+    """Load the test modules without a search for garbage, and treat memory as a server does: most tests run one."""
+    process.tune_memory()
     gc.disable()
     try:
         rewrite_for_all(session.config)
         return (yield)
     finally:
+        gc.freeze()  # modules and tests stay
         gc.enable()
 
 
@@ -76,3 +80,8 @@ def rewrite_for_all(config):
         source_hash, code = rewrite._rewrite_test(module, config)
         cache.parent.mkdir(exist_ok=True)
         rewrite._write_pyc(state, code, source_hash, cache)
+
+
+def pytest_unconfigure():
+    """Let the modules go: DuckDB reports its objects as leaks if they outlive the interpreter."""
+    gc.unfreeze()

@@ -1,7 +1,7 @@
-"""Meter infrastructure: machine time by provider and region, with decimals, late reports and repeated ones.
+"""Meter infrastructure: machine hours by provider and region, with late reports and repeated ones.
 
-An agent reports every machine's running time once an hour. Reports come late and sometimes twice. The event id has
-the machine and the hour of a report, so a repeat counts once.
+An agent reports when a machine starts (+1) and stops (-1), and Tallymark counts the time in between. Reports come late and sometimes
+twice. The event id has the machine and the time, so a repeat counts once.
 Run it against a server (`tallymark dev`): python examples/infrastructure.py [host:port]
 """
 
@@ -22,13 +22,12 @@ from tallymark import (
     MetricSchema,
     Period,
     PeriodType,
-    scale,
-    unscale,
 )
 
 COMPUTE = MetricSchema(
     code="compute_hours",
-    agg_type=AggType.SUM,
+    agg_type=AggType.TIME_SUM,
+    time_unit="hour",
     period_type=PeriodType.CALENDAR,
     time_zone="Europe/Berlin",
     filters=[
@@ -40,35 +39,26 @@ COMPUTE = MetricSchema(
 CUSTOMER = 42
 START = dt.datetime(2025, 3, 1, tzinfo=dt.UTC)
 FLEET = [  # machine, provider, region, running hours a day
-    ("web-1", "aws", "eu-central-1", Decimal(24)),
-    ("web-2", "aws", "us-east-1", Decimal(24)),
-    ("batch-1", "gcp", "europe-west3", Decimal("2.5")),
-    ("lab-1", "hetzner", "fsn1", Decimal("0.75")),
+    ("web-1", "aws", "eu-central-1", 24),
+    ("web-2", "aws", "us-east-1", 24),
+    ("batch-1", "gcp", "europe-west3", 2.5),
+    ("lab-1", "hetzner", "fsn1", 0.75),
 ]
 
 
 def reports(days: int) -> list[Event]:
-    """Return the agent's reports: one for every machine and hour in which it ran."""
+    """Return the agent's reports: one whenever a machine has started or stopped."""
     events = []
-    for day in range(days):
-        for machine, provider, region, hours in FLEET:
-            left = hours
-            for hour in range(24):
-                ran = min(left, Decimal(1))
-                if not ran:
-                    break
-                left -= ran
-                at = START + dt.timedelta(days=day, hours=hour)
-                events.append(
-                    Event(
-                        account_id=CUSTOMER,
-                        metric_code=COMPUTE.code,
-                        value=scale(ran),  # whole numbers with six decimals: sums are exact
-                        timestamp=at,
-                        properties={"provider": provider, "region": region, "machine": machine},
-                        id=f"{machine}/{at:%Y-%m-%dT%H}",
-                    )
-                )
+    for machine, provider, region, hours in FLEET:
+        changes = [(START, 1)]  # a machine that runs all day needs no further report
+        if hours < 24:
+            starts = [START + dt.timedelta(days=day) for day in range(days)]
+            changes = [(at, 1) for at in starts] + [(at + dt.timedelta(hours=hours), -1) for at in starts]
+        properties = {"provider": provider, "region": region, "machine": machine}
+        events += [
+            Event(CUSTOMER, COMPUTE.code, value, at, properties, id=f"{machine}/{at}")
+            for at, value in changes
+        ]
     return events
 
 
@@ -90,18 +80,18 @@ def main(address: str) -> dict[str, Decimal]:
         # March as on the customer's invoice, in the metric's zone. Any other range is as exact.
         march = Period.between("2025-03-01T00:00:00+01:00", "2025-04-01T00:00:00+02:00")
         total = client.query(CUSTOMER, COMPUTE.code, march)
-        print(f"March: {unscale(total.value.sum)} hours")
+        print(f"March: {total.total} hours")
         by_provider = {}
         for row in client.breakdown(CUSTOMER, COMPUTE.code, march, group_by="provider"):
             name = "other" if row.group["provider"] is OTHER else str(row.group["provider"])
-            by_provider[name] = unscale(row.value.sum)
+            by_provider[name] = Decimal(row.value.total or 0)
             print(f"  {name:<6} {by_provider[name]:>10}")
         aws = {"provider": "aws"}
         for row in client.breakdown(CUSTOMER, COMPUTE.code, march, group_by="region", filters=aws):
-            print(f"  aws in {row.group['region']}: {unscale(row.value.sum)}")
+            print(f"  aws in {row.group['region']}: {row.value.total}")
         days = client.series(CUSTOMER, COMPUTE.code, march, unit="day", filters=aws)
-        busiest, totals = max(days, key=lambda day: day[1].sum)
-        print(f"  aws, busiest day: {busiest.start:%Y-%m-%d %H:%M} UTC on, {unscale(totals.sum)} hours")
+        busiest, totals = max(days, key=lambda day: day[1].total or 0)
+        print(f"  aws, busiest day: {busiest.start:%Y-%m-%d %H:%M} UTC on, {totals.total} hours")
     return by_provider
 
 

@@ -5,7 +5,7 @@ reports that number as an event. Events of +1 and -1 would be a second count bes
 forgotten line of code would shift it for ever. A wrong report is corrected by the next one.
 
 - The metric is a MAX if the highest number of a month is billed, a LATEST if the last one is. MAX sees only what is reported, so
-  report as often as a peak should count; each hour is usual.
+  report as often as a peak should count; each hour is usual. To bill the average or row-days, use `set_level`.
 - The limit is a grant of a feature on which no metric draws. The application enforces it in the transaction that inserts, and
   may keep the limit for some minutes.
 

@@ -4,20 +4,31 @@ import asyncio
 import http.client
 import json
 import threading
+from contextlib import closing
 
 import pytest
 from click.testing import CliRunner
 
+from tallymark_api import limits
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
 
+# The server ends a slow request by itself. The slowest one is a file, whose process gives way to all others.
+ANSWER_SECONDS = limits.FILE_SECONDS + 10
+
 
 @pytest.fixture(scope="module")
-def node(tmp_path_factory, request):
+def data_dir(tmp_path_factory):
+    """Return the data folder of the module's server."""
+    return tmp_path_factory.mktemp("node")
+
+
+@pytest.fixture(scope="module")
+def node(data_dir, request):
     """Return the `dev.Node` of a server that runs on its own thread for all tests of the module; `SETTINGS` has its settings."""
     more = getattr(request.module, "SETTINGS", {})
-    settings = Settings(port=0, data_dir=str(tmp_path_factory.mktemp("node")), **more)
+    settings = Settings(port=0, data_dir=str(data_dir), **more)
     started = threading.Event()
     found = {}
 
@@ -75,13 +86,14 @@ class Http:
 
     def __call__(self, method, path, document=None, *, body=None, headers=None):
         """Send a request; return the answer's status, document and headers."""
-        connection = http.client.HTTPConnection(self.address, timeout=30)
         if document is not None:
             body = json.dumps(document)
-        connection.request(method, path, body, headers or {})
-        answer = connection.getresponse()
-        content = answer.read()
-        connection.close()
+        with closing(http.client.HTTPConnection(self.address, timeout=ANSWER_SECONDS)) as connection:
+            connection.request(method, path, body, headers or {})
+            answer = connection.getresponse()
+            content = answer.read()
+        if answer.headers.get_content_type() == "text/csv":
+            return answer.status, content.decode(), answer.headers
         return answer.status, json.loads(content) if content else None, answer.headers
 
 

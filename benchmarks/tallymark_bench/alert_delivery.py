@@ -48,7 +48,7 @@ async def measure(options: Options) -> AsyncIterator[Figure]:
     Raises:
         RuntimeError: the cluster doesn't start, or an alert doesn't come.
     """
-    with measured_cluster.fresh(alerts=1, webhook_allow_private=True) as target:
+    with measured_cluster.fresh({"webhook_allow_private": True}, alerts=1) as target:
         async with AsyncClient([target.address]) as client:
             for schema in (_PROBED, _LOADED):
                 await client.metrics.create(schema)

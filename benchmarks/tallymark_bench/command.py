@@ -252,7 +252,7 @@ def _soak(plan: soak.Plan, *, as_json: bool) -> None:
     "--accounts",
     type=click.IntRange(1_000),
     default=1_000_000,
-    help="For --soak: the number of accounts.  [default: 1000000]",
+    help="For --soak and --archive: the number of accounts.  [default: 1000000]",
 )
 @click.option(
     "--memory-bytes",
@@ -266,7 +266,7 @@ def _soak(plan: soak.Plan, *, as_json: bool) -> None:
     "settings",
     multiple=True,
     metavar="NAME=VALUE",
-    help="For --soak and --archive: a setting of the server.",
+    help="For --soak, --archive and --failover: a setting of the server.",
 )
 @click.option(
     "--seconds",
@@ -289,7 +289,7 @@ def main(
     minutes: float | None,
     rate: str,
     archive_events: int | None,
-    accounts: int | None,
+    accounts: int,
     memory_bytes: int,
     every: float,
     settings: tuple[str, ...],
@@ -297,11 +297,13 @@ def main(
     as_json: bool,
 ) -> None:
     """Measure this machine and print the performance table."""
+    if settings and minutes is archive_events is trials is None:
+        raise click.UsageError("--set is for --soak, --archive and --failover")
     if minutes is not None:
         plan = soak.Plan(
             minutes=minutes,
             rate=_rate_of(rate),
-            accounts=accounts or 1_000_000,
+            accounts=accounts,
             memory_bytes=memory_bytes,
             every_s=every,
             settings=_settings_of(settings),
@@ -312,7 +314,7 @@ def main(
         large_archive.check_room(archive_events, Path(tempfile.gettempdir()))
         filled = large_archive.Plan(
             events=archive_events,
-            accounts=accounts or 100_000,
+            accounts=accounts,
             seconds=seconds or 10.0,
             settings=_settings_of(settings),
         )
@@ -334,7 +336,7 @@ def main(
     rows: list[tuple[str, ...]]
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         if trials is not None:
-            figures = found = runner.run(failover.measure(trials))
+            figures = found = runner.run(failover.measure(trials, _settings_of(settings)))
             titles = _FAILOVER_TITLES
             rows = [(f.name, f.figure, f.wanted, f.p50, f.note) for f in found]
             about = f"{trials} trials each way; three copies of everything, a lease of {LEASE_TTL_S:g} s"

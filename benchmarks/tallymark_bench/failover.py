@@ -1,7 +1,7 @@
-"""The time without writes after a leader ends.
+"""The time without writes after a leader ends, and the processor time of the cluster at rest.
 
-One writer per partition starts a call every 25 ms, whatever the outcome of earlier calls. A store that leads is
-ended, at once (`kill -9`) or gracefully (SIGTERM). One of its partitions takes writes again when the first call
+One writer per partition starts calls at a steady pace, whatever the outcome of earlier calls: 480 a second together. A store
+that leads is ended, at once (`kill -9`) or gracefully (SIGTERM), and each writer starts a call at that moment. One of its partitions takes writes again when the first call
 started after the signal succeeds. For the other partitions the longest call of that time is reported.
 """
 
@@ -24,7 +24,8 @@ from tallymark_runtime.coordinator import open_remote
 from tallymark_runtime.peer import PeerClient
 from tallymark_runtime.randomness import new_random
 
-_PERIOD_S = 0.025
+_CALLS_A_SECOND = 480
+_REST_S = 5.0
 _BEFORE_S = 1.0  # measured before a leader is ended
 _AFTER_S = 0.5  # measured after the last partition is back
 _GIVE_UP_S = 60.0
@@ -43,12 +44,12 @@ class _Call(msgspec.Struct):
 class _Writers:
     """One writer per partition."""
 
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(self, client: AsyncClient, partitions: int) -> None:
         self._client = client
         self.accounts: dict[int, int] = {}
         account = 0
-        while len(self.accounts) < measured_cluster.PARTITIONS:
-            self.accounts.setdefault(partition_of(account, measured_cluster.PARTITIONS), account)
+        while len(self.accounts) < partitions:
+            self.accounts.setdefault(partition_of(account, partitions), account)
             account += 1
         self.calls: dict[int, list[_Call]] = {partition: [] for partition in self.accounts}
         self.flowing = asyncio.Event()
@@ -58,11 +59,15 @@ class _Writers:
         """Write while `flowing` is set, until cancelled."""
         while True:
             await self.flowing.wait()
-            for partition, account in self.accounts.items():
-                task = asyncio.get_running_loop().create_task(self._write(partition, account))
-                self._under_way.add(task)
-                task.add_done_callback(self._under_way.discard)
-            await asyncio.sleep(_PERIOD_S)
+            self.start_calls()
+            await asyncio.sleep(len(self.accounts) / _CALLS_A_SECOND)
+
+    def start_calls(self) -> None:
+        """Start a call for each partition."""
+        for partition, account in self.accounts.items():
+            task = asyncio.get_running_loop().create_task(self._write(partition, account))
+            self._under_way.add(task)
+            task.add_done_callback(self._under_way.discard)
 
     async def _write(self, partition: int, account: int) -> None:
         call = _Call(time.perf_counter())
@@ -101,17 +106,18 @@ class _Trial(msgspec.Struct):
     failed: int  # the number of failed calls, of all partitions
 
 
-async def measure(trials: int) -> list[Figure]:
-    """Run `trials` trials of each kind against one cluster.
+async def measure(trials: int, settings: dict[str, str]) -> list[Figure]:
+    """Run `trials` trials of each kind against one cluster, whose processes have some further settings.
 
     Raises:
         RuntimeError: the cluster does not start, or does not recover.
     """
-    figures = []
-    with measured_cluster.fresh() as target:
+    with measured_cluster.fresh(settings) as target:
+        await _wait_equal(target)
+        figures = [await _at_rest(target)]
         async with AsyncClient([target.address]) as client:
             await client.metrics.create(MetricSchema(code="api_calls"))
-            writers = _Writers(client)
+            writers = _Writers(client, target.partition_count)
             task = asyncio.get_running_loop().create_task(writers.run())
             try:
                 for number, name, wanted in _KINDS:
@@ -121,6 +127,22 @@ async def measure(trials: int) -> list[Figure]:
                 task.cancel()
                 await writers.pause()
     return figures
+
+
+async def _at_rest(target: measured_cluster.ClusterTarget) -> Figure:
+    await asyncio.sleep(_REST_S)  # leaderships move to the stores that shall have them
+    before = [member.processor_seconds() for member in (target.etcd, *target.stores)]
+    await asyncio.sleep(_REST_S)
+    etcd, *stores = (
+        (member.processor_seconds() - spent) / _REST_S
+        for member, spent in zip((target.etcd, *target.stores), before, strict=True)
+    )
+    return Figure(
+        name=f"a store at rest, {target.partition_count} partitions",
+        figure=f"{100 * max(stores):.1f} % of a core",
+        p50=f"{100 * statistics.median(stores):.1f} %",
+        note=f"etcd {100 * etcd:.1f} %",
+    )
 
 
 def _figures(name: str, wanted: str, trials: list[_Trial]) -> list[Figure]:
@@ -155,10 +177,11 @@ async def _trial(target: measured_cluster.ClusterTarget, writers: _Writers, numb
     affected = [partition for partition, leader in leaders.items() if leader == victim.name]
     moment = time.perf_counter()
     victim.end(number)
+    writers.start_calls()
     while any(writers.back_after(partition, moment) is None for partition in affected):
         if time.perf_counter() - moment > _GIVE_UP_S:
             raise RuntimeError(f"after the end of {victim.name} writes don't succeed again")
-        await asyncio.sleep(_PERIOD_S)
+        await asyncio.sleep(_POLL_S)
     standstill = max(writers.back_after(partition, moment) or 0.0 for partition in affected)
     await asyncio.sleep(_AFTER_S)
     await writers.pause()
@@ -198,7 +221,10 @@ async def _wait_equal(target: measured_cluster.ClusterTarget) -> None:
     begun = time.perf_counter()
     peers = [PeerClient(store.address, rng=new_random()) for store in target.stores]
     try:
-        while not (await _equal(peers) and len(set((await _leaders(target)).values())) == len(peers)):
+        while not (
+            await _equal(peers, target.partition_count)
+            and len(set((await _leaders(target)).values())) == len(peers)
+        ):
             if time.perf_counter() - begun > _GIVE_UP_S:
                 raise RuntimeError("the stores don't become equal again")
             await asyncio.sleep(_POLL_S)
@@ -207,12 +233,12 @@ async def _wait_equal(target: measured_cluster.ClusterTarget) -> None:
             await peer.close()
 
 
-async def _equal(peers: list[PeerClient]) -> bool:
+async def _equal(peers: list[PeerClient], partitions: int) -> bool:
     try:
         statuses = [await peer.call(StoreStatus(), StatusResult, timeout_s=5.0) for peer in peers]
     except TallymarkError:
         return False
-    for number in range(measured_cluster.PARTITIONS):
+    for number in range(partitions):
         parts = [part for status in statuses for part in status.partitions if part.partition == number]
         if len(parts) != len(peers) or any(part.error for part in parts):
             return False

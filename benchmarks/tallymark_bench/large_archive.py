@@ -11,7 +11,9 @@ from __future__ import annotations
 import asyncio
 import datetime as dt
 import itertools
+import os
 import shutil
+import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Callable
@@ -203,7 +205,7 @@ def check_room(events: int, folder: Path) -> None:
 
 
 async def measure(plan: Plan) -> AsyncIterator[Figure]:
-    """Fill the archive, query it, and restart. Raises RuntimeError if a number is wrong, or the server doesn't start."""
+    """Fill the archive, query it, restart, back up and verify. Raises RuntimeError if a number is wrong, or the server doesn't start."""
     with tempfile.TemporaryDirectory(prefix="tallymark-bench-") as folder:
         data_dir = Path(folder)
         telemetry = f"127.0.0.1:{free_port()}"
@@ -250,8 +252,26 @@ async def measure(plan: Plan) -> AsyncIterator[Figure]:
             yield Figure(name="start after kill -9", figure=f"{server.start_s:.2f} s", wanted="<= 10 s")
             async with AsyncClient([server.address]) as client:
                 await _check(client, fill, whole, "after a start")
+            with tempfile.TemporaryDirectory(prefix="tallymark-bench-") as backup:
+                yield await asyncio.to_thread(_timed, "backup", backup, "--server", server.address)
+            server.stop()
+            yield await asyncio.to_thread(_timed, "verify", "--data-dir", folder)
         finally:
             server.stop()
+
+
+def _timed(*arguments: str) -> Figure:
+    """Run a command of `tallymark`; return its time and memory. Raises RuntimeError if it fails."""
+    command, begun = [sys.executable, "-m", "tallymark_node.main", *arguments], time.perf_counter()
+    pid = os.posix_spawn(sys.executable, command, os.environ, file_actions=[(os.POSIX_SPAWN_DUP2, 2, 1)])
+    _, status, used = os.wait4(pid, 0)
+    if status:
+        raise RuntimeError(f"`tallymark {arguments[0]}` has failed")
+    return Figure(
+        name=f"tallymark {arguments[0]}",
+        figure=f"{time.perf_counter() - begun:.0f} s",
+        memory=f"{used.ru_maxrss / 1024:.0f} MiB",
+    )
 
 
 async def _check(client: AsyncClient, fill: _Fill, whole: Period, when: str) -> None:

@@ -15,12 +15,13 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import click
 
 from tallymark_bench.measured_server import READY_SECONDS_MAX, peak_memory_bytes, wait_or_kill
+from tallymark_bench.server_readings import processor_seconds
 
 STORES = 3
 PARTITIONS = 12
@@ -88,6 +89,11 @@ class Member:
             self.end(signal.SIGKILL if kill else signal.SIGTERM)
         wait_or_kill(self.process)
 
+    def processor_seconds(self) -> float:
+        """Return the processor time of the present process."""
+        assert self.process is not None, "the process was started"
+        return sum(processor_seconds(self.process.pid))
+
     def _said(self) -> str:
         with self._log.open("rb") as log:
             log.seek(self._begun)
@@ -100,11 +106,13 @@ class ClusterTarget:
     Attributes:
         address: the gateway's address.
         coordinator: "etcd://host:port".
+        partition_count: of the cluster.
+        etcd: its only member of etcd.
         stores: its store processes.
         alerts: its instances of the alerts role.
     """
 
-    def __init__(self, folder: Path, *, alerts: int = 0, **settings: object) -> None:
+    def __init__(self, folder: Path, settings: Mapping[str, object], *, alerts: int) -> None:
         if shutil.which("etcd") is None:
             raise click.ClickException(
                 "a cluster needs etcd, and there is none on the PATH: `make etcd` installs it, as does the package "
@@ -112,13 +120,15 @@ class ClusterTarget:
             )
         host = f"127.{128 + (os.getpid() >> 14) % 64}.{(os.getpid() >> 6) % 256}.{1 + (os.getpid() & 63)}"
         self.coordinator = f"etcd://{host}:2379"
-        self._etcd = _etcd(host, folder)
+        self.etcd = _etcd(host, folder)
         common = {
             "coordinator": self.coordinator,
             "partition_count": PARTITIONS,
             "replication_factor": STORES,
             "lease_ttl_seconds": LEASE_TTL_S,
-        } | settings
+            **settings,
+        }
+        self.partition_count = int(str(common["partition_count"]))
         self.stores = [
             _role("store", f"store-{n}", f"{host}:{7100 + n}", common, folder) for n in range(1, STORES + 1)
         ]
@@ -135,8 +145,8 @@ class ClusterTarget:
         Raises:
             RuntimeError: a process doesn't start.
         """
-        self._etcd.spawn()
-        _wait_open(self._etcd)
+        self.etcd.spawn()
+        _wait_open(self.etcd)
         # Stores start first: the others wait a minute for them.
         for roles in (self.stores, [self._gateway, self._query, *self.alerts]):
             for member in roles:
@@ -151,7 +161,7 @@ class ClusterTarget:
 
     def stop(self) -> None:
         """End all processes."""
-        for member in (*self.alerts, self._gateway, self._query, *self.stores, self._etcd):
+        for member in (*self.alerts, self._gateway, self._query, *self.stores, self.etcd):
             member.stop(kill=True)
 
 
@@ -188,10 +198,10 @@ def _wait_open(member: Member) -> None:
 
 
 @contextlib.contextmanager
-def fresh(*, alerts: int = 0, **settings: object) -> Iterator[ClusterTarget]:
+def fresh(settings: Mapping[str, object] | None = None, *, alerts: int = 0) -> Iterator[ClusterTarget]:
     """Run a cluster with empty disks and `alerts` instances of the alerts role. Remove its data afterwards."""
     with tempfile.TemporaryDirectory(prefix="tallymark-bench-") as folder:
-        target = ClusterTarget(Path(folder), alerts=alerts, **settings)
+        target = ClusterTarget(Path(folder), settings or {}, alerts=alerts)
         try:
             target.start()
             yield target

@@ -47,6 +47,13 @@ def free_port() -> int:
         return int(found.getsockname()[1])
 
 
+def processor_seconds(pid: int) -> list[float]:
+    """Return the processor time of a process since its start, and of each of its running children."""
+    children = Path(f"/proc/{pid}/task/{pid}/children").read_text(encoding="ascii").split()
+    stats = [Path(f"/proc/{one}/stat").read_text(encoding="ascii") for one in (pid, *children)]
+    return [sum(map(int, stat.rpartition(")")[2].split()[11:13])) / _TICKS for stat in stats]
+
+
 class Probe:
     """Reads one server.
 
@@ -78,13 +85,12 @@ class Probe:
         committed = figures.get("tallymark_partition_high_watermark", 0.0)
         folder = self._data_dir / "store" / "checkpoints"
         sizes = list(_sizes(folder))
-        fields = Path(f"/proc/{self._pid}/stat").read_text(encoding="ascii").rpartition(")")[2].split()
         return Reading(
             at_s=at_s,
             anonymous_bytes=memory,
             mapped_bytes=status["RssFile"] + status["RssShmem"],
             handles=handles,
-            cpu_s=(int(fields[11]) + int(fields[12])) / _TICKS,
+            cpu_s=sum(processor_seconds(self._pid)),
             log_bytes=int(figures.get("tallymark_store_log_bytes", 0)),
             recycled_bytes=int(figures.get("tallymark_store_recycled_bytes_total", 0)),
             archive_bytes=int(figures.get("tallymark_partition_archive_bytes", 0)),

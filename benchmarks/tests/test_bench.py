@@ -185,6 +185,7 @@ async def test_a_soak_fills_the_memory_for_event_ids_first(monkeypatch: pytest.M
         (["--soak", "1", "--rate", "0"], "a number of events a second"),
         (["--soak", "1", "--rate", "fast"], "a number of events a second"),
         (["--soak", "1", "--set", "archiv=on"], "there is no setting 'archiv'"),
+        (["--set", "archive=on"], "--set is for"),
         (["--archive", "10"], "--archive"),
         (["--archive", str(10**15)], "TMPDIR names another folder"),
     ],
@@ -214,9 +215,11 @@ def test_a_benchmark_of_a_cluster_needs_etcd(arguments: list[str], monkeypatch: 
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("name", ["keys", "names", "http", "takes", "grants", "voids", "corrections"])
+@pytest.mark.parametrize(
+    "name", ["keys", "names", "http", "takes", "grants", "voids", "corrections", "amounts", "scaling"]
+)
 async def test_callers_are_measured(name: str) -> None:
-    """Each row about keys, names, HTTP, grants, voids and corrections has a figure, also with small loads."""
+    """Each row about keys, names, HTTP, grants, voids, corrections, amounts and scaling has a figure, also with small loads."""
     options = Options(seconds=1.0, accounts=3_000)
     rows = [row async for row in SCENARIOS[name](options)]
     assert rows

@@ -12,9 +12,10 @@ WORKDIR /build
 RUN python3 -m venv /opt/tallymark
 ENV PATH=/opt/tallymark/bin:$PATH
 COPY deploy/compose/install.sh deploy/compose/wheels* parts/
-COPY pyproject.toml README.md LICENSE ./
-# What it stands on first: a change of our own sources doesn't install it again.
+# The dependencies come first, so that a change of our own sources doesn't install them again.
+COPY pyproject.toml ./
 RUN sh parts/install.sh dependencies
+COPY README.md LICENSE ./
 COPY libs libs
 COPY services services
 RUN sh parts/install.sh tallymark

@@ -1,9 +1,9 @@
 #!/bin/sh
-# Installs a part of the image: `install.sh dependencies`, `install.sh tallymark`; `install.sh requirements` lists what
-# both need, pinned. Runs where pyproject.toml lies, with the Python that is to have it first on the path.
+# Installs a part of the image: `install.sh dependencies`, `install.sh tallymark`; `install.sh requirements` lists the
+# pinned packages of both. Runs where pyproject.toml lies, with the image's Python first on the path.
 set -eu
 
-# Wheels that came with this script are all there is.
+# If wheels lie beside this script, pip takes no others.
 here=$(cd "$(dirname "$0")" && pwd)
 if ls "$here"/*.whl >/dev/null 2>&1; then
     PIP_NO_INDEX=1 PIP_FIND_LINKS=$here
@@ -11,7 +11,6 @@ if ls "$here"/*.whl >/dev/null 2>&1; then
 fi
 
 requirements() {
-    # Where everyone else reads them.
     python3 -c '
 import tomllib
 with open("pyproject.toml", "rb") as file:
@@ -20,25 +19,32 @@ project = content["project"]
 build = content["build-system"]["requires"]
 # The native core is compiled with it, as the image has no C compiler.
 compiler = content["tool"]["hatch"]["build"]["targets"]["wheel"]["hooks"]["custom"]["compiler"]
-print(*project["dependencies"], *project["optional-dependencies"]["server"], *build, compiler, sep="\n")
+extras = project["optional-dependencies"]
+server = [name for name in extras["local"] + extras["server"] if not name.startswith("tallymark")]
+print(*server, *build, compiler, sep="\n")
 '
 }
 
+# The server's processes can't write bytecode, so the image has it, valid whatever times the layers give the files.
+compile_modules() {
+    python3 -m compileall -q -j 0 --invalidation-mode unchecked-hash "$@"
+}
+
+packages=$(python3 -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
 case "${1:-}" in
 requirements)
     requirements
     ;;
 dependencies)
     requirements >requirements.txt
-    python3 -m pip install --quiet -r requirements.txt
+    python3 -m pip install --quiet --no-compile -r requirements.txt
+    compile_modules "$packages" >/dev/null || true # some packages carry files for other versions of Python
     ;;
 tallymark)
-    python3 -m pip install --quiet --no-deps --no-build-isolation .
-    # What built it has no place in it.
+    python3 -m pip install --quiet --no-compile --no-deps --no-build-isolation .
+    # The build tools have no place in the image.
     python3 -m pip uninstall --quiet --yes hatchling pathspec pluggy trove-classifiers ziglang
-    packages=$(python3 -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
-    # The processes that run can't write here. Some packages carry files for other versions of Python: these fail.
-    python3 -m compileall -q -f "$packages" >/dev/null || true
+    compile_modules "$packages"/tallymark*
     ;;
 *)
     echo "usage: install.sh requirements|dependencies|tallymark" >&2

@@ -49,7 +49,7 @@ PRINTED = {
     "plan_limits": "free plan: 5 of 20 calls at once are served, 15 are refused",
     "stored_rows": "billed for this month:          8",
     "request_metering": ": 725 requests this month, 0 lost",
-    "infrastructure": "March: 1584.750000 hours",
+    "infrastructure": "March: 1584.75 hours",
     "seats": "seats taken now:              3",
     "queue_consumer": "second consumer: 600 stored, 100 known already",
 }

@@ -22,6 +22,7 @@ from pathlib import Path
 
 NATIVE = Path(__file__).parent / "tallymark_core" / "native"
 LIBRARY = NATIVE / "tallymark_core.so"
+OLD_GLIBC = "gnu.2.17"  # as zig names it
 # Integers wrap, and structs are laid over arrays of numbers.
 FLAGS = ["-std=c17", "-O3", "-fPIC", "-fwrapv", "-fno-strict-aliasing", "-fvisibility=hidden"]
 
@@ -52,22 +53,22 @@ def _works(compiler: list[str]) -> bool:
             return False
 
 
-def zig_compiler(machine: str = platform.machine()) -> list[str]:
+def zig_compiler(machine: str = platform.machine(), libc: str = "") -> list[str]:
     """Return the command of the compiler in the package `ziglang`, for a kind of processor. Raises CompileError."""
     if importlib.util.find_spec("ziglang") is None:
         raise CompileError("there is no C compiler that works, and the package ziglang isn't installed")
     # Without a target it compiles for the very processor that it runs on.
-    libc = "gnu.2.17" if platform.libc_ver()[0] == "glibc" else "musl"
+    libc = libc or (OLD_GLIBC if platform.libc_ver()[0] == "glibc" else "musl")
     return [sys.executable, "-m", "ziglang", "cc", "-target", f"{machine}-linux-{libc}"]
 
 
-def compile_core(target: Path = LIBRARY, flags: tuple[str, ...] = ()) -> None:
+def compile_core(target: Path = LIBRARY, flags: tuple[str, ...] = (), compiler: Sequence[str] = ()) -> None:
     """Compile the library. Processes that run with the old one keep it.
 
     Raises:
         CompileError: why there is no new library.
     """
-    build(find_compiler() or zig_compiler(), core_sources(), target, flags, ("-shared", "-s"))
+    build(compiler or find_compiler() or zig_compiler(), core_sources(), target, flags, ("-shared", "-s"))
 
 
 def core_sources() -> list[Path]:
@@ -90,7 +91,8 @@ def build(
     header = (NATIVE / "tallymark_core.h").read_bytes()
     digest = int.from_bytes(hashlib.blake2b(header, digest_size=8).digest(), "little")
     with tempfile.TemporaryDirectory() as folder:
-        environment = {**os.environ, "ZIG_GLOBAL_CACHE_DIR": folder, "ZIG_LOCAL_CACHE_DIR": folder}
+        # A build leaves nothing behind, unless the caller names a cache for zig's own libraries.
+        environment = {"ZIG_GLOBAL_CACHE_DIR": folder, **os.environ, "ZIG_LOCAL_CACHE_DIR": folder}
 
         def run(*arguments: str) -> None:
             result = subprocess.run(

@@ -18,6 +18,14 @@ sys.path.insert(0, str(Path(__file__).parent))
 import compiling
 
 PACKAGE = compiling.NATIVE.parent
+_ASAN_OPTIONS = (
+    "detect_leaks=0",  # Python keeps memory until its end
+    "allocator_may_return_null=1",
+    "malloc_context_size=0",  # the stack of an allocation shows only Python's own C functions
+    # Pages that go back to the system are soon needed again, and each costs a fault.
+    "allocator_release_to_os_interval_ms=-1",
+    f"clear_shadow_mmap_threshold={2**26}",
+)
 _SANITIZERS = ("-O1", "-fsanitize=address,undefined", "-fno-sanitize-recover=undefined")
 
 
@@ -40,7 +48,7 @@ def sanitized_environment() -> dict[str, str]:
         # Before the package of this installation.
         "PYTHONPATH": str(_folder("sanitized", ["gcc"], _SANITIZERS)),
         "LD_PRELOAD": " ".join(libraries),
-        "ASAN_OPTIONS": "detect_leaks=0:allocator_may_return_null=1",  # Python keeps memory until its end
+        "ASAN_OPTIONS": ":".join(_ASAN_OPTIONS),
     }
 
 

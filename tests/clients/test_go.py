@@ -22,7 +22,6 @@ async def run_go(node, *arguments, folder=MODULE):
             **os.environ,
             "GOFLAGS": "-mod=mod",
             "GOPROXY": "off",
-            "GOCACHE": str(ROOT / ".clients/go-cache"),
             "CGO_ENABLED": "1",
             "TALLYMARK_ADDRESS": node.api_address,
             "TALLYMARK_KEY": ADMIN,
@@ -38,9 +37,11 @@ async def run_go(node, *arguments, folder=MODULE):
 @pytest.mark.exhaustive
 async def test_the_go_client_works(node, tmp_path):
     """Its whole surface, the examples, and the program of its page. The race detector watches."""
-    await run_go(node, "vet", "./...")
+    await run_go(
+        node, "vet", "-race", "./..."
+    )  # with the same flag everywhere, the standard library is compiled once
     assert await run_go(node, "fmt", "./...") == ""
-    await run_go(node, "test", "-race", "-p", "1", "./...")
+    await run_go(node, "test", "-race", "-count=1", "-p", "1", "./...")
     program = (MODULE / "quickstart/main.go").read_text()
     assert f"```go\n{program}```" in (ROOT / "docs/go.md").read_text()
     (tmp_path / "main.go").write_text(program.replace("localhost:7080", node.api_address))

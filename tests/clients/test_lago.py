@@ -1,13 +1,21 @@
 """Lago's own Python client, unchanged, against the HTTP API."""
 
 import asyncio
+import time
+from decimal import Decimal
 
 import pytest
 from lago_python_client import Client
 from lago_python_client.exceptions import LagoApiError
 from lago_python_client.models import BatchEvent, BillableMetric, Event
 
+from tallymark_node import dev
+from tallymark_node.config import Settings
+from tallymark_runtime.clock import RealClock
+
 from .conftest import ADMIN
+
+MARCH_16 = 1_647_388_800  # of 2022
 
 
 def event(number, subscription="acme", code="storage", at=None, **properties):
@@ -84,3 +92,37 @@ def use(address):
 async def test_the_python_client_works_unchanged(address):
     """It makes billable metrics, sends events and reads the current usage; a repeat counts once."""
     await asyncio.to_thread(use, address)
+
+
+def use_weighted_sums(address, clock):
+    """The events and the result are those of the example on Lago's page about weighted sums."""
+    client = Client(api_key=ADMIN, api_url=address)
+
+    def units():
+        charges = client.customers.current_usage("acme", "acme").charges_usage
+        return {one.billable_metric.code: round(Decimal(one.units), 10) for one in charges}
+
+    for code, recurring in (("metered", False), ("recurring", True)):
+        terms = {
+            "aggregation_type": "weighted_sum_agg",
+            "weighted_interval": "seconds",
+            "recurring": recurring,
+        }
+        made = client.billable_metrics.create(
+            BillableMetric(name="GB Seconds", code=code, field_name="gb", **terms)
+        )
+        assert (made.aggregation_type, made.weighted_interval, made.recurring) == tuple(terms.values())
+        client.events.create(event(f"{code} 1", code=code, at=MARCH_16, gb=20))
+        client.events.create(event(f"{code} 2", code=code, at=MARCH_16 + 86_400, gb=10))
+    assert units() == {"metered": Decimal("15.1612903226"), "recurring": Decimal("15.1612903226")}
+    clock[0] += 20 * 86_400 * 10**9
+    assert units() == {"recurring": 30}
+
+
+async def test_lagos_example_of_a_weighted_sum_has_lagos_result(tmp_path, monkeypatch):
+    """The server's clock says 20 March 2022, and then April."""
+    clock = [(MARCH_16 + 4 * 86_400) * 10**9 - time.time_ns()]
+    monkeypatch.setattr(dev, "SteadyClock", lambda real, _: real)
+    monkeypatch.setattr(RealClock, "now_ns", staticmethod(lambda: time.time_ns() + clock[0]))
+    async with dev.running(Settings(port=0, data_dir=str(tmp_path), admin_key=ADMIN)) as node:
+        await asyncio.to_thread(use_weighted_sums, f"http://{node.api_address}", clock)

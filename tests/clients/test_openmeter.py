@@ -134,3 +134,23 @@ def use(address):
 async def test_the_python_client_works_unchanged(address):
     """It makes meters, sends events and reads usage; a repeat counts once."""
     await asyncio.to_thread(use, address)
+
+
+def use_minima_and_averages(address):
+    with Client(endpoint=address, headers={"Authorization": f"Bearer {ADMIN}"}) as client:
+        for aggregation in ("MIN", "AVG"):
+            meter = MeterCreate(
+                slug=aggregation.lower(),
+                event_type="completion",
+                aggregation=aggregation,
+                value_property="$.ms",
+            )
+            assert client.meters.create(meter).aggregation == aggregation
+        client.events.ingest_events([event(1, ms=4), event(2, ms=5), event(3, "rival", ms=1.5)])
+        for slug, own, of_all in (("min", 4, 1.5), ("avg", 4.5, 3.5)):
+            assert [row.value for row in client.meters.query_json(slug, subject=["acme"]).data] == [own]
+            assert [row.value for row in client.meters.query_json(slug).data] == [of_all]
+
+
+async def test_minima_and_averages_are_those_of_a_subject_or_of_all_events(address):
+    await asyncio.to_thread(use_minima_and_averages, address)

@@ -1,32 +1,13 @@
 """Programs with clients of their own environments: OpenMeter's for JavaScript, and LiteLLM. `make clients` installs them."""
 
-import asyncio
 import json
-import os
-from pathlib import Path
 
 import pytest
 
 from tallymark import AggType, AsyncClient, EventSource, MetricSchema, PeriodType, current_month
 
 from .conftest import ADMIN
-
-PROGRAMS = Path(__file__).parent / "programs"
-INSTALLED = Path(__file__).parents[2] / ".clients"
-
-
-async def run(*command, **environment):
-    """Return what a program prints."""
-    process = await asyncio.create_subprocess_exec(
-        *command,
-        cwd=INSTALLED,
-        env={**os.environ, **environment},
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-    )
-    output, errors = await process.communicate()
-    assert process.returncode == 0, errors.decode()
-    return output
+from .javascript import INSTALLED, PROGRAMS, run
 
 
 @pytest.mark.exhaustive
@@ -34,7 +15,7 @@ async def test_openmeters_javascript_client_works_unchanged(address):
     """It makes a meter, sends events and reads usage; a repeat counts once."""
     program = INSTALLED / "openmeter_client.mjs"
     program.write_text((PROGRAMS / program.name).read_text())  # Node looks for packages beside the program
-    assert json.loads(await run("node", program, address, ADMIN)) == {
+    assert json.loads(await run("node", program, address, ADMIN, cwd=INSTALLED)) == {
         "meters": ["tokens"],
         "all": [119.5],
         "acme": [["large", 7, "2026-11-30T00:00:00.000Z"], ["small", 12.5, "2026-11-30T00:00:00.000Z"]],
@@ -59,6 +40,7 @@ async def test_litellm_reports_to_an_address_in_its_environment(node, address, p
             INSTALLED / "python/bin/python",
             PROGRAMS / "litellm_calls.py",
             product,
+            cwd=INSTALLED,
             OPENMETER_API_ENDPOINT=address,
             OPENMETER_API_KEY=ADMIN,
             LAGO_API_BASE=address,

@@ -43,6 +43,11 @@ def questions(first: dt.datetime, hours: int) -> Iterator[tuple[Any, ...]]:
             yield "corrections", 0, code, 0, 0
         yield "adjustments", 0, "invoiced", 0, 0
         yield "accounts", 0, "", 0, 0
+    if hasattr(AsyncClient, "set_level"):
+        for account, code in itertools.product((10, 11), ("held", "mean")):
+            yield "quotient", account, code, *whole
+            yield "quotient", account, code, *ragged
+        yield "alerts", 10, "", 0, 0
     yield "metrics", 0, "", 0, 0
 
 
@@ -51,6 +56,9 @@ async def ask(client: AsyncClient, kind: str, account: int, code: str, start: in
     if kind == "total":
         value = (await client.query(account, code, Period(start, end))).value
         return [value.count, value.sum, value.min, value.max, value.last_value, value.unique]
+    if kind == "quotient":
+        usage = await client.query(account, code, Period(start, end))
+        return [str(usage.total), usage.amount]
     if kind == "breakdown":
         rows = await client.breakdown(account, code, Period(start, end), group_by=["region"])
         return sorted([str(row.group["region"]), row.value.count, row.value.sum] for row in rows)

@@ -3,6 +3,7 @@
 The programs of the earlier release lie in `released/` and are compiled here.
 """
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -72,6 +73,8 @@ async def test_a_cluster_is_upgraded_under_load(earlier: str, tmp_path: Path) ->
                     await client.ingest(Event("acme", "calls"), timeout=5)
                 with pytest.raises(UnavailableError, match="doesn't know features"):
                     await client.features.create(Feature("calls", draws=[Draw("calls")]), timeout=2)
+                with pytest.raises(UnavailableError, match="has no MIN metrics"):
+                    await client.metrics.create(MetricSchema(code="least", agg_type=AggType.MIN), timeout=2)
                 await upgrade(last)
                 await world.wait_acknowledged()
                 await client.metrics.create(MetricSchema(code="named", agg_type=AggType.SUM, decimals=2))
@@ -82,3 +85,25 @@ async def test_a_cluster_is_upgraded_under_load(earlier: str, tmp_path: Path) ->
                 assert [bool(await client.take("acme", "named", 6)) for _ in range(2)] == [True, False]
     finally:
         cluster.close()
+
+
+_EARLIER_PROGRAM = """
+import sys
+from tallymark import Client, Event, MetricSchema
+with Client([sys.argv[1]]) as client:
+    client.metrics.create(MetricSchema(code="calls"))
+    assert client.ingest([Event(1, "calls"), Event(1, "held", 5)]).ok
+    print([schema.code for schema in client.metrics.list()], client.query_realtime(1, "calls").value.count)
+"""
+
+
+async def test_an_earlier_sdk_works_beside_metrics_that_it_does_not_know(earlier: str, server) -> None:
+    await server.start()
+    async with AsyncClient([server.address]) as client:
+        await client.metrics.create(MetricSchema(code="held", agg_type=AggType.TIME_SUM, time_unit="hour"))
+        command = [sys.executable, "-c", _EARLIER_PROGRAM, server.address]
+        printed = await asyncio.to_thread(
+            subprocess.check_output, command, env=os.environ | {"PYTHONPATH": earlier}
+        )
+        assert printed == b"['calls'] 1\n"
+        assert (await client.query_realtime(1, "held")).amount == 5

@@ -156,6 +156,28 @@ async def change_accounts(client: AsyncClient) -> None:
     await client.accounts.join(6, into=5)
 
 
+async def hold(client: AsyncClient) -> None:
+    """Store amounts over time, of which one has reached a threshold, and an average."""
+    threshold = AlertThreshold(code="much", value=1_000)
+    held = MetricSchema(
+        code="held",
+        agg_type=AggType.TIME_SUM,
+        time_unit="calendar_day",
+        period_type=PeriodType.LIFETIME,
+        thresholds=[threshold],
+    )
+    for schema in (held, MetricSchema(code="mean", agg_type=AggType.AVERAGE)):
+        await client.metrics.create(schema)
+        changes = [(10, 2**62, 0), (10, -(2**62), 1), (11, 3, 0), (11, -3, 40)]
+        sent = [
+            Event(account, schema.code, value, FIRST + dt.timedelta(days=day))
+            for account, value, day in changes
+        ]
+        assert (await client.ingest(sent)).ok
+    while not await client.list_alerts(10):  # noqa: ASYNC110 - the server is another process
+        await asyncio.sleep(0.1)
+
+
 async def erase(client: AsyncClient) -> None:
     """Erase an account."""
     assert (await client.ingest([Event("leaver", "peak", 7, FIRST, {"job": "last"}, id="last")])).ok
@@ -197,6 +219,8 @@ async def main(name: str) -> None:
                         await client.metrics.create(schema)
                     if hasattr(client, "features"):
                         await grant(client)
+                    if hasattr(client, "set_level"):
+                        await hold(client)
                 for start in range(0, len(part), 50):
                     receipt = await client.ingest(part[start : start + 50])
                     assert receipt.ok, receipt

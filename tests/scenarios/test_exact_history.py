@@ -25,6 +25,7 @@ from tallymark import (
 )
 from tallymark_node import dev
 from tallymark_node.config import Settings
+from tallymark_protocol.aggregations import FIRST_AGGREGATIONS
 
 SECOND = 10**9
 AREAS = ["crates", "docs", ".github", "scripts", "test"]
@@ -272,7 +273,7 @@ async def test_history_is_counted_exactly(tmp_path, order, sizes, partition_coun
 
 def zone_metrics():
     """Return metrics of every period type in every zone, and every aggregation with some of them."""
-    kinds = list(AggType)
+    kinds = list(AggType)[:FIRST_AGGREGATIONS]  # `test_amounts` has the others
     metrics = []
     for z, zone in enumerate(ZONES):
         for p, period_type in enumerate(PeriodType):

@@ -4,6 +4,7 @@ Invariants PART-1, PART-2 and WHY-1, from the outside: every total equals a plai
 """
 
 import datetime as dt
+import functools
 import random
 from collections import Counter
 
@@ -19,8 +20,9 @@ METRIC = "lines"
 WHOLE = Period(0, 2**63 - 1)
 
 
-def month(change):
-    moment = dt.datetime.fromtimestamp(change.ts, dt.UTC)
+@functools.cache
+def month(seconds):
+    moment = dt.datetime.fromtimestamp(seconds, dt.UTC)
     return moment.year * 12 + moment.month
 
 
@@ -84,7 +86,7 @@ class Books:
         accounts, months, areas = Counter(), Counter(), Counter()
         for change in counted:
             accounts[change.account_id] += change.added
-            months[month(change)] += change.added
+            months[month(change.ts)] += change.added
             areas[change.area] += change.added
         everybody = await self.client.query(None, METRIC, WHOLE)
         assert (everybody.count, everybody.total) == (len(counted), accounts.total())

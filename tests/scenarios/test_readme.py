@@ -30,6 +30,7 @@ CREDITS_BLOCKS = blocks_of((ROOT / "docs" / "limits-and-credits.md").read_text(e
 PLANS_BLOCKS = blocks_of((ROOT / "docs" / "plans.md").read_text(encoding="utf-8"))
 CORRECTIONS_BLOCKS = blocks_of((ROOT / "docs" / "corrections.md").read_text(encoding="utf-8"))
 JOINS_BLOCKS = blocks_of((ROOT / "docs" / "joined-accounts.md").read_text(encoding="utf-8"))
+AMOUNTS_BLOCKS = blocks_of((ROOT / "docs" / "amounts.md").read_text(encoding="utf-8"))
 PERSONAL_BLOCKS = blocks_of((ROOT / "docs" / "personal-data.md").read_text(encoding="utf-8"))
 FILES_BLOCKS = blocks_of((ROOT / "docs" / "files.md").read_text(encoding="utf-8"))
 DEPLOY_BLOCKS = blocks_of((ROOT / "docs" / "deploy.md").read_text(encoding="utf-8"))
@@ -53,7 +54,7 @@ def test_the_sdk_page_names_everything_that_is_exported() -> None:
 def test_make_targets_that_the_readme_names_exist() -> None:
     """Every make target in the README is in the Makefile."""
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
-    for target in set(re.findall(r"(?:`|^)make (\w+)", README, re.MULTILINE)):
+    for target in set(re.findall(r"(?:`|^)make ([\w-]+)", README, re.MULTILINE)):
         assert re.search(rf"^{target}:", makefile, re.MULTILINE), target
 
 
@@ -78,6 +79,7 @@ def test_links_lead_somewhere() -> None:
         CORRECTIONS_BLOCKS,
         JOINS_BLOCKS,
         PERSONAL_BLOCKS,
+        AMOUNTS_BLOCKS,
     ],
     ids=[
         "readme",
@@ -90,6 +92,7 @@ def test_links_lead_somewhere() -> None:
         "corrections",
         "joins",
         "personal",
+        "amounts",
     ],
 )
 async def test_every_snippet_runs_in_order(blocks: list[tuple[str, str]], tmp_path: Path) -> None:

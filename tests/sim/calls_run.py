@@ -6,7 +6,6 @@ A failing seed prints the calls that no order explains, and its trace.
 from __future__ import annotations
 
 import argparse
-import logging
 import sys
 import time
 from collections import Counter
@@ -63,7 +62,6 @@ def main() -> int:
         names=drawn[args.names],
         plans=drawn[args.plans],
     )
-    logging.disable(logging.CRITICAL)
     sys.unraisablehook = lambda _: None  # killed processes leave unfinished coroutines
     began = time.process_time()
     failed = 0

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import google_crc32c
 
-from tallymark_ingest.split import split
+from tallymark_ingest.split import Splitter
 from tallymark_protocol.chunk import encode_events
 from tallymark_protocol.codec import decode, encode
 from tallymark_protocol.errors import ErrorCode, WireError, to_wire
@@ -27,8 +27,7 @@ from tallymark_protocol.model import Event, OperationType
 
 from .features import END, GRANTS, HOLD, TAKE, every_of, properties_of
 from .logbook import LIMIT_REACHED, SEATS
-from .loop import MILLISECOND, SECOND, SimulationError, World
-from .loop import Event as Timer
+from .loop import MILLISECOND, SECOND, SimulationError, Timer, World
 from .network import Network
 from .trace import Trace
 
@@ -176,7 +175,6 @@ class Clients:
         self._rng = rng
         self._trace = trace
         self._ledger = ledger
-        self._partition_count = partition_count
         self._targets = targets
         self._deliver = deliver
         self._believed = believed
@@ -188,6 +186,7 @@ class Clients:
         self._producers = [rng.getrandbits(64) for _ in range(client_count)]
         self._sequences = [0] * client_count
         self._next_value = 1
+        self._splitter = Splitter(partition_count)
         # Payloads by partition and chunks: splitting the same chunks in the same order gives the same payload each
         # time.
         self._payloads: dict[tuple[Any, ...], tuple[list[int], bytes, int]] = {}
@@ -230,7 +229,7 @@ class Clients:
             1 if is_async else 0,
         )
         chunk = Chunk(producer, sequence, encoded.chunks[0].data, takes=takes)
-        found = split([chunk.data], self._partition_count)
+        found = self._splitter.split([chunk.data])
         for payload in found.payloads:
             chosen = [events[i] for i in found.indexes(0, payload.partition).tolist()]
             uids = {event.metric: self._uid_of(event.metric) for event in chosen}
@@ -325,7 +324,7 @@ class Clients:
             )
 
         timeout_ns = int(rng.uniform(150, 900)) * MILLISECOND
-        timer.append(self._world.after(timeout_ns, self._late, target, owned))
+        timer.append(self._world.timer(timeout_ns, self._late, target, owned))
         frame = Frame(_APPEND_TAKES if chunks[0].takes else _APPEND, 0, request, 0, body)
         self._trace(gateway, "asks %s to store %s", target, parts)
         self._network.send(
@@ -337,7 +336,7 @@ class Clients:
         company = (partition, *chunks)
         known = self._payloads.get(company)
         if known is None:
-            found = split([chunk.data for chunk in chunks], self._partition_count)
+            found = self._splitter.split([chunk.data for chunk in chunks])
             payload = next(p for p in found.payloads if p.partition == partition)
             data = bytes(payload.data)
             known = self._payloads[company] = (payload.chunks, data, google_crc32c.value(data))

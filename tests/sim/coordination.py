@@ -60,6 +60,7 @@ class Etcd:
         self._trace = trace
         self._wake: Any = None
         self._next_watch = 0
+        self._pumped = (0, 0)  # the revision and the compacted revision when all watches were last served
 
     # ------------------------------------------------------------ faults
 
@@ -98,7 +99,8 @@ class Etcd:
                 self.on_key(operation.key, operation.value)
             elif isinstance(operation, Delete):
                 self.on_key(operation.key, None)
-        self._pump_all()
+        if self._pumped != (self.state.revision, self.state.compacted):
+            self._pump_all()
         return result
 
     def lease_grant(self, ttl_ns: int) -> int:
@@ -126,7 +128,9 @@ class Etcd:
         if self._wake is not None:
             self._wake.cancel()
         deadline = self.leases.next_deadline()
-        self._wake = None if deadline is None else self.world.at(deadline, self._expire)
+        self._wake = (
+            None if deadline is None else self.world.timer(deadline - self.world.now_ns, self._expire)
+        )
 
     def _expire(self) -> None:
         self._wake = None
@@ -147,6 +151,7 @@ class Etcd:
         self.pump(watch)
 
     def _pump_all(self) -> None:
+        self._pumped = (self.state.revision, self.state.compacted)
         for watch in list(self.watches.values()):
             self.pump(watch)
 
@@ -296,7 +301,7 @@ class SimCoordinator:
             world.after(etcd.network.delay_ns(), self._answer, future, None, _away())
         else:
             etcd.network.send(self._name, NAME, self._execute, future, execute, is_datagram=False)
-        timer = self._loop.call_later(TIMEOUT_NS / 1e9, self._resolve, future, None, _away())
+        timer = self._loop.call_later(TIMEOUT_NS / 1e9, self._time_out, future)
         try:
             return await future
         finally:
@@ -320,6 +325,9 @@ class SimCoordinator:
 
     def _answer(self, future: asyncio.Future[Any], result: Any, error: TallymarkError | None) -> None:
         self._loop.post(self._resolve, future, result, error)
+
+    def _time_out(self, future: asyncio.Future[Any]) -> None:
+        self._resolve(future, None, _away())
 
     @staticmethod
     def _resolve(future: asyncio.Future[Any], result: Any, error: TallymarkError | None) -> None:

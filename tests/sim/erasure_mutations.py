@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 from tallymark_ingest.erasure_admin import ErasureAdmin
 from tallymark_store.archive.blanking import Blanking
@@ -15,15 +14,8 @@ from tallymark_store.fold.erased import NOBODY
 from tallymark_store.partition import late_events
 from tallymark_store.partition.partition import Partition
 
-from .mutations import Patch
-
-
-class Defect(NamedTuple):
-    """A defect, and the invariant that it breaks."""
-
-    what: str
-    invariant: str
-    patches: Callable[[], list[Patch]]
+from .call_simulation import Options
+from .mutations import Mutation, Patch
 
 
 def _log_late_events() -> list[Patch]:
@@ -63,22 +55,28 @@ async def _always(*_: Any) -> bool:
     return True
 
 
+def _keep_values_of_free_dimensions() -> list[Patch]:
+    return [(erased_values, "_replacements", lambda *_: {})]
+
+
+def _take_old_segments_for_dropped() -> list[Patch]:
+    return [(Purger, "_has_segment", lambda *_: False)]
+
+
+def _leave_old_objects_in_the_bucket() -> list[Patch]:
+    return [(HomeKeeper, "is_tidy", lambda *_: True), (HomeKeeper, "_tidy", _always)]
+
+
+def _blank_declared_values() -> list[Patch]:
+    return [(Blanking, "of", classmethod(lambda cls, erased, _: cls(erased, {})))]
+
+
 ALL = [
-    Defect("a store that is away counts as clean", "ERASE-2", _pass_over_absent_stores),
-    Defect("the log gets the content of late events", "ERASE-2", _log_late_events),
-    Defect("a new leader forgets who is erased", "ERASE-3", _forget_at_takeover),
-    Defect(
-        "values of free dimensions stay", "ERASE-2", lambda: [(erased_values, "_replacements", lambda *_: {})]
-    ),
-    Defect("old segments count as dropped", "ERASE-2", lambda: [(Purger, "_has_segment", lambda *_: False)]),
-    Defect(
-        "old objects stay in the bucket",
-        "ERASE-2",
-        lambda: [(HomeKeeper, "is_tidy", lambda *_: True), (HomeKeeper, "_tidy", _always)],
-    ),
-    Defect(
-        "archived rows lose declared values",
-        "ERASE-1",
-        lambda: [(Blanking, "of", classmethod(lambda cls, erased, _: cls(erased, {})))],
-    ),
+    Mutation("pass_over_absent_stores", "ERASE-2", Options(), _pass_over_absent_stores),
+    Mutation("log_late_events", "ERASE-2", Options(), _log_late_events),
+    Mutation("forget_erasures_at_a_takeover", "ERASE-3", Options(), _forget_at_takeover),
+    Mutation("keep_values_of_free_dimensions", "ERASE-2", Options(), _keep_values_of_free_dimensions),
+    Mutation("take_old_segments_for_dropped", "ERASE-2", Options(), _take_old_segments_for_dropped),
+    Mutation("leave_old_objects_in_the_bucket", "ERASE-2", Options(), _leave_old_objects_in_the_bucket),
+    Mutation("blank_declared_values", "ERASE-1", Options(), _blank_declared_values),
 ]

@@ -9,6 +9,7 @@ LOG-2: the copies of a partition have equal digests.
 from __future__ import annotations
 
 import asyncio
+import functools
 import io
 import random
 from collections import Counter
@@ -59,16 +60,16 @@ def store_files(cluster: Cluster) -> Iterator[tuple[str, bytes]]:
 
 def files_with(word: bytes, files: Iterable[tuple[str, bytes]]) -> list[str]:
     """Return the names of the files that have a word, in their bytes or in decoded columns."""
-    places = []
-    for name, content in files:
-        texts = ""
-        if content.startswith(b"PAR1") and content.endswith(b"PAR1"):
-            columns = pq.ParquetFile(io.BytesIO(content)).read(use_threads=False).columns
-            chunks = [chunk for column in columns for chunk in column.chunks]
-            texts = repr([getattr(chunk, "dictionary", chunk).to_pylist() for chunk in chunks])
-        if word in content + texts.encode():
-            places.append(name)
-    return places
+    return [name for name, content in files if word in content + _decoded_texts(content)]
+
+
+@functools.lru_cache(maxsize=256)  # each search goes through nearly the same files
+def _decoded_texts(content: bytes) -> bytes:
+    if not (content.startswith(b"PAR1") and content.endswith(b"PAR1")):
+        return b""
+    columns = pq.ParquetFile(io.BytesIO(content)).read(use_threads=False).columns
+    chunks = [chunk for column in columns for chunk in column.chunks]
+    return repr([getattr(chunk, "dictionary", chunk).to_pylist() for chunk in chunks]).encode()
 
 
 def number_of(account: str) -> int:

@@ -12,11 +12,12 @@ again, even in the middle of a call. `Crash` is how a port of a dead process end
 from __future__ import annotations
 
 import asyncio
-import heapq
+import itertools
 from asyncio import events, format_helpers
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context
+from heapq import heappop, heappush
 from typing import Any
 
 from tallymark_protocol.errors import TallymarkError
@@ -37,22 +38,25 @@ class SimulationError(AssertionError):
     """The simulation found a violated invariant."""
 
 
-class Event(list[Any]):
-    """A scheduled event: [when, sequence, call or None, args]. `cancel` keeps it from happening.
+class Timer:
+    """A scheduled call that `cancel` can keep from happening.
 
-    The event is the heap's entry itself. It is a list, because lists are made and compared without Python code.
+    Attributes:
+        is_over: whether the call has happened, or never will.
     """
 
-    __slots__ = ()
+    __slots__ = ("is_over",)
 
-    @property
-    def is_over(self) -> bool:
-        """Whether the event has happened, or never will."""
-        return self[2] is None
+    def __init__(self) -> None:
+        self.is_over = False
 
     def cancel(self) -> None:
-        """Keep the event from happening."""
-        self[2:] = None, ()
+        """Keep the call from happening."""
+        self.is_over = True
+
+
+# Time, sequence number, call, arguments, timer. Plain tuples are made and compared without Python code.
+_Event = tuple[int, int, Callable[..., object], tuple[Any, ...], Timer | None]
 
 
 class World:
@@ -72,22 +76,37 @@ class World:
         # system call.
         self.running: ProcessLoop | None = None
         self.graveyard: list[Any] = []  # the tasks of dead processes, collected between runs
-        self._heap: list[Event] = []
-        self._sequence = 0
+        self._heap: list[_Event] = []
+        # Half of all events are turns, which are scheduled in the order of their times.
+        self._turns: deque[_Event] = deque()
+        self._sequence = itertools.count()
 
-    def at(self, when_ns: int, call: Callable[..., object], *args: Any) -> Event:
+    def at(self, when_ns: int, call: Callable[..., object], *args: Any) -> None:
         """Schedule a call at a time. Calls at the same time happen in the order in which they were scheduled."""
-        self._sequence = sequence = self._sequence + 1
-        event = Event((max(self.now_ns, when_ns), sequence, call, args))
-        heapq.heappush(self._heap, event)
-        return event
+        self.after(when_ns - self.now_ns, call, *args)
 
-    def after(self, delay_ns: int, call: Callable[..., object], *args: Any) -> Event:
+    def after(self, delay_ns: int, call: Callable[..., object], *args: Any) -> None:
         """Schedule a call after a delay."""
-        self._sequence = sequence = self._sequence + 1
-        event = Event((self.now_ns + delay_ns if delay_ns > 0 else self.now_ns, sequence, call, args))
-        heapq.heappush(self._heap, event)
-        return event
+        when_ns = self.now_ns + delay_ns if delay_ns > 0 else self.now_ns
+        heappush(self._heap, (when_ns, next(self._sequence), call, args, None))
+
+    def turn(self, call: Callable[[], object]) -> None:
+        """Schedule a loop's turn, as `after(TURN_NS, call)` does."""
+        self._turns.append((self.now_ns + TURN_NS, next(self._sequence), call, (), None))
+
+    def timer(self, delay_ns: int, call: Callable[..., object], *args: Any) -> Timer:
+        """Schedule a call after a delay, and return the means to cancel the call."""
+        timer = Timer()
+        self.timer_at(self.now_ns + delay_ns, timer, call, *args)
+        return timer
+
+    def timer_at(self, when_ns: int, timer: Timer, call: Callable[..., object], *args: Any) -> None:
+        """Schedule a call at a time, unless the timer is cancelled by then."""
+        timer.is_over = False
+        heappush(
+            self._heap,
+            (max(self.now_ns, when_ns), next(self._sequence), call, args, timer),
+        )
 
     def run(self, until_ns: int, condition: Callable[[], bool] | None = None) -> bool:
         """Run to a time, or until the condition, checked after every event, holds. Return whether it does.
@@ -97,16 +116,19 @@ class World:
         Raises:
             SimulationError: far too many events have happened.
         """
-        heap, pop = self._heap, heapq.heappop
+        heap, turns = self._heap, self._turns
         if self.is_halted or (condition is not None and condition()):
             return True
         try:
-            while heap and heap[0][0] <= until_ns:
-                event = pop(heap)
-                self.now_ns, _, call, args = event
-                if call is None:
-                    continue
-                event[2] = None
+            while heap or turns:
+                is_turn = turns and (not heap or turns[0] < heap[0])
+                if (turns if is_turn else heap)[0][0] > until_ns:
+                    break
+                self.now_ns, _, call, args, timer = turns.popleft() if is_turn else heappop(heap)
+                if timer is not None:
+                    if timer.is_over:
+                        continue
+                    timer.is_over = True
                 self.events += 1
                 if self.events > self.events_max:
                     raise SimulationError(
@@ -123,17 +145,21 @@ class World:
         return condition is not None and condition()
 
 
-class _Handle(list[Any]):
-    """A call that waits in a loop: [its context's `run`, callback, args]. `run` is None once the call is cancelled.
+class _Handle(Timer):
+    """A call that waits in a loop. `context` is None once the call is cancelled: asyncio only ever cancels its handles."""
 
-    Like `Event` a handle is a list, because every run makes thousands. asyncio only ever cancels its handles.
-    """
+    __slots__ = ("args", "callback", "context")
+    __init__ = object.__init__  # a constructor would take as long as all the rest
 
-    __slots__ = ()
+    args: tuple[Any, ...]
+    callback: Any
+    context: Context | None
 
     def cancel(self) -> None:
         """Keep the call from happening."""
-        self[:] = None, None, ()
+        self.is_over = True
+        self.context = self.callback = None
+        self.args = ()
 
 
 class ProcessLoop(asyncio.AbstractEventLoop):
@@ -167,7 +193,7 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         self._due_ns = due_ns
         self._on_error = on_error
         self._after_turn = after_turn
-        self._ready: deque[Any] = deque()  # handles
+        self._ready: deque[_Handle] = deque()
         self._armed = False
         self._tasks: set[asyncio.Task[Any]] = set()
 
@@ -193,13 +219,12 @@ class ProcessLoop(asyncio.AbstractEventLoop):
 
     def post(self, call: Callable[..., object], *args: Any) -> None:
         """Schedule a call from outside the process, such as received bytes."""
-        if self.is_alive:
-            self.call_soon(call, *args)
+        self.call_soon(call, *args)
 
     def _arm(self) -> None:
         if not self._armed:
             self._armed = True
-            self._world.after(TURN_NS, self._turn)
+            self._world.turn(self._turn)
 
     def _turn(self) -> None:
         self._armed = False
@@ -212,11 +237,12 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         self.stepping = True
         try:
             for _ in range(len(ready)):
-                run, callback, args = ready.popleft()
-                if run is None:
+                handle = ready.popleft()
+                context, callback, args = handle.context, handle.callback, handle.args
+                if context is None:
                     continue
                 try:  # as `asyncio.Handle._run` does it
-                    run(callback, *args)
+                    context.run(callback, *args)
                 except (SystemExit, KeyboardInterrupt):
                     raise
                 except BaseException as error:
@@ -239,12 +265,15 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         return self._monotonic_ns() / 1e9
 
     def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:
-        handle = _Handle(((copy_context() if context is None else context).run, callback, args))
+        handle = _Handle()
+        handle.context = copy_context() if context is None else context
+        handle.callback = callback
+        handle.args = args
         if self.is_alive:
             self._ready.append(handle)
             if not self._armed and not self.is_frozen:
                 self._armed = True
-                self._world.after(TURN_NS, self._turn)
+                self._world.turn(self._turn)
         return handle
 
     call_soon_threadsafe = call_soon
@@ -256,7 +285,7 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         *args: Any,
         context: Context | None = None,
     ) -> Any:
-        return self.call_at(self.time() + delay, callback, *args, context=context)
+        return self.call_at(self._monotonic_ns() / 1e9 + delay, callback, *args, context=context)
 
     def call_at(
         self,
@@ -265,14 +294,17 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         *args: Any,
         context: Context | None = None,
     ) -> Any:
-        handle = _Handle(((copy_context() if context is None else context).run, callback, args))
+        handle = _Handle()
+        handle.context = copy_context() if context is None else context
+        handle.callback = callback
+        handle.args = args
         if self.is_alive:
             # A microsecond late, so that a rounded time is never early.
-            self._world.at(self._due_ns(round(when * 1e9)) + 1_000, self._due, handle)
+            self._world.timer_at(self._due_ns(round(when * 1e9)) + 1_000, handle, self._due, handle)
         return handle
 
     def _due(self, handle: _Handle) -> None:
-        if self.is_alive and handle[0] is not None:
+        if self.is_alive and handle.context is not None:
             self._ready.append(handle)
             if not self.is_frozen:
                 self._arm()
@@ -288,7 +320,7 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         context: Context | None = None,
         **_: Any,
     ) -> asyncio.Task[Any]:
-        task = asyncio.Task(coro, loop=self, name=name, context=context)
+        task = asyncio.Task(coro, loop=self, name=name or "", context=context)  # asyncio would number it
         self._tasks.add(task)
         task.add_done_callback(self._task_done)
         return task
@@ -312,8 +344,7 @@ class ProcessLoop(asyncio.AbstractEventLoop):
     ) -> asyncio.Task[Any]:
         return self.create_task(self._executed(func, args))
 
-    def get_debug(self) -> bool:
-        return False
+    get_debug = staticmethod(bool)  # returns False; every future asks, and this runs no Python code
 
     def is_running(self) -> bool:
         return self.stepping

@@ -59,7 +59,7 @@ def _lose_parts_in_checkpoints() -> list[Patch]:
     def decode(data: bytes) -> Any:
         return msgspec.structs.replace(decode_record(data), parts=[])
 
-    return [(snapshots, "decode_record", decode)]
+    return [(snapshots, "shared_record", decode)]
 
 
 def _count_parts_at_all_times() -> list[Patch]:

@@ -32,7 +32,7 @@ from .clock import SimClock
 from .coordination import Etcd, SimCoordinator
 from .disk import Gate, SimDisk, SimWalThreads
 from .home import SimTarget
-from .loop import MILLISECOND, Crash, Event, ProcessLoop, World
+from .loop import MILLISECOND, Crash, ProcessLoop, World
 from .network import Network
 from .trace import Trace
 
@@ -318,7 +318,7 @@ class Process:
 
     # ------------------------------------------------------------ ports
 
-    def later(self, delay_ns: int, call: Callable[..., object], *args: Any) -> Event:
+    def later(self, delay_ns: int, call: Callable[..., object], *args: Any) -> None:
         """Let one of this life's threads call a function later."""
         loop = self.loop
 
@@ -326,7 +326,7 @@ class Process:
             if loop is not None and loop.is_alive:
                 loop.post(call, *args)
 
-        return self._world.after(delay_ns, due)
+        self._world.after(delay_ns, due)
 
     def sync_delay_ns(self) -> int:
         """Return how long the next sync takes."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import logging
 import multiprocessing
 import sys
 import time
@@ -14,7 +13,6 @@ from .simulation import Failure, Options, Result, run_seed
 def _work(task: tuple[int, int, Options]) -> tuple[list[Result], tuple[int, str, str] | None]:
     """Run some seeds. Return the results, and the first failure: seed, message, trace."""
     start, stop, options = task
-    logging.disable(logging.CRITICAL)
     sys.unraisablehook = lambda _: None  # killed processes leave unfinished coroutines
     results: list[Result] = []
     for seed in range(start, stop):

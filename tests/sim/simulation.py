@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import logging
 import random
 import sys
 import traceback
@@ -490,7 +491,7 @@ class Simulation:
 
 @contextlib.contextmanager
 def undisturbed() -> Iterator[None]:
-    """Collect the garbage of dead processes only between runs, and silently.
+    """Silence the log of processes that are meant to fail, and collect their garbage only between runs.
 
     The tasks of a killed process stop in the middle. Collecting them closes unfinished coroutines, about which Python
     prints warnings.
@@ -501,6 +502,7 @@ def undisturbed() -> Iterator[None]:
     gc.disable()
     gc.freeze()  # older objects are not this run's garbage, and take long to scan
     sys.unraisablehook = lambda _: None
+    logging.disable(logging.CRITICAL)
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
@@ -510,6 +512,7 @@ def undisturbed() -> Iterator[None]:
                 gc.collect()
                 gc.collect()  # unfinished coroutines may run more code when they are closed
     finally:
+        logging.disable(logging.NOTSET)
         gc.unfreeze()
         sys.unraisablehook = hook
         if was_enabled:

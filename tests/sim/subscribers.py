@@ -32,8 +32,7 @@ from .clients import ACCOUNTS
 from .clock import SimClock
 from .coordination import SimCoordinator
 from .logbook import SEATS
-from .loop import MILLISECOND, SECOND, ProcessLoop, SimulationError
-from .loop import Event as Timer
+from .loop import MILLISECOND, SECOND, ProcessLoop, SimulationError, Timer
 from .process import Process
 
 SILENCE_NS = 2 * SECOND  # after so long without the other end a connection counts as lost
@@ -286,7 +285,7 @@ class Subscriber:
                 instance.name, self.name, self._come, request, fetch, batch, error, is_datagram=False
             )
 
-        self._timer = owner.world.after(fetch.wait_ms * MILLISECOND + LATE_NS, self._ask)
+        self._timer = owner.world.timer(fetch.wait_ms * MILLISECOND + LATE_NS, self._ask)
         owner.network.send(self.name, instance.name, instance.fetch, fetch, answer, is_datagram=False)
 
     def _come(
@@ -308,7 +307,7 @@ class Subscriber:
             raise SimulationError(f"ALERT-1: {self.name} was told {error!r}")
         assert self._timer is not None
         self._timer.cancel()
-        self._timer = self._owner.world.after(wait_ms * MILLISECOND + 1_000, self._ask)
+        self._timer = self._owner.world.timer(wait_ms * MILLISECOND + 1_000, self._ask)
 
     # ------------------------------------------------------------ handling
 

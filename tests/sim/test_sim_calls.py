@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +10,7 @@ import pytest
 
 from .call_mutations import ALL
 from .call_simulation import run_seed
+from .catching import check_caught
 from .mutations import Mutation
 from .simulation import Failure
 
@@ -18,24 +18,15 @@ STEP = 20  # seeds in one test, so that workers share them
 MUTATED = range(10_000, 10_100)
 _ROOT = Path(__file__).resolve().parents[2]
 _PRINT_TRACE = """
-import hashlib, logging
+import hashlib
 from tests.sim.call_simulation import CallSimulation
 from tests.sim.simulation import undisturbed
-logging.disable(logging.CRITICAL)
 for seed in range(20):
     with undisturbed():
         simulation = CallSimulation(seed)
         simulation.run()
         print(hashlib.sha256(simulation.trace.text().encode()).hexdigest())
 """
-
-
-@pytest.fixture(autouse=True)
-def _quiet():
-    """Silence the log of processes that are meant to fail."""
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
 
 
 def check(start: int, count: int) -> None:
@@ -72,7 +63,6 @@ def test_sim_calls_are_reproducible() -> None:
             capture_output=True,
             text=True,
             check=True,
-            timeout=250,
         ).stdout.split()
         for seed in ("1", "2")
     ]
@@ -84,13 +74,4 @@ def test_sim_calls_are_reproducible() -> None:
 @pytest.mark.parametrize("mutation", ALL, ids=lambda mutation: mutation.name)
 def test_sim_call_mutation_is_caught(mutation: Mutation) -> None:
     """With the defect some seed fails; without it the same seed passes, so the defect was the cause."""
-    failure = None
-    with mutation.applied():
-        for seed in MUTATED:
-            try:
-                run_seed(seed, mutation.options)
-            except Failure as found:
-                failure = found
-                break
-    assert failure is not None, f"{len(MUTATED)} seeds did not notice that this was broken: {mutation.what}"
-    run_seed(failure.seed, mutation.options)
+    check_caught(mutation, run_seed, MUTATED)

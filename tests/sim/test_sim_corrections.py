@@ -2,26 +2,17 @@
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 
 import pytest
 
+from .catching import check_caught
 from .correction_mutations import ALL
 from .correction_simulation import run_seed
 from .mixed_simulation import MixedSimulation
 from .mutations import Mutation
-from .simulation import Failure
 
 MUTATED = range(60)
-
-
-@pytest.fixture(autouse=True)
-def _quiet():
-    """Silence the log of processes that are meant to fail."""
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
 
 
 def test_sim_corrections() -> None:
@@ -51,13 +42,4 @@ def test_sim_corrections_among_joins_and_an_erasure(seeds: range) -> None:
 @pytest.mark.parametrize("mutation", ALL, ids=lambda mutation: mutation.name)
 def test_sim_correction_mutation_is_caught(mutation: Mutation) -> None:
     """With the defect some seed fails; without it the same seed passes, so the defect was the cause."""
-    failure = None
-    with mutation.applied():
-        for seed in MUTATED:
-            try:
-                run_seed(seed, mutation.options)
-            except Failure as found:
-                failure = found
-                break
-    assert failure is not None, f"{len(MUTATED)} seeds did not notice that this was broken: {mutation.what}"
-    run_seed(failure.seed, mutation.options)
+    check_caught(mutation, run_seed, MUTATED)

@@ -2,26 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
-import logging
-from unittest import mock
-
 import pytest
 
-from .erasure_mutations import ALL, Defect
+from .catching import check_caught
+from .erasure_mutations import ALL
 from .erasures import run_seed
+from .mutations import Mutation
 from .simulation import Failure
 
 STEP = 6  # seeds in one test, so that workers share them
 MUTATED = range(10_000, 10_060)
-
-
-@pytest.fixture(autouse=True)
-def _quiet():
-    """Silence the log of processes that are meant to fail."""
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
 
 
 def check(start: int, count: int) -> None:
@@ -48,19 +38,7 @@ def test_sim_more_erasures(start: int) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("defect", ALL, ids=lambda defect: defect.what)
-def test_sim_erasure_defect_is_caught(defect: Defect) -> None:
-    """With the defect some seed breaks the invariant; without it the same seed passes, so the defect was the cause."""
-    failure = None
-    with contextlib.ExitStack() as stack:
-        for owner, name, replacement in defect.patches():
-            stack.enter_context(mock.patch.object(owner, name, replacement))
-        for seed in MUTATED:
-            try:
-                run_seed(seed)
-            except Failure as found:
-                if defect.invariant in found.what:
-                    failure = found
-                    break
-    assert failure is not None, f"{len(MUTATED)} seeds did not notice that {defect.what}"
-    run_seed(failure.seed)
+@pytest.mark.parametrize("mutation", ALL, ids=lambda mutation: mutation.name)
+def test_sim_erasure_mutation_is_caught(mutation: Mutation) -> None:
+    """With the defect some seed breaks the defect's rule; without it the same seed passes, so the defect was the cause."""
+    check_caught(mutation, run_seed, MUTATED, rule=mutation.what)

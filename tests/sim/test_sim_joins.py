@@ -2,24 +2,15 @@
 
 from __future__ import annotations
 
-import logging
-
 import pytest
 
+from .catching import check_caught
 from .join_mutations import ALL
 from .join_simulation import Figures, run_seed
 from .mutations import Mutation
 from .simulation import Failure
 
 MUTATED = range(10_000, 10_030)
-
-
-@pytest.fixture(autouse=True)
-def _quiet():
-    """Silence the log of processes that are meant to fail."""
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
 
 
 def check(seeds: range) -> list[Figures]:
@@ -48,14 +39,4 @@ def test_sim_more_joins(start: int) -> None:
 @pytest.mark.parametrize("mutation", ALL, ids=lambda mutation: mutation.name)
 def test_sim_join_mutation_is_caught(mutation: Mutation) -> None:
     """With the defect some seed breaks the defect's rule; without it the same seed passes, so the defect was the cause."""
-    for seed in MUTATED:
-        try:
-            with mutation.applied():
-                run_seed(seed, mutation.options)
-        except Failure as found:
-            failure = found
-            break
-    else:
-        pytest.fail(f"{len(MUTATED)} seeds did not notice that {mutation.what} was broken")
-    assert mutation.what in failure.what
-    run_seed(failure.seed, mutation.options)
+    check_caught(mutation, run_seed, MUTATED, rule=mutation.what)

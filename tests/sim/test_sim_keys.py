@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from unittest import mock
 
 import pytest
@@ -15,14 +14,6 @@ from .keys import run_seeds
 from .loop import SimulationError
 
 SEEDS = range(20)  # among them is one that notices each defect
-
-
-@pytest.fixture(autouse=True)
-def _quiet():
-    """Silence the log, because the coordinator is often away."""
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
 
 
 @pytest.mark.parametrize(

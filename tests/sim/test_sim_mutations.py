@@ -2,35 +2,15 @@
 
 from __future__ import annotations
 
-import logging
-
 import pytest
 
+from .catching import check_caught
 from .mutations import Mutation, all_mutations
-from .simulation import Failure, run_seed
+from .simulation import run_seed
 
-FIRST = 9_000
-SEEDS_MAX = 60
+SEEDS = range(9_000, 9_060)
 
 pytestmark = pytest.mark.exhaustive
-
-
-@pytest.fixture(autouse=True)
-def _quiet():
-    """Silence the log, because broken engines log many errors."""
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
-
-
-def _caught(mutation: Mutation) -> tuple[int, str] | None:
-    """Return the first seed that notices the defect, and its error."""
-    for seed in range(FIRST, FIRST + SEEDS_MAX):
-        try:
-            run_seed(seed, mutation.options)
-        except Failure as failure:
-            return seed, str(failure)
-    return None
 
 
 def test_sim_mutations_are_many() -> None:
@@ -42,7 +22,4 @@ def test_sim_mutations_are_many() -> None:
 @pytest.mark.parametrize("mutation", all_mutations(), ids=lambda mutation: mutation.name)
 def test_sim_mutation_is_caught(mutation: Mutation) -> None:
     """With the defect some seed fails; without it the same seed passes, so the defect was the cause."""
-    with mutation.applied():
-        caught = _caught(mutation)
-    assert caught is not None, f"{SEEDS_MAX} seeds did not notice: {mutation.what}"
-    run_seed(caught[0], mutation.options)
+    check_caught(mutation, run_seed, SEEDS)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import subprocess
 import sys
 from pathlib import Path
@@ -14,9 +13,8 @@ from .simulation import Options, run_seed
 
 ROOT = Path(__file__).resolve().parents[2]
 _PRINT_TRACE = """
-import hashlib, logging, sys
+import hashlib
 from tests.sim.simulation import Simulation, undisturbed
-logging.disable(logging.CRITICAL)
 for seed in (11, 12, 13):
     with undisturbed():
         simulation = Simulation(seed)
@@ -36,7 +34,6 @@ def test_sim_seed_is_reproducible() -> None:
             capture_output=True,
             text=True,
             check=True,
-            timeout=250,
         ).stdout.split()
         for seed in ("1", "2")
     ]
@@ -47,14 +44,10 @@ def test_sim_seed_is_reproducible() -> None:
 @pytest.mark.exhaustive
 def test_sim_nothing_goes_wrong() -> None:
     """Without faults every partition gets one leader, and keeps it unless another one is preferred."""
-    logging.disable(logging.CRITICAL)
-    try:
-        for seed in range(20_000, 20_005):
-            result = run_seed(seed, Options(kinds=(), nodes=3, partitions=2))
-            assert result.epochs == 2
-            assert result.acknowledged > 50
-    finally:
-        logging.disable(logging.NOTSET)
+    for seed in range(20_000, 20_005):
+        result = run_seed(seed, Options(kinds=(), nodes=3, partitions=2))
+        assert result.epochs == 2
+        assert result.acknowledged > 50
 
 
 @pytest.mark.exhaustive

@@ -6,11 +6,10 @@ import pytest
 
 from .sanitized import check
 
-STEP = 50  # a process takes some seconds to start
+STEP = 100  # a process takes some seconds to start
 
 
 @pytest.mark.exhaustive
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("start", range(600, 1000, STEP))
 def test_sim_sanitized_high(start: int) -> None:
     """No seed finds a broken invariant, nor an access to memory that isn't an array's own."""

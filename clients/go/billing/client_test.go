@@ -116,3 +116,18 @@ func TestRefusedEventsAreNamed(t *testing.T) {
 		t.Fatal(err)
 	}
 }
+
+func TestAnAmountHoldsOverTime(t *testing.T) {
+	client, ctx := connect(t)
+	must(t, client.Metrics.Create(ctx, billing.MetricSchema{Code: "disks", AggType: billing.AggTimeSum, TimeUnit: "hour"}))
+	start := time.Date(2026, 3, 1, 0, 0, 0, 0, time.UTC)
+	_, err := client.Ingest(ctx, []billing.Event{{Account: "acme", MetricCode: "disks", Value: 3, Timestamp: start.Add(90 * time.Minute)}})
+	must(t, err)
+	usage, err := client.Query(ctx, billing.QueryRequest{Account: "acme", MetricCode: "disks",
+		Period: billing.Period{Start: start, End: start.Add(2 * time.Hour)}})
+	must(t, err)
+	if found := usage.Value; found.Total != "1.5" || found.Amount != "3" || found.Average != "0.75" {
+		t.Fatalf("%+v", found)
+	}
+	must(t, client.Metrics.Delete(ctx, "disks"))
+}

@@ -17,6 +17,10 @@ const (
 	AggMax         Aggregation = "max"
 	AggLatest      Aggregation = "latest"
 	AggCountUnique Aggregation = "count_unique"
+	AggMin         Aggregation = "min"
+	AggAverage     Aggregation = "average"
+	AggTimeSum     Aggregation = "time_sum"     // events change an amount; the total is amount times time
+	AggTimeAverage Aggregation = "time_average" // events change an amount; the total is its average over time
 )
 
 // String returns the aggregation's name.
@@ -57,6 +61,8 @@ type MetricSchema struct {
 	BillingCycleDay int // 0: the first
 	TimeZone        string
 	Description     string
+	TimeUnit        string // of AggTimeSum: second, minute, hour, day, calendar_day or calendar_month
+	EndsWithPeriod  bool   // amounts over time end with their billing period
 }
 
 type threshold struct {
@@ -75,6 +81,8 @@ type metric struct {
 	BillingCycleDay int               `json:"billing_cycle_day,omitempty"`
 	TimeZone        string            `json:"time_zone,omitempty"`
 	Description     string            `json:"description,omitempty"`
+	TimeUnit        string            `json:"time_unit,omitempty"`
+	EndsWithPeriod  bool              `json:"ends_with_period,omitempty"`
 }
 
 // Metrics creates, lists and deletes metrics.
@@ -85,6 +93,7 @@ func (m *Metrics) Create(ctx context.Context, schema MetricSchema) error {
 	document := metric{
 		Code: schema.Code, Aggregation: schema.AggType, Dimensions: schema.Filters, Period: schema.PeriodType,
 		BillingCycleDay: schema.BillingCycleDay, TimeZone: schema.TimeZone, Description: schema.Description,
+		TimeUnit: schema.TimeUnit, EndsWithPeriod: schema.EndsWithPeriod,
 	}
 	for _, one := range schema.Thresholds {
 		document.Thresholds = append(document.Thresholds, threshold{one.Code, strconv.FormatInt(one.Value, 10), one.Recurring})
@@ -107,6 +116,7 @@ func (m *Metrics) List(ctx context.Context) ([]MetricSchema, error) {
 		schema := MetricSchema{
 			Code: one.Code, AggType: one.Aggregation, Filters: one.Dimensions, PeriodType: one.Period,
 			BillingCycleDay: one.BillingCycleDay, TimeZone: one.TimeZone, Description: one.Description,
+			TimeUnit: one.TimeUnit, EndsWithPeriod: one.EndsWithPeriod,
 		}
 		places := 0
 		if one.Decimals != nil && one.Aggregation != AggCount {

@@ -80,7 +80,10 @@ type Aggregate struct {
 	Max       int64
 	LastValue int64
 	Unique    int64
-	Total     string // the same number in units, of any length; empty if there is none
+	Min       int64
+	Total     string // the same number in units, of any length; empty if there is none. Quotients have no other field
+	Amount    string // of a metric over time, in units: the amount at the period's end, or now
+	Average   string // of such a metric: the amount's average until then
 
 	LastEventAt time.Time // zero without events
 	AlertFlags  uint64    // bit i: threshold i was reached in this billing period
@@ -112,6 +115,8 @@ func (c *Client) Query(ctx context.Context, request QueryRequest) (Usage, error)
 		Total    *string
 		Decimals int
 		Count    int64
+		Amount   string
+		Average  string
 		Period   struct{ Start, End time.Time }
 		Last     *time.Time `json:"last_event_at"`
 		Flags    uint64     `json:"alert_flags"`
@@ -120,6 +125,7 @@ func (c *Client) Query(ctx context.Context, request QueryRequest) (Usage, error)
 		return Usage{}, err
 	}
 	usage := Usage{Value: Aggregate{Count: answer.Count, AlertFlags: answer.Flags}, Period: Period{Start: answer.Period.Start, End: answer.Period.End}}
+	usage.Value.Amount, usage.Value.Average = answer.Amount, answer.Average
 	if answer.Last != nil {
 		usage.Value.LastEventAt = *answer.Last
 	}
@@ -137,6 +143,10 @@ func (c *Client) Query(ctx context.Context, request QueryRequest) (Usage, error)
 		usage.Value.LastValue = total
 	case AggCountUnique:
 		usage.Value.Unique = total
+	case AggMin:
+		usage.Value.Min = total
+	case AggAverage, AggTimeSum, AggTimeAverage:
+		return usage, nil // a quotient needs no room in an int64
 	}
 	return usage, err
 }

@@ -31,6 +31,7 @@ from tallymark.answers.results import (
     Alert,
     Alerts,
     BreakdownRow,
+    LatestEvent,
     Refused,
     Rows,
     StoredEvent,
@@ -108,6 +109,7 @@ from tallymark_protocol.periods import (
     last_month,
     local_period,
 )
+from tallymark_protocol.quotients import Held
 from tallymark_protocol.scale import scale, unscale
 
 __all__ = [
@@ -162,11 +164,13 @@ __all__ = [
     "FeatureUsage",
     "Features",
     "GrantState",
+    "Held",
     "IngestError",
     "InvalidRequestError",
     "Join",
     "Key",
     "Keys",
+    "LatestEvent",
     "LimitReachedError",
     "Line",
     "Load",

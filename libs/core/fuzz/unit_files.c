@@ -60,9 +60,9 @@ static uint64_t copy(const opened *from, const tm_fold *fold) {
         memset(copied.cells, 0, (size_t)from->file.records * sizeof *copied.cells);
         memset(copied.counters, 0, sizeof *copied.counters);
         bool is_whole = record % 2 == 0;
-        int64_t status =
-            tm_copy_unit(fold, &state->schemas, unit.kind, unit.account, unit.start, COMBINATIONS, is_whole, &copied);
-        must(status <= 0);
+        int64_t status = tm_copy_account_units(
+            fold, &state->schemas, unit.kind, unit.account, &unit.start, 0, 1, COMBINATIONS, is_whole, &copied);
+        must(status != 0);
         digest = join(digest, (uint64_t)(status + copied.counters->cells));
     }
     return digest;

@@ -66,6 +66,12 @@ class Total:
     HI: int
     WORDS: int
 
+class MomentSum:
+    LO: int
+    MID: int
+    HI: int
+    WORDS: int
+
 class Threshold:
     VALUE: int
     VALUE_LO: int
@@ -163,6 +169,10 @@ class Cell:
     MIN: int
     MAX: int
     LAST_VALUE: int
+    MOMENT: int
+    MOMENT_LO: int
+    MOMENT_MID: int
+    MOMENT_HI: int
     LAST_TIME: int
     LAST_OFFSET: int
     LINKS: int
@@ -216,6 +226,8 @@ class Counters:
     ALERT_BASE: int
     ORDERED_FROM: int
     ORDERED_SINCE: int
+    CHANGES_FROM: int
+    CHANGES: int
     WORDS: int
 
 class UnitBlock:
@@ -230,6 +242,10 @@ class UnitBlock:
     RECORDS_MIN: int
     RECORDS_MAX: int
     RECORDS_LAST_VALUE: int
+    RECORDS_MOMENT: int
+    RECORDS_MOMENT_LO: int
+    RECORDS_MOMENT_MID: int
+    RECORDS_MOMENT_HI: int
     RECORDS_LAST_TIME: int
     RECORDS_LAST_OFFSET: int
     RECORDS_LINKS: int
@@ -306,6 +322,13 @@ class CountedMember:
     TIME: int
     OFFSET: int
     IS_MEMBER: int
+    WORDS: int
+
+class Reached:
+    ACCOUNT: int
+    TOTAL: int
+    TOTAL_LO: int
+    TOTAL_HI: int
     WORDS: int
 
 class Batch:
@@ -603,6 +626,10 @@ class Merged:
     MIN: int
     MAX: int
     LAST_VALUE: int
+    MOMENT: int
+    MOMENT_LO: int
+    MOMENT_MID: int
+    MOMENT_HI: int
     LAST_TIME: int
     LAST_OFFSET: int
     WORDS: int
@@ -648,6 +675,10 @@ class ScanRow:
     MIN: int
     MAX: int
     LAST_VALUE: int
+    MOMENT: int
+    MOMENT_LO: int
+    MOMENT_MID: int
+    MOMENT_HI: int
     LAST_TIME: int
     LAST_OFFSET: int
     UNIQUES: int
@@ -717,6 +748,8 @@ class EventChoice:
     START: int
     END: int
     FIRST_OFFSET: int
+    WITH_REFUSED: int
+    ONLY_REFUSED: int
     WORDS: int
 
 class Hit:
@@ -743,6 +776,7 @@ class EventParts:
     TEXT: int
     TEXT_START: int
     TEXT_END: int
+    VERDICT: int
     WORDS: int
 
 class DayRanges:

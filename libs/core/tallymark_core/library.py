@@ -108,11 +108,18 @@ class Structure(ctypes.Structure):
     address: int
 
     def __init__(self, *values: Any, **fields: Any) -> None:
-        super().__init__(*values)
+        if values:
+            super().__init__(*values)
         self.address = ctypes.addressof(self)
         self._kept = fields
         for name, value in fields.items():
-            setattr(self, name, _field(value))
+            if type(value) is int:
+                setattr(self, name, value)
+            elif type(value) is np.ndarray and _DATA and value.flags.c_contiguous:
+                # As `_address` does, without another call.
+                setattr(self, name, _pointer_at(id(value) + _DATA))
+            else:
+                setattr(self, name, _field(value))
 
 
 def _field(value: Any) -> Any:
@@ -133,7 +140,7 @@ class ArrayGroup:
     native: Structure
 
     def __init__(self, *arrays: Any, **named: Any) -> None:
-        names = list(type(self).__annotations__)
+        names = type(self).__annotations__
         self.__dict__.update(zip(names, arrays, strict=False), **named)
         assert len(self.__dict__) == len(names), f"a {type(self).__name__} has {', '.join(names)}"
         self.native = self._as_native()

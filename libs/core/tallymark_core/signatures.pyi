@@ -246,6 +246,20 @@ class Signatures:
         self, cells: Pointer, first: int, count: int, schemas: Pointer, dimensions: Pointer, fold: Pointer, /
     ) -> int: ...
     def replace_members(self, members: Pointer, count: int, fold: Pointer, /) -> None: ...
+    def take_reached(
+        self,
+        totals: Pointer,
+        first: int,
+        count: int,
+        metric: int,
+        time: int,
+        offset: int,
+        append_ns: int,
+        schemas: Pointer,
+        dimensions: Pointer,
+        fold: Pointer,
+        /,
+    ) -> int: ...
     def place_run(
         self, data: Pointer, size: int, batches: Pointer, count: int, columns: Pointer, /
     ) -> int: ...
@@ -375,13 +389,15 @@ class Signatures:
         copy: Pointer,
         /,
     ) -> int: ...
-    def copy_unit(
+    def copy_account_units(
         self,
         fold: Pointer,
         schemas: Pointer,
         kind: int,
         account: int,
-        start: int,
+        starts: Pointer,
+        first: int,
+        count: int,
         combination_count: int,
         is_whole: bool,
         copy: Pointer,
@@ -475,6 +491,17 @@ class Signatures:
     def running_total(
         self, fold: Address, schemas: Address, metric: int, account: int, time: int, found: Address, /
     ) -> bool: ...
+    def running_amount(
+        self,
+        fold: Address,
+        schemas: Address,
+        metric: int,
+        account: int,
+        time: int,
+        carries_over: bool,
+        found: Address,
+        /,
+    ) -> bool: ...
     def collect_days(
         self,
         fold: Pointer,
@@ -502,6 +529,7 @@ class Signatures:
         dimensions: Pointer,
         dimension_count: int,
         per_day: bool,
+        are_changes: bool,
         groups: Pointer,
         group_room: int,
         merged: Pointer,

@@ -196,7 +196,10 @@ class CsvTable:
         self._sample = head[dialect.begin :]
         self._is_waiting = is_waiting
         self._may_be_cut = may_be_cut
-        self._columns = unique_names(dialect.names)
+        # Bytes that are no UTF-8 get a replacement character, because neither pyarrow nor JSON takes them in a name.
+        self._columns = unique_names(
+            [name.encode("utf-8", "surrogateescape").decode("utf-8", "replace") for name in dialect.names]
+        )
         added = {*REJECTED_COLUMNS, OPTIONS_COLUMN} if dialect.names[:2] == [*REJECTED_COLUMNS] else set()
         self._own = [n for n, name in enumerate(dialect.names) if name not in added]
         self._has_options = bool(added) and dialect.names[-1] == OPTIONS_COLUMN

@@ -224,7 +224,7 @@ class EventReader:
     def _summed(self, measured: list[_Values]) -> Iterator[_Values]:
         """Yield the parts whose values add up."""
         for part in measured:
-            if self._schemas[part.metric].aggregation.adds_up and isinstance(part.values, np.ndarray):
+            if self._schemas[part.metric].aggregation.subtracts and isinstance(part.values, np.ndarray):
                 yield part
 
     def _check_sums(

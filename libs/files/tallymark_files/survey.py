@@ -106,7 +106,7 @@ def _add(look: Look, events: EventColumns, plan: Plan) -> None:
         found.events += int(chosen.sum())
         if not schema.aggregation.has_values:
             found.total += int(chosen.sum())
-        elif schema.aggregation.adds_up and values is not None:
+        elif schema.aggregation.subtracts and values is not None:
             found.total += sum_of(values[chosen])
     for number in range(min(count, _SHOWN_MAX - len(look.first))):
         look.first.append(_first(events, number))

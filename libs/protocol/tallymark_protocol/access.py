@@ -70,6 +70,7 @@ from tallymark_protocol.messages import (
     QueryAccounts,
     QueryAlerts,
     QueryEvents,
+    QueryLatest,
     QueryRealtime,
     QuerySums,
     QueryTop,
@@ -150,6 +151,7 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     QueryAccounts: frozenset({Right.READ}),
     QueryEvents: frozenset({Right.READ, Right.MANAGE}),  # whoever corrects an event has to find it
     QueryAlerts: frozenset({Right.READ}),
+    QueryLatest: frozenset({Right.READ}),
     AlertsFetch: frozenset({Right.READ}),
     LoadCreate: frozenset({Right.MANAGE}),
     LoadApply: frozenset({Right.MANAGE}),
@@ -274,7 +276,7 @@ def check(grants: Grants, call: Call) -> None:
     if isinstance(call, CorrectionCall):
         check_subject(grants, *subject_of(call))
     if grants.accounts is not None:
-        if isinstance(call, QueryTotals | QueryRealtime | QueryEvents | QueryAlerts):
+        if isinstance(call, QueryTotals | QueryRealtime | QueryEvents | QueryAlerts | QueryLatest):
             check_shown(call.metric_code or "")
         if isinstance(call, _FOR_ALL_ACCOUNTS):
             raise NotAllowedError("the key is bound to accounts, and this call concerns others as well")
@@ -434,9 +436,10 @@ def _check_accounts(grants: Grants, call: Call) -> None:
             check_accounts(grants, [call.account_id])
         case FeatureMonths() | RefusalList() | BillingGet() | BillingSet():
             check_accounts(grants, [call.account_id])
-        case QueryAlerts():
+        case QueryAlerts() | QueryLatest():
             if call.account_id is None:
-                raise NotAllowedError("the key is bound to accounts: ask for the alerts of one of them")
+                asked = "alerts" if isinstance(call, QueryAlerts) else "events"
+                raise NotAllowedError(f"the key is bound to accounts: ask for the {asked} of one of them")
             check_accounts(grants, [call.account_id])
         case AlertsFetch():
             if not call.account_ids:
@@ -462,7 +465,7 @@ def _check_metrics(grants: Grants, call: Call) -> None:
             check_metrics(grants, [call.metric_code or grants_metric(call.feature)])
         case QueryTotals() | QueryRealtime() | QueryTop() | QuerySums() | QueryAccounts() | BillingMonths():
             check_metrics(grants, [call.metric_code])
-        case QueryEvents() | QueryAlerts():
+        case QueryEvents() | QueryAlerts() | QueryLatest():
             if call.metric_code is None:
                 raise NotAllowedError("the key is bound to metrics: name one of them")
             check_metrics(grants, [call.metric_code])

@@ -121,12 +121,13 @@ class AccountMonths:
         if spec.kind is PeriodKind.RANGE:
             return [month for month in months if bounds.start_ns < month.end_ns <= bounds.end_ns]
         found, last_date = [], -1
-        first_date, end_date = date_of(bounds.start_ns, zone), date_of(bounds.end_ns - 1, zone)
+        # Where two periods meet within a day, the day belongs to the later period.
+        first_date, end_date = date_of(bounds.start_ns, zone), date_of(bounds.end_ns, zone)
         for month in months:
             billing = self.billing_at(month.start_ns)
             # A first month in a zone that is behind may end on an earlier date than the month before it, which may be invoiced.
             last_date = max(last_date, date_of(month.end_ns - 1, zone if billing is None else billing.zone))
-            if first_date <= last_date <= end_date:
+            if first_date <= last_date < end_date:
                 found.append(month)
         return found
 

@@ -6,6 +6,7 @@ import msgspec
 
 from tallymark_protocol import int128
 from tallymark_protocol.messages import Row, Stats
+from tallymark_protocol.quotients import held_of
 
 
 def add_rows(one: Row, other: Row) -> Row:
@@ -21,6 +22,8 @@ def add_rows(one: Row, other: Row) -> Row:
 
 def _add_stats(one: Stats, other: Stats) -> Stats:
     count, total = one.count + other.count, _add_wide(one.sum, other.sum)
+    if one.held or other.held:
+        return Stats(count, total, held=held_of(one.held).plus(held_of(other.held)).text)
     if any(stats.count and stats.last_event_at is None and stats.unique is None for stats in (one, other)):
         return Stats(
             count, total

@@ -6,7 +6,7 @@ from typing import Final
 
 from tallymark_protocol import limits
 from tallymark_protocol.errors import AlreadyExistsError, InvalidRequestError
-from tallymark_protocol.identifiers import check_account_id
+from tallymark_protocol.identifiers import OWN_PREFIX, check_account_id
 from tallymark_protocol.messages import (
     Amendment,
     CorrectionCall,
@@ -19,7 +19,6 @@ from tallymark_protocol.schema import check_metric_code
 from tallymark_protocol.zones import TIME_END_NS
 
 WAYS: Final = ("credit_note", "invoice")  # to settle an adjustment
-_OWN: Final = "tallymark."
 _CHOICE_BYTES_MAX: Final = 16 * 1024  # of the texts of a choice, or of an amendment
 
 
@@ -27,6 +26,14 @@ def sealed_error() -> InvalidRequestError:
     """Return the error for a single void in a sealed period."""
     return InvalidRequestError(
         "the event's billing period is sealed: its totals can't change any more. A correction with a name (--name) makes an adjustment"
+    )
+
+
+def sealed_change_error() -> InvalidRequestError:
+    """Return the error for any correction in a sealed period of a metric whose amounts go on."""
+    return InvalidRequestError(
+        "a change of an amount is timed in a sealed period, and the amount has gone on into later periods: send the opposite "
+        "change, which counts from the first open instant"
     )
 
 
@@ -74,15 +81,15 @@ def check_settlement(settlement: Settlement) -> None:
 def check_terms(terms: CorrectionTerms, *, is_preview: bool) -> None:
     """Check the terms of a correction; those of a preview need no name. Raises InvalidRequestError."""
     check_metric_code(terms.metric_code)
-    if terms.metric_code.startswith(_OWN):
+    if terms.metric_code.startswith(OWN_PREFIX):
         raise InvalidRequestError(
             f"{terms.metric_code!r} is a record that Tallymark keeps itself: its events stay"
         )
     if not is_preview:
         check_name(terms.name, "the name of a correction")
-        if terms.name.startswith(_OWN):
+        if terms.name.startswith(OWN_PREFIX):
             raise InvalidRequestError(
-                f"names that begin with {_OWN!r} are those of the corrections of erased accounts, which stay"
+                f"names that begin with {OWN_PREFIX!r} are those of the corrections of erased accounts, which stay"
             )
     for text, what in ((terms.author, "the author of a correction"), (terms.with_load, "the name of a load")):
         if text:

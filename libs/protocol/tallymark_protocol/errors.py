@@ -359,6 +359,11 @@ _SENTENCES: dict[int, str] = {
 }
 
 
+def outcome_text(reason: int) -> str:
+    """Return a `Reason`, or a number from a newer server, in English."""
+    return _SENTENCES.get(reason, f"rejected with code {int(reason)}, which this version doesn't know")
+
+
 def sentence(reason: int, *, index: int, detail: str = "") -> str:
     """Return the outcome of an event in English: `event 3: no metric has this code ("cpu")`.
 
@@ -367,7 +372,7 @@ def sentence(reason: int, *, index: int, detail: str = "") -> str:
         index: the event's position in the caller's list, from 0.
         detail: the code, key or value that the sentence is about; quoted in brackets unless empty.
     """
-    text = _SENTENCES.get(reason, f"rejected with code {int(reason)}, which this version doesn't know")
+    text = outcome_text(reason)
     if detail:
         quoted = detail if len(detail) <= _DETAIL_CHARACTERS_MAX else detail[:_DETAIL_CHARACTERS_MAX] + "…"
         return f"event {index}: {text} ({quoted})"

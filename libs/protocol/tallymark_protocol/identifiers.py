@@ -21,6 +21,8 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError
 from tallymark_protocol.model import EventId
 
+OWN_PREFIX = "tallymark."  # begins the codes of parts, and of the records that Tallymark keeps itself
+
 TAG_STR = 1
 TAG_BYTES = 2
 TAG_UUID = 3

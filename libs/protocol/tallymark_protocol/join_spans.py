@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
+
 from tallymark_protocol.model import MetricSchema
 from tallymark_protocol.periods import period_of
 from tallymark_protocol.zones import ZoneTable
@@ -25,8 +27,12 @@ def clipped(buckets: list[tuple[int, int]], spans: list[int]) -> tuple[list[tupl
     pieces: list[tuple[int, int]] = []
     numbers: list[int] = []
     for number, (start, end) in enumerate(buckets):
-        for low, high in zip(spans[::2], spans[1::2], strict=True):
-            if max(start, low) < min(end, high):
-                pieces.append((max(start, low), min(end, high)))
+        # From the first span that ends behind the bucket's start.
+        for at in range(bisect_right(spans, start) & ~1, len(spans), 2):
+            if spans[at] >= end:
+                break
+            low, high = max(start, spans[at]), min(end, spans[at + 1])
+            if low < high:
+                pieces.append((low, high))
                 numbers.append(number)
     return pieces, numbers

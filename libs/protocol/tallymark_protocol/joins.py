@@ -14,6 +14,7 @@ import msgspec
 
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
 from tallymark_protocol.features import OVERAGE_PREFIX
+from tallymark_protocol.identifiers import OWN_PREFIX
 from tallymark_protocol.join_spans import clipped
 from tallymark_protocol.messages import JoinCredit
 from tallymark_protocol.zones import TIME_END_NS
@@ -23,7 +24,6 @@ JOINED_MAX: Final = (
 )
 TERMS_MAX: Final = 32  # of an account
 CREDITS_MAX: Final = 1_000  # grants that move with a join
-_OWN: Final = "tallymark."  # begins the codes of parts, and of the records that Tallymark keeps itself
 
 Bounds = dict[int, int]  # an event time by the uid of a metric; 0 for metrics that aren't listed
 
@@ -59,7 +59,7 @@ class JoinRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 def is_joinable(code: str) -> bool:
     """Return whether joins concern a metric: usage and overage, but no load by itself, no grants, alerts or reports of senders."""
-    return not code.startswith(_OWN) or code.startswith(OVERAGE_PREFIX)
+    return not code.startswith(OWN_PREFIX) or code.startswith(OVERAGE_PREFIX)
 
 
 # ---------------------------------------------------------------- changes

@@ -120,3 +120,6 @@ COORDINATOR_HISTORY_EVENTS_MAX = 4_096
 COORDINATOR_LEASE_SECONDS_MAX = 86_400
 
 ERASURES_MAX = 50_000  # of a cluster; each erasure takes about 100 bytes of the coordinator
+
+LATEST_EVENTS_MAX = 200  # in a list of the newest events
+LATEST_REACH = 2**18  # offsets of each partition among which such a list is chosen

@@ -10,7 +10,7 @@ import datetime as dt
 import enum
 import uuid
 from collections.abc import Mapping, Sequence
-from typing import Any, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, get_args
 
 import msgspec
 
@@ -53,6 +53,11 @@ class DeliveryMode(enum.IntEnum):
     ASYNC = 1  # once the leader has them in its buffer: a crash can lose them
 
 
+TimeUnit = Literal["second", "minute", "hour", "day", "calendar_day", "calendar_month"]
+"""The time in a TIME_SUM's totals. A "day" has 24 hours. Calendar days and months are those of the metric's zone: each counts as 1."""
+TIME_UNITS: Final[tuple[TimeUnit, ...]] = get_args(TimeUnit)
+
+
 class DimensionFilter(msgspec.Struct, frozen=True, kw_only=True):
     """A dimension of a metric: a property key, and the values that totals tell apart.
 
@@ -76,8 +81,11 @@ class AlertThreshold(msgspec.Struct, frozen=True, kw_only=True):
     retired: bool = False
 
 
+OTLP_PREFIX = "otlp:"  # of the type of a source that counts OpenTelemetry's points
+
+
 class EventSource(msgspec.Struct, frozen=True, kw_only=True):
-    """Events that count for a metric beside its own: CloudEvents of a type, or all events of another metric.
+    """Events that count for a metric beside its own: CloudEvents or OpenTelemetry's points of a type, or all events of another metric.
 
     A path is `$` and keys of a CloudEvent's data: `$.usage.tokens`. Events of another metric count as they are.
     """
@@ -86,6 +94,9 @@ class EventSource(msgspec.Struct, frozen=True, kw_only=True):
     value: str | None = None  # the path of the value; None: each event counts 1
     dimensions: dict[str, str] = {}  # by property its path
     metric: str = ""  # the code of the metric whose events count, in place of a type
+    account: str = (
+        ""  # the path of the account, where the type is `otlp:` and the name of OpenTelemetry's points
+    )
 
 
 class MetricSchema(msgspec.Struct, frozen=True, kw_only=True):
@@ -110,6 +121,11 @@ class MetricSchema(msgspec.Struct, frozen=True, kw_only=True):
     # whole units, as files have brought them. None: nobody has said it.
     scaled: int | None = None
     source: EventSource | None = None  # further events that count; it may change, for events from then on
+    time_unit: TimeUnit | None = (
+        None  # TIME_SUM only, which needs one: "hour" makes gigabyte-hours of gigabytes
+    )
+    # TIME_SUM and TIME_AVERAGE only: amounts end with their billing period. False: they go on into the next one.
+    ends_with_period: bool = False
 
     @property
     def aggregation(self) -> Aggregation:
@@ -125,6 +141,17 @@ class MetricSchema(msgspec.Struct, frozen=True, kw_only=True):
     def places(self) -> int | None:
         """The decimals with which totals, thresholds and values are written. COUNT counts events, whatever its `decimals`."""
         return self.decimals if self.aggregation.has_values else None
+
+    @property
+    def total_decimals(self) -> int:
+        """The decimals of a total that is given as a whole number, as in statements and adjustments."""
+        aggregation = self.aggregation
+        return (self.decimals or 0) + aggregation.more_decimals if aggregation.has_units else 0
+
+    @property
+    def carries_over(self) -> bool:
+        """Whether events change an amount that goes on from one billing period into the next."""
+        return self.aggregation.is_over_time and not self.ends_with_period
 
 
 Every = Literal["day", "month", "year"]

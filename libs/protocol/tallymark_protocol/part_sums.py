@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from tallymark_protocol import int128
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.messages import Row, Stats
+from tallymark_protocol.quotients import NOTHING_HELD, held_of
 
 
 def sum_of_parts(rows: Sequence[Row], ordered: tuple[int, int] | None) -> Stats | None:
@@ -23,23 +24,25 @@ def sum_of_parts(rows: Sequence[Row], ordered: tuple[int, int] | None) -> Stats 
     Raises:
         RemoteProtocolError: several rows have sets.
     """
-    found = [row for row in rows if row.stats.count] or rows[:1]
+    found = [row for row in rows if row.stats.has_usage] or rows[:1]
     if not found:
         return None
     if any(row.stats.unique is not None for row in found):
         if len(found) > 1:
             raise RemoteProtocolError("an answer has several sets in one total")
         return found[0].stats
-    count, total, flags = 0, 0, 0
+    count, total, flags, held = 0, 0, 0, NOTHING_HELD
     for row in found:
         sign = -1 if row.subtracts else 1
         count += sign * row.stats.count
         total += sign * int128.from_bytes(row.stats.sum)
+        if row.stats.held:
+            held = held.plus(held_of(row.stats.held), sign)
         if not row.subtracts:
             flags |= row.stats.alert_flags
     # An older store that knows no parts sends one total, from which it may have subtracted something itself.
-    if any(row.stats.count and (row.subtracts or row.stats.last_event_at is None) for row in found):
-        return Stats(count, int128.to_bytes(total), alert_flags=flags)
+    if any(row.stats.has_usage and (row.subtracts or row.stats.last_event_at is None) for row in found):
+        return Stats(count, int128.to_bytes(total), alert_flags=flags, held=held.text)
     last = max((row.stats for row in found), key=lambda stats: _place(stats, ordered))
     return Stats(
         count=count,

@@ -121,9 +121,9 @@ def explain(status: int, what: str) -> RemoteProtocolError:
 
 def metric_codes(data: Bytes, columns: Columns) -> list[str]:
     """Return the metric table of a validated chunk or payload."""
-    count = int(columns[C_METRICS])
-    ends = data[columns[C_METRIC_ENDS] : columns[C_METRIC_ENDS] + 4 * count].view("<u4").tolist()
-    text = data[columns[C_METRIC_BYTES] : columns[C_METRIC_BYTES] + ends[-1]].tobytes().decode("ascii")
+    places, view = columns.tolist(), data.data
+    ends = struct.unpack_from(f"<{places[C_METRICS]}I", view, places[C_METRIC_ENDS])
+    text = str(view[places[C_METRIC_BYTES] : places[C_METRIC_BYTES] + ends[-1]], "ascii")
     return [text[a:b] for a, b in zip([0, *ends[:-1]], ends, strict=True)]
 
 

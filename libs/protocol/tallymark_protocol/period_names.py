@@ -61,7 +61,7 @@ OWN_KINDS: Final = frozenset(
 )
 """The kinds that mean an account's own month, where the account has a billing day."""
 
-_MONTH: Final = re.compile(r"([0-9]{4})-([0-9]{2})")
+MONTH: Final = re.compile(r"([0-9]{4})-([0-9]{2})")
 _NAMED: Final = {
     "current": PeriodKind.CURRENT_BILLING_PERIOD,
     "last": PeriodKind.LAST_BILLING_PERIOD,
@@ -157,7 +157,7 @@ def local_period(start: dt.date | str, end: dt.date | str) -> PeriodSpec:
     Raises:
         InvalidRequestError: a bound has another type or a time zone, or the end lies before the start.
     """
-    start_ns, end_ns = _clock_ns(start), _clock_ns(end)
+    start_ns, end_ns = clock_ns_of(start), clock_ns_of(end)
     if end_ns < start_ns:
         raise InvalidRequestError(f"the period's end {end} lies before its start {start}")
     return PeriodSpec(PeriodKind.LOCAL_RANGE, start_clock_ns=start_ns, end_clock_ns=end_ns)
@@ -165,7 +165,7 @@ def local_period(start: dt.date | str, end: dt.date | str) -> PeriodSpec:
 
 def named_period(name: str) -> PeriodSpec | None:
     """Return the period that people call current, last, month, last-month or 2026-11; None for other text."""
-    match = _MONTH.fullmatch(name)
+    match = MONTH.fullmatch(name)
     if match is None or not 1 <= int(match[2]) <= 12 or not 1970 <= int(match[1]) <= 2261:
         kind = _NAMED.get(name)
         return None if kind is None else PeriodSpec(kind)
@@ -189,7 +189,8 @@ def check_billing_day(day: int) -> int:
     return day
 
 
-def _clock_ns(value: dt.date | str) -> int:
+def clock_ns_of(value: dt.date | str) -> int:
+    """Return a reading of a clock as nanoseconds since 1970-01-01 00:00 on that clock. Raises InvalidRequestError."""
     shown = value
     if isinstance(value, str):
         try:

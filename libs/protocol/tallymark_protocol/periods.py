@@ -382,6 +382,13 @@ def buckets(start_ns: int, end_ns: int, unit: str, zone: ZoneTable, max_buckets:
     Raises:
         InvalidRequestError: the unit or the range is invalid, or there are more than `max_buckets` buckets.
     """
+    return [Period(*bounds) for bounds in bucket_bounds(start_ns, end_ns, unit, zone, max_buckets)]
+
+
+def bucket_bounds(
+    start_ns: int, end_ns: int, unit: str, zone: ZoneTable, max_buckets: int
+) -> list[tuple[int, int]]:
+    """Return the `buckets` as pairs of start and end, which are much quicker to make than periods."""
     checked_range(start_ns, end_ns)
     longest_ns = _LONGEST_NS.get(unit)
     if longest_ns is None:
@@ -405,7 +412,7 @@ def buckets(start_ns: int, end_ns: int, unit: str, zone: ZoneTable, max_buckets:
             f"the range has more than {max_buckets} {unit} buckets: shorten it or take a larger bucket"
         )
     starts.append(end_ns)
-    return [Period(a, b) for a, b in itertools.pairwise(starts)]
+    return list(itertools.pairwise(starts))
 
 
 # --- periods by name -----------------------------------------------------------------------------------------

@@ -76,8 +76,16 @@ def unscale(v: int, decimals: int = DECIMALS) -> Decimal:
 
 def in_units(v: int, decimals: int) -> Decimal:
     """Return what `unscale` does, without zeros at the end: `in_units(45_500_000, 6) == Decimal("45.5")`."""
-    text = f"{unscale(v, decimals):f}"
-    return Decimal(text.rstrip("0").rstrip(".") if "." in text else text)
+    whole, fraction = divmod(abs(operator.index(v)), 10**decimals)
+    digits = f"{whole}.{fraction:0{decimals}}".rstrip("0") if fraction else whole
+    return Decimal(f"-{digits}" if v < 0 else digits)
+
+
+def whole_number(total: int | Decimal, decimals: int) -> int:
+    """Return a total of any size times 10^decimals: the opposite of `in_units`."""
+    numerator, denominator = total.as_integer_ratio()  # a Decimal's own product may be rounded
+    whole: int = numerator * 10**decimals // denominator
+    return whole
 
 
 def _scale_decimal(number: Decimal, shown: object, decimals: int) -> int:

@@ -12,6 +12,7 @@ thresholds is part of a schema, because totals refer to positions in those lists
 
 from __future__ import annotations
 
+import functools
 import itertools
 import re
 from collections.abc import Iterable
@@ -21,12 +22,15 @@ import msgspec
 from tallymark_protocol import limits
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, RemoteProtocolError
 from tallymark_protocol.model import (
+    OTLP_PREFIX,
+    TIME_UNITS,
     AggType,
     AlertThreshold,
     DimensionFilter,
     EventSource,
     MetricSchema,
     PeriodType,
+    TimeUnit,
     UniqueType,
 )
 from tallymark_protocol.periods import BILLING_CYCLE_DAY_MAX
@@ -76,6 +80,11 @@ def validate(schema: MetricSchema, *, check_zone: bool = True) -> None:
         InvalidRequestError: the schema breaks a rule; the message names the field.
     """
     _check_types(schema)
+    _check_values(schema, check_zone=check_zone)
+
+
+def _check_values(schema: MetricSchema, *, check_zone: bool) -> None:
+    """Check the rules for a schema whose fields have the right types."""
     check_metric_code(schema.code)
     _check_text(schema.description, "description", limits.DESCRIPTION_BYTES_MAX, empty=True)
     _check_text(schema.time_zone, "time_zone", limits.TIME_ZONE_BYTES_MAX)
@@ -89,6 +98,7 @@ def validate(schema: MetricSchema, *, check_zone: bool = True) -> None:
         raise _invalid(f"billing_cycle_day is for period_type CALENDAR, not {schema.period_type.name}")
     if schema.unique_type is not UniqueType.UINT64 and not schema.aggregation.counts_distinct:
         raise _invalid(f"unique_type is for agg_type COUNT_UNIQUE, not {schema.agg_type.name}")
+    _check_over_time(schema)
     if schema.grace_seconds is not None:
         if schema.period_type is PeriodType.LIFETIME:
             raise _invalid("grace_seconds can't be set with period_type LIFETIME, which never ends")
@@ -114,6 +124,21 @@ def validate(schema: MetricSchema, *, check_zone: bool = True) -> None:
         transitions(schema.time_zone)
 
 
+def _check_over_time(schema: MetricSchema) -> None:
+    if schema.agg_type is AggType.TIME_SUM and schema.time_unit is None:
+        raise _invalid(f"a TIME_SUM needs a time_unit: one of {', '.join(TIME_UNITS)}")
+    if schema.agg_type is not AggType.TIME_SUM and schema.time_unit is not None:
+        raise _invalid(f"time_unit is for agg_type TIME_SUM, not {schema.agg_type.name}")
+    if schema.ends_with_period and not schema.aggregation.is_over_time:
+        raise _invalid(
+            f"ends_with_period is for agg_type TIME_SUM and TIME_AVERAGE, not {schema.agg_type.name}"
+        )
+    if schema.period_type is PeriodType.LIFETIME and schema.agg_type is AggType.TIME_AVERAGE:
+        raise _invalid("a TIME_AVERAGE needs billing periods with a start: period_type LIFETIME has none")
+    if schema.period_type is PeriodType.LIFETIME and schema.ends_with_period:
+        raise _invalid("ends_with_period can't be set with period_type LIFETIME, which never ends")
+
+
 def _check_source(source: EventSource, schema: MetricSchema) -> None:
     if source == EventSource():
         return  # no events but the metric's own: an update takes the source away
@@ -121,7 +146,7 @@ def _check_source(source: EventSource, schema: MetricSchema) -> None:
         check_metric_code(source.metric)
         if source.metric == schema.code:
             raise _invalid("a metric counts its own events anyway: a source names another metric")
-        if source.type or source.value is not None or source.dimensions:
+        if source.type or source.value is not None or source.dimensions or source.account:
             raise _invalid(
                 "a source that names a metric has no type, value or dimensions: the events count as they are"
             )
@@ -129,9 +154,21 @@ def _check_source(source: EventSource, schema: MetricSchema) -> None:
     _check_text(source.type, "the type of a source", limits.SOURCE_TYPE_BYTES_MAX)
     if source.value is None and schema.aggregation.has_values:
         raise _invalid(f"a source needs the path of the value, as agg_type is {schema.agg_type.name}")
+    if source.account and not source.type.startswith(OTLP_PREFIX):
+        raise _invalid(
+            f"a CloudEvent's account is its subject: only a type that begins with {OTLP_PREFIX} has a path of the account"
+        )
+    if source.account and not schema.aggregation.has_values:
+        raise _invalid(
+            "a point of OpenTelemetry stands for many events: count its value by the aggregation sum"
+        )
     if len(source.dimensions) > limits.SOURCE_DIMENSIONS_MAX:
         raise _invalid(f"a source has at most {limits.SOURCE_DIMENSIONS_MAX} dimensions")
-    for key, path in (("value", source.value or "$.x"), *source.dimensions.items()):
+    for key, path in (
+        ("value", source.value or "$.x"),
+        ("account", source.account or "$.x"),
+        *source.dimensions.items(),
+    ):
         _check_text(key, "a source's dimension", limits.PROPERTY_KEY_BYTES_MAX)
         if not _PATH.fullmatch(path):
             raise _invalid(
@@ -165,6 +202,8 @@ def check_update(old: MetricSchema, new: MetricSchema) -> None:
         "billing_cycle_day",
         "time_zone",
         "unique_type",
+        "time_unit",
+        "ends_with_period",
     ):
         if getattr(old, field) != getattr(new, field):
             raise _invalid(f"{field} of a metric can't change: {_shown(old, field)} to {_shown(new, field)}")
@@ -225,6 +264,8 @@ def _check_types(schema: MetricSchema) -> None:
         value = getattr(schema, field)
         if not isinstance(value, kind):
             raise _invalid(f"{field} must be one of {kind.__name__}, not {value!r:.40}")
+    if schema.time_unit not in (None, *TIME_UNITS):
+        raise _invalid(f"time_unit must be one of {', '.join(TIME_UNITS)}, not {schema.time_unit!r:.40}")
     for field, item in (("filters", DimensionFilter), ("thresholds", AlertThreshold)):
         entries = getattr(schema, field)
         for entry in entries if isinstance(entries, list) else ():
@@ -365,6 +406,8 @@ class _WireSchema(msgspec.Struct, forbid_unknown_fields=True):
     grace_seconds: int | None
     description: str
     retain_raw_days: int | msgspec.UnsetType = msgspec.UNSET
+    time_unit: TimeUnit | msgspec.UnsetType = msgspec.UNSET
+    ends_with_period: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class _WireRecord(msgspec.Struct, forbid_unknown_fields=True):
@@ -443,6 +486,12 @@ def decode_record(data: bytes, *, uid_min: int = 0) -> MetricRecord:
     )
 
 
+@functools.lru_cache(maxsize=256)
+def shared_record(data: bytes, uid_min: int = 0) -> MetricRecord:
+    """Return the result of `decode_record`, which the caller must not change: every partition and every catalog has the same records."""
+    return decode_record(data, uid_min=uid_min)
+
+
 def _check_parts(parts: list[Part]) -> None:
     """Check that parts are in the order of their uids, and the ranges of each in that of time. Raises RemoteProtocolError."""
     if len(parts) > limits.PARTS_KNOWN_MAX or any(
@@ -479,6 +528,8 @@ def _to_wire(schema: MetricSchema) -> _WireSchema:
         grace_seconds=schema.grace_seconds,
         description=schema.description,
         retain_raw_days=msgspec.UNSET if schema.retain_raw_days is None else schema.retain_raw_days,
+        time_unit=schema.time_unit or msgspec.UNSET,
+        ends_with_period=schema.ends_with_period or msgspec.UNSET,
     )
 
 
@@ -505,9 +556,11 @@ def _from_wire(wire: _WireSchema) -> MetricSchema:
         grace_seconds=wire.grace_seconds,
         description=wire.description,
         retain_raw_days=None if wire.retain_raw_days is msgspec.UNSET else wire.retain_raw_days,
+        time_unit=None if wire.time_unit is msgspec.UNSET else wire.time_unit,
+        ends_with_period=wire.ends_with_period is True,
     )
     try:
-        validate(schema, check_zone=False)
+        _check_values(schema, check_zone=False)  # the decoder has checked the types
     except InvalidRequestError as error:
         raise RemoteProtocolError(f"not a valid metric schema: {error.message}") from error
     return schema

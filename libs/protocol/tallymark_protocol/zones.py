@@ -14,6 +14,7 @@ else from the places where `zoneinfo` looks. No other module reads them.
 from __future__ import annotations
 
 import datetime as dt
+import functools
 import itertools
 import re
 import struct
@@ -159,6 +160,8 @@ _HEADER = struct.Struct(">4sc15x6I")
 _TYPE = struct.Struct(">iBB")  # offset, is DST, index of the abbreviation
 
 
+# Working out the changes up to 2262 takes milliseconds, and each series in a zone asks for them.
+@functools.lru_cache(maxsize=64)
 def table_from_tzif(name: str, data: bytes) -> ZoneTable:
     """Make a table from the bytes of a TZif file of version 2 or later.
 

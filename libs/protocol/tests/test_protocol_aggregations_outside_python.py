@@ -29,4 +29,5 @@ def test_the_go_client_names_every_aggregation_and_reads_its_total():
     }
     assert tuple(constants) == AGGREGATION_NAMES
     del constants["count"]  # Every usage has its count.
-    assert found(r"case (Agg\w+):", "clients/go/billing/usage.go") == list(constants.values())
+    cases = found(r"case (Agg[\w, ]+):", "clients/go/billing/usage.go")
+    assert ", ".join(cases).split(", ") == list(constants.values())

@@ -323,6 +323,7 @@ async def register(
             knows_plans=True,
             knows_erasures=True,
             knows_joins=True,
+            knows_amounts=True,
         )
         value = msgspec.msgpack.encode(node)
         await coordinator.put(node_key(role, node_id), value, lease=lease)

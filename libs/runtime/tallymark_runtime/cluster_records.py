@@ -29,7 +29,7 @@ from tallymark_protocol.errors import (
 )
 from tallymark_protocol.features import FeatureRecord, decode_feature
 from tallymark_protocol.model import EventSource
-from tallymark_protocol.schema import MetricRecord, decode_record
+from tallymark_protocol.schema import MetricRecord, shared_record
 from tallymark_runtime.coordinator import (
     Coordinator,
     KeyValue,
@@ -78,6 +78,7 @@ class Node(msgspec.Struct, frozen=True):
     knows_plans: bool = False  # whether its release knows books, billing days and retired thresholds
     knows_erasures: bool = False  # whether its release erases accounts
     knows_joins: bool = False  # whether its release adds the usage of joined accounts
+    knows_amounts: bool = False  # whether its release knows minima, averages and amounts over time
 
 
 class Units(msgspec.Struct, frozen=True):
@@ -228,7 +229,7 @@ def metric_of(item: KeyValue) -> MetricRecord:
     Raises:
         RemoteProtocolError: the value is no record of that key's metric.
     """
-    record = decode_record(item.value, uid_min=-item.create_revision)  # below 0 after a restore into etcd
+    record = shared_record(item.value, -item.create_revision)  # below 0 after a restore into etcd
     if metric_key(record.schema.code) != item.key:
         raise RemoteProtocolError(f"the key {item.key!r} holds the metric {record.schema.code!r}")
     return msgspec.structs.replace(record, uid=record.uid + item.create_revision)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import importlib.util
 import os
 import threading
 from collections.abc import Callable, Iterator
@@ -100,6 +101,8 @@ def open_target(place: str, inside: str = "", *, tell: Callable[[str], None] = l
     if scheme == "file":
         return FolderTarget(Path(path) / inside)
     if scheme in _BUCKETS:
+        if importlib.util.find_spec("obstore") is None:
+            raise InvalidRequestError("buckets need further packages: pip install 'tallymark[server]'")
         from tallymark_runtime.bucket_urls import open_bucket
 
         return open_bucket(place, inside, tell=tell)

@@ -22,8 +22,12 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import faulthandler
+import fcntl
 import gc
+import os
 import resource
+import select
+import signal
 import sys
 
 SWITCH_INTERVAL_S = 0.0005
@@ -36,7 +40,7 @@ _TOP_PAD_BYTES = 16 * 1024 * 1024
 
 
 def tune() -> None:
-    """Apply all settings but `settle`; a C library without `mallopt` keeps its own."""
+    """Apply all settings but `settle`."""
     with contextlib.suppress(RuntimeError, OSError, ValueError, AttributeError):  # stderr may be closed
         faulthandler.enable()
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -45,6 +49,11 @@ def tune() -> None:
     ):  # some systems refuse a soft limit as high as their hard limit
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     sys.setswitchinterval(SWITCH_INTERVAL_S)
+    tune_memory()
+
+
+def tune_memory() -> None:
+    """Apply the settings of the garbage collector and of `malloc`; a C library without `mallopt` keeps its own."""
     gc.set_threshold(*GC_THRESHOLDS)
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is None:
@@ -68,3 +77,12 @@ def settle() -> None:
     """Have the garbage collector skip all present objects. Call this once, when the server is ready."""
     gc.collect()
     gc.freeze()
+
+
+def end_with(pipe: int) -> None:
+    """Have the system end this process when the other end of a pipe is closed, whatever the process does then."""
+    signal.signal(signal.SIGIO, signal.SIG_DFL)
+    fcntl.fcntl(pipe, fcntl.F_SETOWN, os.getpid())
+    fcntl.fcntl(pipe, fcntl.F_SETFL, fcntl.fcntl(pipe, fcntl.F_GETFL) | os.O_ASYNC)
+    if select.select([pipe], [], [], 0)[0]:  # it was closed before
+        os._exit(1)

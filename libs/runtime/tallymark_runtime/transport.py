@@ -39,6 +39,7 @@ from tallymark_protocol.errors import (
 from tallymark_protocol.frames import Frame
 from tallymark_protocol.messages import Call, FrameType, Message, Welcome
 from tallymark_runtime.access import OPEN, Guard
+from tallymark_runtime.listening import BACKLOG, is_inherited, listen
 from tallymark_runtime.other_connection import FIRST_BYTES, OtherFactory
 from tallymark_runtime.served_endpoint import PauseReason, ServedEndpoint
 from tallymark_runtime.server_connection import ServerConnection, call_deadline
@@ -215,20 +216,24 @@ class FrameServer:
         return list(self._connections.values())
 
     async def start(self, address: str = "127.0.0.1:0") -> str:
-        """Listen on `address` ("host:port"; port 0 takes a free one); return it with the real port.
+        """Listen on `address` ("host:port", where port 0 takes a free one, or an inherited socket); return it with the real port.
 
         Raises:
             OSError: the server can't listen on the address.
         """
-        host, port = split_address(address)
         loop = self._loop = asyncio.get_running_loop()
 
         def accept() -> ServerConnection:
             return ServerConnection(self, next(self._ids), loop)
 
-        server = await loop.create_server(accept, host, port, backlog=1_024, ssl=self._context)
+        if is_inherited(address):
+            listening, bound = await listen(address)
+            server = await loop.create_server(accept, sock=listening, backlog=BACKLOG, ssl=self._context)
+        else:  # on every address of the host's name
+            host, port = split_address(address)
+            server = await loop.create_server(accept, host, port, backlog=BACKLOG, ssl=self._context)
+            bound = join_address(host, server.sockets[0].getsockname()[1])
         self._servers.append(server)
-        bound = join_address(host, server.sockets[0].getsockname()[1])
         self.addresses.append(bound)
         local_connections.offer(loop, bound, accept)
         if self._sweeper is None:

@@ -13,19 +13,17 @@ BASE_NS = 1_700_000_000 * 10**9
 
 
 class _Selector(selectors.SelectSelector):
-    """Never waits: time moves instead."""
+    """A selector without I/O. It never waits: time moves instead."""
 
     def __init__(self) -> None:
         super().__init__()
         self.now = 0.0
 
     def select(self, timeout: float | None = None) -> Any:
-        ready = super().select(0)
-        if not ready:
-            if timeout is None:
-                raise AssertionError("everybody waits, and nothing will ever happen")
-            self.now += max(timeout, 0)
-        return ready
+        if timeout is None:
+            raise AssertionError("everybody waits, and nothing will ever happen")
+        self.now += max(timeout, 0)
+        return []
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):

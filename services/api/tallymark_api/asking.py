@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import datetime as dt
-import re
 from collections.abc import Callable
 from typing import Annotated, Any, Final, Literal
 
@@ -15,44 +14,26 @@ from tallymark import (
     OTHER,
     InvalidRequestError,
     NotFoundError,
-    Period,
     Totals,
-    local_period,
 )
-from tallymark.answers.results import PeriodLike
 from tallymark_api import limits, values
-from tallymark_api.documents import Interval, Usage, UsageRow
+from tallymark_api.documents import Usage, UsageRow
 from tallymark_api.long_answers import with_rows
+from tallymark_api.periods import PeriodParams, billed_period, interval
 from tallymark_api.routes import Answer, Call, Permit, Route, Surroundings
 from tallymark_protocol.access import Right
-from tallymark_protocol.instants import from_ns, rfc3339, to_ns
-from tallymark_protocol.period_names import PERIOD_NAMES, PeriodKind, PeriodSpec, named_period
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.instants import from_ns
 
-_FIRST_DATE: Final = dt.date(1970, 1, 1)
-_DATE: Final = re.compile(r"\d{4}-\d\d-\d\d")
 _AHEAD: Final = dt.timedelta(days=3)  # no event is timed so far ahead, by the clocks of any time zone
 
 
-class UsageParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class UsageParams(PeriodParams, frozen=True, kw_only=True):
     """The query parameters of `/v1/usage`."""
 
     metric: str
     account: Annotated[
         str | None, Meta(description="Without it: all accounts together, and the largest ones.")
     ] = None
-    period: Annotated[
-        str | None,
-        Meta(
-            description="current (default) or last billing period, month, last-month, all, or a month such as 2026-11."
-        ),
-    ] = None
-    start: Annotated[
-        str | None, Meta(description="Instead of a period: an instant, or a date in the metric's zone.")
-    ] = msgspec.field(name="from", default=None)
-    end: Annotated[str | None, Meta(description="The end, excluded.")] = msgspec.field(
-        name="to", default=None
-    )
     group_by: Annotated[
         str | None, Meta(description="A row for each value of these dimensions, with commas.")
     ] = None
@@ -77,12 +58,12 @@ async def usage(around: Surroundings, call: Call) -> Answer:
     is_open = params.period == "all" or (params.start is None) != (params.end is None)
     has_open_series = is_open and params.by is not None
     latest = _latest(around.now_ns(), params.by) if has_open_series else None
-    period = period_of(params.period, params.start, params.end, latest)
     if params.time_zone is not None and params.by is None:
         raise InvalidRequestError("time_zone cuts the rows of a series: give it together with by")
     filters, alone = call.filters or None, params.alone == "true"
     client = around.client
     account = asked_account(call)
+    period = await billed_period(client, params, params.metric, account, latest)
     named = msgspec.UNSET if params.account is None else params.account
     schema = None
     if params.whole == "true":
@@ -125,7 +106,7 @@ async def usage(around: Surroundings, call: Call) -> Answer:
             filters=filters,
             alone=alone,
         )
-        used = [number for number, (_, item) in enumerate(series) if item.count or not has_open_series]
+        used = [number for number, (_, item) in enumerate(series) if item.has_usage or not has_open_series]
         found_series = series[used[0] : used[-1] + 1] if used else []
         rows = (_row(item, shown, period=interval(bounds)) for bounds, item in found_series)
         return Answer(200, await with_rows(Usage(metric=params.metric, account=named, rows=[]), "rows", rows))
@@ -144,12 +125,13 @@ async def usage(around: Surroundings, call: Call) -> Answer:
             account=named,
             period=interval(found.period),
             total=shown(found.value),
-            decimals=msgspec.UNSET if schema is None else schema.places or 0,
+            decimals=msgspec.UNSET if schema is None else schema.total_decimals,
             count=found.count,
             accounts=msgspec.UNSET if found.value.accounts is None else found.value.accounts,
             last_event_at=values.shown_instant(found.value.last_event_at),
             alert_flags=msgspec.UNSET if account is None else found.value.alert_flags,
             rows=msgspec.UNSET if account is not None else largest,
+            **_amounts(found.value),
         ),
     )
 
@@ -164,32 +146,18 @@ def asked_account(call: Call) -> int | str | None:
     return None
 
 
+def named_account(call: Call) -> int | str:
+    """Return the account of a question that can't be about all accounts. Raises InvalidRequestError."""
+    account = asked_account(call)
+    if account is None:
+        raise InvalidRequestError("name the account")
+    return account
+
+
 def asked_accounts(call: Call) -> list[int | str] | None:
     """Return the accounts that a question needs the right for; None: all."""
     account = asked_account(call)
     return None if account is None else [account]
-
-
-def period_of(
-    name: str | None, start: str | None, end: str | None, latest: dt.date | None = None
-) -> PeriodLike:
-    """Return the period that parameters mean. Without an end it ends with `latest`, excluded, or never.
-
-    Raises:
-        InvalidRequestError: they mean none.
-    """
-    if start is not None or end is not None:
-        if name is not None:
-            raise InvalidRequestError("give a period, or from and to, not both")
-        return _range(start, end, latest)
-    if name == "all":
-        return _range(None, None, latest)
-    named = named_period("current" if name is None else name)
-    if named is None:
-        raise InvalidRequestError(
-            f"period {name!r:.40} must be one of {', '.join((*PERIOD_NAMES, 'all'))}, or a month such as 2026-11"
-        )
-    return named
 
 
 def _latest(now_ns: int, unit: str | None) -> dt.date:
@@ -198,32 +166,15 @@ def _latest(now_ns: int, unit: str | None) -> dt.date:
     return day if unit != "month" else (day.replace(day=1) + dt.timedelta(days=31)).replace(day=1)
 
 
-def _range(start: str | None, end: str | None, latest: dt.date | None) -> PeriodLike:
-    dates = [_DATE.fullmatch(text) is not None for text in (start, end) if text is not None]
-    if dates and all(dates):
-        last = "2262-01-01" if latest is None else latest.isoformat()
-        return local_period(start or "1970-01-01", end or max(last, start or ""))
-    if any(dates):
-        raise InvalidRequestError(
-            "from and to must both be dates, or both be instants such as 2026-11-01T00:00:00Z"
-        )
-    if end is None:
-        start_ns = to_ns(start or 0)
-        end_clock_ns = TIME_END_NS if latest is None else (latest - _FIRST_DATE).days * 86_400 * 10**9
-        if start_ns >= end_clock_ns or latest is None:
-            return Period(start_ns, max(end_clock_ns, start_ns))
-        return PeriodSpec(PeriodKind.LOCAL_RANGE, start_ns=start_ns, end_clock_ns=end_clock_ns)
-    return Period.between(start or 0, end)
-
-
-def interval(period: Period) -> Interval:
-    """Return a period as documents have it."""
-    end = None if period.end_ns >= TIME_END_NS else rfc3339(period.end_ns)
-    return Interval(rfc3339(period.start_ns), end)
-
-
 def _row(totals: Totals, shown: Callable[[Totals], str | None], **fields: Any) -> UsageRow:
-    return UsageRow(total=shown(totals), count=totals.count, **fields)
+    return UsageRow(total=shown(totals), count=totals.count, **_amounts(totals), **fields)
+
+
+def _amounts(totals: Totals) -> dict[str, Any]:
+    """Return the fields that only a metric over time has."""
+    if totals.held is None:
+        return {}
+    return {"amount": values.text_of(totals.amount), "average": values.text_of(totals.average)}
 
 
 def _group(value: Any) -> Any:
@@ -242,7 +193,7 @@ ROUTES = [
         is_short=lambda call: not call.params.by and not call.params.group_by,
         has_filters=True,
         description=(
-            "Exactly the events timed in the period. `filter.KEY=VALUE` counts only events with this value of a dimension, and "
+            "Exactly the events timed in the period, by default the current billing period. `filter.KEY=VALUE` counts only events with this value of a dimension, and "
             "may be repeated."
         ),
     )

@@ -7,11 +7,12 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from tallymark import Billing, FeatureUsage, InvalidRequestError, Refusals
+from tallymark import Billing, FeatureUsage, Refusals
 from tallymark_api import limits, values
-from tallymark_api.asking import asked_account, asked_accounts, interval, period_of
+from tallymark_api.asking import asked_accounts, named_account
 from tallymark_api.documents import Account, Interval
 from tallymark_api.entitling import CUSTOMERS_READING, READING, EntitlementParams, decimals_of
+from tallymark_api.periods import RangeParams, interval, period_of
 from tallymark_api.routes import Answer, Call, Permit, Route, Surroundings, always, nothing
 from tallymark_protocol.access import Right
 from tallymark_protocol.instants import rfc3339, to_ns
@@ -51,14 +52,11 @@ class BillingDocument(msgspec.Struct, frozen=True, kw_only=True):
     next_time_zone: str | None = None
 
 
-class MonthsParams(EntitlementParams, frozen=True):
-    """The query parameters of `/v1/feature-usage`."""
+class MonthsParams(RangeParams, frozen=True, kw_only=True):
+    """The query parameters of `/v1/feature-usage`. The period stands for the account's months that end in it."""
 
-    period: Annotated[
-        str | None, Meta(description="As for `/v1/usage`; it stands for the account's months that end in it.")
-    ] = None
-    start: str | None = msgspec.field(name="from", default=None)
-    end: str | None = msgspec.field(name="to", default=None)
+    account: str
+    feature: str
 
 
 class MonthDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -110,10 +108,9 @@ async def set_billing(around: Surroundings, call: Call) -> Answer:
 
 async def get_billing(around: Surroundings, call: Call) -> Answer:
     """Return an account's own month."""
-    account = asked_account(call)
-    if account is None:
-        raise InvalidRequestError("name the account")
-    found = await around.client.accounts.billing(account, at=call.params.at, timeout=limits.CALL_SECONDS)
+    found = await around.client.accounts.billing(
+        named_account(call), at=call.params.at, timeout=limits.CALL_SECONDS
+    )
     return Answer(200, _billing_document(found))
 
 
@@ -126,10 +123,7 @@ def _billing_document(found: Billing | None) -> BillingDocument:
 async def list_months(around: Surroundings, call: Call) -> Answer:
     """Return what an account has used of a feature in some months."""
     params: MonthsParams = call.params
-    period, decimals = (
-        period_of(params.period, params.start, params.end),
-        await decimals_of(around, params.feature),
-    )
+    period, decimals = period_of(params), await decimals_of(around, params.feature)
     found = await around.client.feature_usage(
         values.account(params.account), params.feature, period, timeout=limits.CALL_SECONDS
     )

@@ -262,5 +262,5 @@ def add_months(
         for event, number in zip(chosen, numbers.tolist(), strict=True):
             month = look.months.setdefault("" if number < 0 else str(np.datetime64(number, "M")), MonthLook())
             month.events += 1
-            if schema.aggregation.adds_up:
+            if schema.aggregation.subtracts:
                 month.total += int(event.value) if schema.aggregation.has_values else 1

@@ -108,6 +108,8 @@ def usage_of(event: CloudEvent, schema: MetricSchema) -> NewEvent:
     source = schema.source
     assert source is not None, "the metric names the event's type"
     assert event.subject is not None, "`check` has looked"
+    if source.account:
+        raise InvalidRequestError(f"{schema.code!r} counts the points of OpenTelemetry, which go to /otlp")
     data = _object_in(event, schema.code) if source.value is not None or source.dimensions else None
     value: Any = ABSENT
     if source.value is not None:

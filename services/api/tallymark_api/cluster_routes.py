@@ -24,6 +24,10 @@ class StoreOut(msgspec.Struct, frozen=True, kw_only=True):
     copies: Annotated[int, Meta(description="Of partitions.")]
     leads: Annotated[int, Meta(description="How many partitions it leads.")]
     log_bytes: int
+    free_bytes: Annotated[int | None, Meta(description="Of its disk; null where the store didn't say.")]
+    queued_bytes: Annotated[int, Meta(description="Of events that wait for the disk, or to be counted.")]
+    syncs: Annotated[int, Meta(description="How often it has made its log durable since its start.")]
+    sync_ns: Annotated[int, Meta(description="How long that took in all.")]
     error: Annotated[str, Meta(description="Why the store didn't answer.")]
 
 
@@ -64,6 +68,10 @@ async def show(around: Surroundings, _: Call) -> Answer:
             copies=store.held,
             leads=store.led,
             log_bytes=store.log_bytes,
+            free_bytes=None if store.free_bytes < 0 else store.free_bytes,
+            queued_bytes=store.queued_bytes,
+            syncs=store.syncs,
+            sync_ns=store.sync_ns,
             error=store.error,
         )
         for store in info.stores

@@ -9,9 +9,9 @@ from msgspec import Meta
 
 from tallymark import Explanation, InvalidRequestError, MetricSchema, Voided
 from tallymark_api import limits, values
-from tallymark_api.asking import interval, period_of
 from tallymark_api.books_routes import RefusalDocuments, refusal_documents
 from tallymark_api.documents import EventOut, Interval
+from tallymark_api.periods import PeriodParams, billed_period, interval
 from tallymark_api.reading import event_out
 from tallymark_api.routes import Answer, Call, Permit, Route, Surroundings
 from tallymark_protocol.access import Right, covers_feature
@@ -47,14 +47,11 @@ class VoidedOut(msgspec.Struct, frozen=True, kw_only=True):
     is_new: Annotated[bool, Meta(description="False: an earlier request had voided it.")]
 
 
-class ExplainParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class ExplainParams(PeriodParams, frozen=True, kw_only=True):
     """The query parameters of `/v1/explain` and `/v1/statement`."""
 
     account: str
     metric: str
-    period: Annotated[str | None, Meta(description="As for `/v1/usage`.")] = None
-    start: str | None = msgspec.field(name="from", default=None)
-    end: str | None = msgspec.field(name="to", default=None)
 
 
 class LineOut(msgspec.Struct, frozen=True, kw_only=True):
@@ -124,7 +121,7 @@ async def explain(around: Surroundings, call: Call) -> Answer:
     """Say what a total is made of."""
     params: ExplainParams = call.params
     account = values.account(params.account)
-    period = period_of(params.period, params.start, params.end)
+    period = await billed_period(around.client, params, params.metric, account)
     found = await around.client.explain(account, params.metric, period, timeout=limits.CALL_SECONDS)
     document = _explained(found, params.account)
     if found.refusals is not None and covers_feature(call.grants, found.refusals.feature):
@@ -136,7 +133,7 @@ async def statement(around: Surroundings, call: Call) -> Answer:
     """Return the statement of a sealed period, as it is kept."""
     params: ExplainParams = call.params
     account = values.account(params.account)
-    period = period_of(params.period, params.start, params.end)
+    period = await billed_period(around.client, params, params.metric, account)
     found = await around.client.statement(account, params.metric, period, timeout=limits.CALL_SECONDS)
     return Answer(200, found.text.encode())
 

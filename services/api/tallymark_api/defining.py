@@ -83,8 +83,11 @@ def schema_of(metric: Metric) -> MetricSchema:
             type=metric.source.type,
             value=metric.source.value,
             dimensions=metric.source.dimensions,
+            account=metric.source.account or "",
             metric=metric.source.metric,
         ),
+        time_unit=None if metric.time_unit is msgspec.UNSET else metric.time_unit,
+        ends_with_period=metric.ends_with_period is True,
     )
 
 
@@ -118,7 +121,15 @@ def document_of(schema: MetricSchema) -> Metric:
         description=schema.description,
         source=None
         if schema.source is None
-        else Source(schema.source.type, schema.source.value, schema.source.dimensions, schema.source.metric),
+        else Source(
+            schema.source.type,
+            schema.source.value,
+            schema.source.dimensions,
+            schema.source.metric,
+            schema.source.account or msgspec.UNSET,
+        ),
+        time_unit=schema.time_unit or msgspec.UNSET,
+        ends_with_period=schema.ends_with_period or msgspec.UNSET,
         **names,
     )
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypeAlias
 
 import msgspec
 from msgspec import Meta
 
 from tallymark_protocol.aggregations import AggregationName
+from tallymark_protocol.model import TimeUnit
 
 _NUMBER = {"type": ["number", "string"]}
 _UNIT_VALUE = Annotated[Any, Meta(description="A number, or a number as text.", extra_json_schema=_NUMBER)]
@@ -74,7 +75,7 @@ UniqueName = Literal["uint64", "int64", "string"]
 
 
 class Source(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Further events that count: CloudEvents of a `type`, or all events of another `metric`.
+    """Further events that count: CloudEvents or OpenTelemetry's points of a `type`, or all events of another `metric`.
 
     `value` and `dimensions` say where a CloudEvent's data have these: `$.usage.tokens`.
     """
@@ -83,6 +84,10 @@ class Source(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     value: str | None = None
     dimensions: dict[str, str] = {}
     metric: str = ""
+    account: (
+        Annotated[str, Meta(description="Of OpenTelemetry's points: the attribute, as in `$.customer.id`.")]
+        | msgspec.UnsetType
+    ) = msgspec.UNSET
 
 
 class Metric(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -101,6 +106,14 @@ class Metric(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     retain_raw_days: int | None = None
     description: str = ""
     source: Source | None = None
+    time_unit: (
+        Annotated[TimeUnit, Meta(description="Of a `time_sum`: with `hour`, gigabytes make gigabyte-hours.")]
+        | msgspec.UnsetType
+    ) = msgspec.UNSET
+    ends_with_period: (
+        Annotated[bool, Meta(description="True: amounts over time end with their billing period.")]
+        | msgspec.UnsetType
+    ) = msgspec.UNSET
 
 
 class Metrics(msgspec.Struct, frozen=True):
@@ -116,13 +129,26 @@ class Interval(msgspec.Struct, frozen=True):
     end: str | None
 
 
+_AMOUNT: TypeAlias = (
+    Annotated[str, Meta(description="Of a metric over time, in units: the amount at the end, or now.")]
+    | msgspec.UnsetType
+)
+_AVERAGE: TypeAlias = (
+    Annotated[str, Meta(description="Of a metric over time, in units: the amount's average until then.")]
+    | msgspec.UnsetType
+)
+
+
 class UsageRow(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """The usage of an account, of a group of dimension values, or of an hour, a day or a month."""
 
     total: Annotated[
-        str | None, Meta(description="In units, as text. Null: no event, for `max` and `latest`.")
+        str | None,
+        Meta(description="In units, as text. Null: no event, for `max`, `min`, `latest` and `average`."),
     ]
     count: int  # of events
+    amount: _AMOUNT = msgspec.UNSET
+    average: _AVERAGE = msgspec.UNSET
     account: str | msgspec.UnsetType = msgspec.UNSET
     group: (
         Annotated[
@@ -144,11 +170,13 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True):
     period: Interval | msgspec.UnsetType = msgspec.UNSET
     total: str | msgspec.UnsetType | None = msgspec.UNSET
     decimals: (
-        Annotated[int, Meta(description="With `whole`: of the metric, as in 1400 for 14.00.")]
+        Annotated[int, Meta(description="With `whole`: of the total, as in 1400 for 14.00.")]
         | msgspec.UnsetType
     ) = msgspec.UNSET
     count: int | msgspec.UnsetType = msgspec.UNSET
-    accounts: Annotated[int, Meta(description="How many accounts have events.")] | msgspec.UnsetType = (
+    amount: _AMOUNT = msgspec.UNSET
+    average: _AVERAGE = msgspec.UNSET
+    accounts: Annotated[int, Meta(description="How many accounts have usage.")] | msgspec.UnsetType = (
         msgspec.UNSET
     )
     last_event_at: str | msgspec.UnsetType | None = msgspec.UNSET

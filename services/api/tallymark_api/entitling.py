@@ -11,11 +11,13 @@ from tallymark import (
     Allowance,
     AlreadyExistsError,
     Draw,
+    Entitlement,
     Feature,
     GrantState,
     InvalidRequestError,
 )
 from tallymark_api import limits, values
+from tallymark_api.asking import asked_accounts, named_account
 from tallymark_api.documents import Account
 from tallymark_api.routes import Answer, Call, Permit, Route, Surroundings, always, covered_metrics, nothing
 from tallymark_protocol.access import Right, covers_feature
@@ -156,8 +158,15 @@ class EntitlementDocument(msgspec.Struct, frozen=True, kw_only=True):
     max_overage: str | None
 
 
+class OwnEntitlementParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The query parameters of `/v1/entitlements`."""
+
+    account: Annotated[str | None, Meta(description="A customer token needn't name its account.")] = None
+    feature: str
+
+
 class EntitlementParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The query parameters of `/v1/entitlements`, `/v1/grants` and `/v1/refusals`."""
+    """The query parameters of `/v1/grants` and `/v1/refusals`."""
 
     account: str
     feature: str
@@ -336,25 +345,30 @@ def _grant_document(grant: GrantState, decimals: int | None) -> GrantDocument:
 
 async def get_entitlement(around: Surroundings, call: Call) -> Answer:
     """Return what an account may use of a feature."""
-    params: EntitlementParams = call.params
-    account = values.account(params.account)
-    decimals = await decimals_of(around, params.feature)
+    params: OwnEntitlementParams = call.params
+    account, decimals = named_account(call), await decimals_of(around, params.feature)
     found = await around.client.entitlement(account, params.feature, timeout=limits.CALL_SECONDS)
     return Answer(
-        200,
-        EntitlementDocument(
-            account=params.account,
-            feature=params.feature,
-            allowed=found.allowed,
-            left=values.shown_amount(found.left, decimals),
-            used=values.shown(found.used, decimals),
-            held=values.shown(found.held, decimals),
-            overage=values.shown(found.overage, decimals),
-            resets_at=values.shown_instant(found.resets_at),
-            as_of=rfc3339(to_ns(found.as_of)),
-            limit=found.limit,
-            max_overage=values.shown_amount(found.max_overage, decimals),
-        ),
+        200, entitlement_document(params.account or _own_name(call), params.feature, found, decimals)
+    )
+
+
+def entitlement_document(
+    account: str, feature: str, found: Entitlement, decimals: int | None
+) -> EntitlementDocument:
+    """Return an entitlement as documents have it."""
+    return EntitlementDocument(
+        account=account,
+        feature=feature,
+        allowed=found.allowed,
+        left=values.shown_amount(found.left, decimals),
+        used=values.shown(found.used, decimals),
+        held=values.shown(found.held, decimals),
+        overage=values.shown(found.overage, decimals),
+        resets_at=values.shown_instant(found.resets_at),
+        as_of=rfc3339(to_ns(found.as_of)),
+        limit=found.limit,
+        max_overage=values.shown_amount(found.max_overage, decimals),
     )
 
 
@@ -372,6 +386,12 @@ def _amount(given: Any, decimals: int | None) -> int | None:
     if isinstance(given, bool) or not isinstance(given, values.NUMBERS):
         raise InvalidRequestError("an amount must be a number, or null")
     return values.number_of(given, decimals)
+
+
+def _own_name(call: Call) -> str:
+    """Return the account of a customer token, as its holder knows it."""
+    [(number, name)] = (call.grants.accounts or {}).items()
+    return name or str(number)
 
 
 def _account(call: Call) -> list[int | str]:
@@ -393,7 +413,7 @@ def _feature(call: Call) -> list[str]:
 
 _USERS = (Right.INGEST, Right.READ, Right.MANAGE)
 _DEFINING = Permit((Right.MANAGE,), metrics=_feature)
-CUSTOMERS_READING = Permit((Right.READ,), _account, _grants, for_customers=True)
+CUSTOMERS_READING = Permit((Right.READ,), asked_accounts, _grants, for_customers=True)
 READING = Permit((Right.READ,), _account, _grants)
 _CREDITING = Permit((Right.CREDIT,), _account, _grants)
 ROUTES = [
@@ -480,7 +500,7 @@ ROUTES = [
         get_entitlement,
         {200: EntitlementDocument},
         CUSTOMERS_READING,
-        EntitlementParams,
+        OwnEntitlementParams,
         is_short=always,
     ),
 ]

@@ -81,17 +81,22 @@ class Executor:
         if route.body is None:
             call = Call(path, params, filters, b"", None, request.headers, grants, digest, repeat_key=key)
             return await self._answer_once(around, request, route, call), call.caller
-        with self._counted() as count:
-            body = await self._body(request, route.bytes_max, count)
-            grants, digest = self._caller(request)  # the key may have been revoked while the body came
-            document = checked.document(body)
-            call = Call(
-                path, params, filters, body, document, request.headers, grants, digest, repeat_key=key
-            )
-            if route.finishes:
-                assert isinstance(request.protocol, HttpConnection), "the service makes all connections"
-                request.protocol.unfinished = None
-            return await self._answer_once(around, request, route, call), call.caller
+        try:
+            with self._counted() as count:
+                body = await self._body(request, route.bytes_max, count)
+                grants, digest = self._caller(request)  # the key may have been revoked while the body came
+                document = checked.document(body)
+                call = Call(
+                    path, params, filters, body, document, request.headers, grants, digest, repeat_key=key
+                )
+                if route.finishes:
+                    assert isinstance(request.protocol, HttpConnection), "the service makes all connections"
+                    request.protocol.unfinished = None
+                return await self._answer_once(around, request, route, call), call.caller
+        except (ProblemError, TallymarkError) as error:
+            if route.repeated is Repeats.BY_IDS and around.refused is not None:  # a route that stores events
+                around.refused.note(around.now_ns(), route.path, problem_of(error))
+            raise
 
     async def _answer_once(
         self, around: Surroundings, request: web.BaseRequest, route: Route, call: Call

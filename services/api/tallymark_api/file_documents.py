@@ -86,7 +86,7 @@ class FileMonth(msgspec.Struct, frozen=True):
 
     month: str  # in the metric's zone, such as 2026-11; "" without times
     events: int
-    total: str | None  # in units; null for metrics that don't add up
+    total: str | None  # of the values, in units; null for metrics whose values don't add up
 
 
 class FileMetric(msgspec.Struct, frozen=True):

@@ -129,7 +129,7 @@ def _failed(error: Exception) -> Failed:
                 413, "too_large", "reading the file takes too much memory: load it with `tallymark ingest`"
             ).problem
         )
-    trace = "".join(traceback.format_exception(error))
+    trace = "".join(traceback.format_exception(error)).encode(errors="backslashreplace").decode()
     return Failed(problem(500, "internal", "the server failed: its log says why").problem, trace)
 
 
@@ -333,7 +333,7 @@ def _question(error: UnclearError) -> Problem:
 
 def _total(total: int, schema: MetricSchema) -> str | None:
     """Return the sum of a month's values in units; None where they don't add up."""
-    if not schema.aggregation.adds_up:
+    if not schema.aggregation.subtracts:
         return None
     return values.shown(total, schema.places)
 

@@ -9,16 +9,15 @@ messages about the file, and the reading end of a pipe. When the server closes t
 
 from __future__ import annotations
 
-import fcntl
 import gc
 import os
 import resource
-import select
 import signal
 import socket
 import sys
 
 from tallymark_api import limits
+from tallymark_runtime.process import end_with
 
 _NICE = 10  # the server and its log come first
 
@@ -40,21 +39,12 @@ def main() -> None:
         if os.fork() == 0:
             control.close()
             talk, life = descriptors
-            _end_with(life)
+            end_with(life)
             _limit(message[0])
             serve(socket.socket(fileno=talk))
             os._exit(0)
         for descriptor in descriptors:
             os.close(descriptor)
-
-
-def _end_with(pipe: int) -> None:
-    """Have the system end this process when the other end of a pipe is closed."""
-    signal.signal(signal.SIGIO, signal.SIG_DFL)
-    fcntl.fcntl(pipe, fcntl.F_SETOWN, os.getpid())
-    fcntl.fcntl(pipe, fcntl.F_SETFL, fcntl.fcntl(pipe, fcntl.F_GETFL) | os.O_ASYNC)
-    if select.select([pipe], [], [], 0)[0]:  # it was closed before
-        os._exit(1)
 
 
 def _limit(places: int) -> None:

@@ -15,17 +15,15 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from tallymark_api.counters import ApiCounters
-from tallymark_framing.connecting import join_address, split_address
 from tallymark_runtime.access import OPEN, Guard
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.coordinator import Coordinator
+from tallymark_runtime.listening import listen
 
 if TYPE_CHECKING:
     from tallymark_api.service import ApiService
 
 _log = logging.getLogger(__name__)
-
-_BACKLOG = 1_024  # connections that wait for the server
 
 
 class ApiConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,6 +33,9 @@ class ApiConfig(msgspec.Struct, frozen=True, kw_only=True):
     gateways: list[str] = []  # empty: those registered with the coordinator
     hosts: list[str] = []  # names by which browsers may reach it, besides localhost and IP addresses
     frames: list[str] = []  # origins of sites that may show a customer's page in a frame
+    origins: list[str] = []  # of sites whose pages may read with customer tokens
+    brand_color: str = ""  # of a customer's page, as CSS has it
+    brand_logo: str = ""  # the path of a picture for that page
     version: str = ""
     waits: bool = False  # whether the HTTP server is loaded only when somebody connects
 
@@ -73,15 +74,7 @@ class ApiInstance:
 
     async def start(self) -> None:
         """Listen. Raises OSError where that isn't possible."""
-        host, port = split_address(self._config.listen)
-        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        family, kind, protocol, _, address = found[0]
-        self._socket = socket.socket(family, kind, protocol)
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        self._socket.setblocking(False)
-        self._socket.bind(address)
-        self._socket.listen(_BACKLOG)
-        self.address = join_address(host, self._socket.getsockname()[1])
+        self._socket, self.address = await listen(self._config.listen)
         if self._config.waits:
             asyncio.get_running_loop().add_reader(self._socket, self._on_caller)
         else:

@@ -32,6 +32,13 @@ class Pieces(list[bytes]):
         return sum(map(len, self))
 
 
+def check_size(size: int) -> None:
+    """Raise ProblemError where an answer has too many bytes."""
+    if size > limits.ANSWER_BYTES_MAX:
+        most = limits.ANSWER_BYTES_MAX // 2**20
+        raise problem(400, "too_large", f"the answer would have more than {most} MiB: ask for less at once")
+
+
 async def with_rows(document: msgspec.Struct, name: str, rows: Iterable[Any]) -> Pieces:
     """Return a document as JSON, with rows in place of its empty list `name`.
 
@@ -50,11 +57,7 @@ async def with_rows(document: msgspec.Struct, name: str, rows: Iterable[Any]) ->
             pieces.append(begin + b",".join(texts))
             begin, texts = b",", []
             size += len(pieces[-1])
-            if size > limits.ANSWER_BYTES_MAX:
-                most = limits.ANSWER_BYTES_MAX // 2**20
-                raise problem(
-                    400, "too_large", f"the answer would have more than {most} MiB: ask for less at once"
-                )
+            check_size(size)
             await turns.step()
     pieces.append((begin if texts or not pieces else b"") + b",".join(texts) + b"]" + tail + b"\n")
     return pieces

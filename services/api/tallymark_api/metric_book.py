@@ -48,14 +48,14 @@ class MetricBook:
             record = await self._metrics.fetch(code)
         return None if record is None else (await self._units.read(record)).schema
 
-    async def counting(self, kind: str) -> list[MetricSchema]:
-        """Return the metrics that count CloudEvents of a type, also after the coordinator was asked.
+    async def counting(self, kind: str, *, is_caught_up: bool = False) -> list[MetricSchema]:
+        """Return the metrics that count events of a type. Without any the coordinator is asked, unless the caller has just caught up.
 
         Raises:
             UnavailableError: the coordinator can't be reached.
         """
         named = self._sources.of_type(kind)
-        if not named:
+        if not named and not is_caught_up:
             await self._sources.catch_up()
             named = self._sources.of_type(kind)
         found = []

@@ -10,8 +10,8 @@ from msgspec import Meta
 
 from tallymark import Adjustment, CorrectionEffect, InvalidRequestError, TotalChange
 from tallymark_api import limits, values
-from tallymark_api.asking import interval, period_of
 from tallymark_api.documents import EventOut, Interval
+from tallymark_api.periods import PeriodParams, billed_period, interval
 from tallymark_api.reading import event_out
 from tallymark_api.routes import Answer, Call, Permit, Repeats, Route, Surroundings, metric_in_path
 from tallymark_protocol.access import Right, check_subject
@@ -20,16 +20,13 @@ from tallymark_protocol.errors import ErrorCode, NotFoundError
 _TIMEOUT: Final = limits.CALL_SECONDS
 
 
-class Choice(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class EventChoice(PeriodParams, frozen=True, kw_only=True):
     """Events of a range. They are voided, unless `value`, `factor` or `properties` say how they are amended."""
 
     account: Annotated[str | None, Meta(description="null: all accounts.")]
-    period: Annotated[str | None, Meta(description="As for `/v1/usage`; or `from` and `to`.")] = None
-    start: str | None = msgspec.field(name="from", default=None)
-    end: str | None = msgspec.field(name="to", default=None)
     where: Annotated[
         dict[str, str | list[str]], Meta(description="By property its value, or several values.")
-    ] = {}
+    ] = msgspec.field(default_factory=dict)
     id_prefix: str = ""
     load: Annotated[str | None, Meta(description='Only events of this load; "": of no load.')] = None
     repeats: Annotated[
@@ -40,7 +37,7 @@ class Choice(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     properties: dict[str, str | None] | None = None
 
 
-class NewCorrection(Choice, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class NewCorrection(EventChoice, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """A correction."""
 
     name: str
@@ -141,19 +138,19 @@ class Settling(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
     invoice: str | None = None
 
 
-def _account(named: Choice | OfAccount | Settling) -> int | str | None:
+def _account(named: EventChoice | OfAccount | Settling) -> int | str | None:
     return None if named.account is None else values.account(named.account)
 
 
-async def _preview(around: Surroundings, code: str, choice: Choice) -> CorrectionEffect:
-    if (choice.period, choice.start, choice.end) == (None, None, None):
+async def _preview(around: Surroundings, code: str, choice: EventChoice) -> CorrectionEffect:
+    if not choice.has_period:
         raise InvalidRequestError("name a period, or from and to")
     schema = await around.metrics.lookup(code)
     if schema is None:
         raise NotFoundError(f"there is no metric {code!r:.80}", code=ErrorCode.UNKNOWN_METRIC)
     return await around.client.corrections.preview(
         code,
-        period_of(choice.period, choice.start, choice.end),
+        await billed_period(around.client, choice, code, _account(choice)),
         account=_account(choice),
         where=choice.where,
         id_prefix=choice.id_prefix,
@@ -227,7 +224,7 @@ async def list_adjustments(around: Surroundings, call: Call) -> Answer:
     return Answer(200, await _adjustments(around, found))
 
 
-async def settle(around: Surroundings, call: Call) -> Answer:
+async def settle_adjustments(around: Surroundings, call: Call) -> Answer:
     """Settle adjustments."""
     wanted: Settling = call.document
     found = await around.client.adjustments.settle(
@@ -246,7 +243,7 @@ async def _changes(around: Surroundings, changes: Iterable[TotalChange]) -> list
     found = []
     for change in changes:
         schema = await around.metrics.lookup(change.metric_code)
-        decimals = schema.decimals if schema is not None and schema.aggregation.has_units else None
+        decimals = None if schema is None else schema.total_decimals
         totals = {"before": change.before, "after": change.after, "difference": change.difference}
         found.append(
             {name: values.shown_amount(total, decimals) for name, total in totals.items()}
@@ -289,7 +286,7 @@ async def _adjustments(around: Surroundings, found: Sequence[Adjustment]) -> Adj
     return AdjustmentsOut(shown)
 
 
-def _accounts(named: Choice | OfAccount | Settling) -> list[int | str] | None:
+def _accounts(named: EventChoice | OfAccount | Settling) -> list[int | str] | None:
     account = _account(named)
     return None if account is None else [account]
 
@@ -306,7 +303,7 @@ ROUTES = [
         preview,
         {200: EffectOut},
         _BY_DOCUMENT,
-        body=Choice,
+        body=EventChoice,
         repeats=Repeats.HARMLESS,
         description="Says which events would be covered, and which totals would change. Nothing changes.",
     ),
@@ -355,7 +352,7 @@ ROUTES = [
         "POST",
         f"{_ADJUSTMENTS}/settle",
         "Settle adjustments",
-        settle,
+        settle_adjustments,
         {200: AdjustmentsOut},
         _BY_DOCUMENT,
         body=Settling,

@@ -12,7 +12,6 @@ from tallymark_api.routes import Repeats, Route
 
 _REF: Final = "#/components/schemas/{name}"
 _JSON: Final = "application/json"
-_LINES: Final = "application/x-ndjson"
 _PROBLEMS: Final = (
     400,
     401,
@@ -34,6 +33,9 @@ def describe(routes: list[Route], version: str) -> dict[str, Any]:
     for route in routes:
         kinds += [kind for kind in (route.body, *route.answers.values()) if kind not in (None, bytes)]
     schemas, components = msgspec.json.schema_components(kinds, ref_template=_REF)
+    for component in components.values():
+        for field in component.get("properties", {}).values():
+            _describe_default(field)
     by_kind = list(zip(kinds, schemas, strict=True))
 
     def schema_of(kind: Any) -> dict[str, Any]:
@@ -41,6 +43,16 @@ def describe(routes: list[Route], version: str) -> dict[str, Any]:
 
     def content(kind: Any, media: str = _JSON) -> dict[str, Any]:
         return {media: {"schema": schema_of(kind)}}
+
+    def response(route: Route, kind: Any) -> dict[str, Any]:
+        if kind is None:
+            return {"description": "Done"}
+        if kind is bytes:
+            return {
+                "description": "The file.",
+                "content": {route.answer_media: {"schema": {"type": "string"}}},
+            }
+        return {"description": (kind.__doc__ or "").splitlines()[0], "content": content(kind)}
 
     problems = {
         str(status): {"description": TITLES[status], "content": content(Problem, "application/problem+json")}
@@ -53,20 +65,18 @@ def describe(routes: list[Route], version: str) -> dict[str, Any]:
             "summary": route.summary,
             "parameters": _parameters(route),
             "responses": {
-                **{
-                    str(status): {
-                        "description": "Done" if kind is None else (kind.__doc__ or "").splitlines()[0],
-                        **({} if kind is None else {"content": content(kind)}),
-                    }
-                    for status, kind in route.answers.items()
-                },
+                **{str(status): response(route, kind) for status, kind in route.answers.items()},
                 **{status: answer for status, answer in problems.items() if int(status) not in route.answers},
             },
         }
         if route.description:
             operation["description"] = route.description
         if route.body is not None:
-            body = {route.media: {}} if route.body is bytes else content(route.body)
+            body = (
+                {route.media: {"schema": _BINARY}}
+                if route.body is bytes
+                else content(route.body, route.media)
+            )
             operation["requestBody"] = {"required": not route.may_lack_body, "content": body}
         paths.setdefault(route.path, {})[route.method.lower()] = operation
     return {
@@ -78,10 +88,34 @@ def describe(routes: list[Route], version: str) -> dict[str, Any]:
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
         "paths": paths,
-        "components": {"schemas": components},
+        "components": {"schemas": components, "securitySchemes": {"key": _BEARER}},
+        "security": [{"key": []}, {}],  # a cluster may ask for no key
     }
 
 
+def _describe_default(field: dict[str, Any]) -> None:
+    """Move a field's default into its description: generators take a field with a default for a required one."""
+    default = field.pop("default", None)
+    if default not in (None, "", [], {}):
+        said = f"Default: {msgspec.json.encode(default).decode()}."
+        field["description"] = f"{field.get('description', '')} {said}".strip()
+
+
+_BINARY: Final = {"type": "string", "format": "binary"}
+_BEARER: Final = {"type": "http", "scheme": "bearer", "description": "A key, or a customer token."}
+_FILTERS: Final[dict[str, Any]] = {
+    "name": "filters",
+    "in": "query",
+    "required": False,
+    "style": "form",
+    "explode": True,  # each entry is a parameter of its own
+    "schema": {
+        "type": "object",
+        "propertyNames": {"pattern": r"^filter\."},
+        "additionalProperties": {"type": "string"},
+    },
+    "description": 'Only events with these values of dimensions, as in {"filter.region": "eu"}.',
+}
 _KEY: Final[dict[str, Any]] = {
     "name": "Idempotency-Key",
     "in": "header",
@@ -106,6 +140,8 @@ def _parameters(route: Route) -> list[dict[str, Any]]:
         if "description" in described:
             entry["description"] = described.pop("description")
         found.append(entry)
+    if route.has_filters:
+        found.append(_FILTERS)
     if route.repeated is not Repeats.HARMLESS:
         found.append(_KEY)
     return found

@@ -11,29 +11,24 @@ from tallymark import Alert, StoredEvent
 from tallymark.history.corrections import voided_among
 from tallymark.history.second_metrics import copies_among
 from tallymark_api import limits, values
-from tallymark_api.asking import interval
 from tallymark_api.cursors import positions_of, text_of_positions
 from tallymark_api.documents import AlertOut, Alerts, EventOut, Events
 from tallymark_api.long_answers import with_rows
+from tallymark_api.periods import PeriodParams, interval, listed_range
 from tallymark_api.routes import Answer, Call, Permit, Route, Surroundings
 from tallymark_protocol.access import Right
 from tallymark_protocol.instants import rfc3339, to_ns
+from tallymark_protocol.periods import Period
 from tallymark_protocol.zones import TIME_END_NS
 
 _CURSOR = Meta(description="Of the page before.")
 
 
-class EventParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class EventParams(PeriodParams, frozen=True, kw_only=True):
     """The query parameters of `/v1/events`."""
 
     account: str
     metric: str | None = None
-    start: Annotated[str | None, Meta(description="Only events timed from then on (RFC 3339).")] = (
-        msgspec.field(name="from", default=None)
-    )
-    end: Annotated[str | None, Meta(description="Only events timed before then.")] = msgspec.field(
-        name="to", default=None
-    )
     cursor: Annotated[str, _CURSOR] = ""
     limit: Annotated[int, Meta(ge=1, le=limits.PAGE_MAX)] = 1_000
     whole: values.Whole = "false"
@@ -43,10 +38,11 @@ async def list_events(around: Surroundings, call: Call) -> Answer:
     """Return a page of an account's events, in the order of storing."""
     params: EventParams = call.params
     account = values.account(params.account)
+    period = await listed_range(around.client, params, params.metric, account) or Period(0, TIME_END_NS)
     page = await around.client.page_of_events(
         account,
-        0 if params.start is None else params.start,
-        TIME_END_NS if params.end is None else params.end,
+        rfc3339(period.start_ns),
+        rfc3339(period.end_ns),
         metric_code=params.metric,
         cursor=params.cursor,
         limit=params.limit,
@@ -87,17 +83,11 @@ def event_out(
     )
 
 
-class AlertParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class AlertParams(PeriodParams, frozen=True, kw_only=True):
     """The query parameters of `/v1/alerts`."""
 
     account: str | None = None
     metric: str | None = None
-    start: Annotated[str | None, Meta(description="Only alerts raised from then on (RFC 3339).")] = (
-        msgspec.field(name="from", default=None)
-    )
-    end: Annotated[str | None, Meta(description="Only alerts raised before then.")] = msgspec.field(
-        name="to", default=None
-    )
     cursor: Annotated[str, _CURSOR] = ""
     limit: Annotated[int, Meta(ge=1, le=limits.PAGE_MAX)] = 1_000
     whole: values.Whole = "false"
@@ -107,12 +97,13 @@ async def list_alerts(around: Surroundings, call: Call) -> Answer:
     """Return a page of alerts."""
     params: AlertParams = call.params
     account = None if params.account is None else values.account(params.account)
+    period = await listed_range(around.client, params, params.metric, account)
     page = await around.client.list_alerts(
         account,
         since=positions_of(params.cursor),
         metric_code=params.metric,
-        start=params.start,
-        end=params.end,
+        start=None if period is None else rfc3339(period.start_ns),
+        end=None if period is None else rfc3339(period.end_ns),
         limit=params.limit,
         timeout=limits.CALL_SECONDS,
     )
@@ -172,7 +163,7 @@ def _is_short(call: Call) -> bool:
     return bool(call.params.limit <= limits.SHORT_PAGE)
 
 
-_READING = Permit((Right.READ,), _account, _metric)
+READING = Permit((Right.READ,), _account, _metric)
 _FINDING = Permit((Right.READ, Right.MANAGE), _account, _metric)  # whoever corrects an event has to find it
 ROUTES = [
     Route(
@@ -184,7 +175,7 @@ ROUTES = [
         _FINDING,
         params=EventParams,
         is_short=_is_short,
-        description="In the order of storing. To go on, pass the page's `cursor`, and the other parameters again.",
+        description="The events timed in the period, by default all, in the order of storing. To go on, pass the page's `cursor`, and the other parameters again.",
     ),
     Route(
         "GET",
@@ -192,9 +183,9 @@ ROUTES = [
         "Read alerts",
         list_alerts,
         {200: Alerts},
-        _READING,
+        READING,
         params=AlertParams,
         is_short=_is_short,
-        description="In the order of raising, for each account. A page may be empty and still have `more`.",
+        description="The alerts raised in the period, by default all; each account's in the order of raising. A page may be empty and still have `more`.",
     ),
 ]

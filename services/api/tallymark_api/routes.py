@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from tallymark_api import limits
+from tallymark_api.refused_requests import RefusedRequests
 from tallymark_protocol.access import EVERYTHING, Grants, Right
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ class Surroundings(NamedTuple):
     now_ns: Callable[[], int]  # the time
     readers: FileReaders | None = None  # None where no files come
     way: Callable[[], Way] | None = None  # for the processes that read files
+    refused: RefusedRequests | None = None
 
 
 class Call(NamedTuple):
@@ -160,6 +162,7 @@ class Route(NamedTuple):
     body: Any = None  # the type of the request's document; None: there is none
     bytes_max: int = limits.DOCUMENT_BYTES_MAX  # of the request's body, unpacked
     media: str = "application/json"  # the type of the request's body
+    answer_media: str = ""  # the type of an answer whose document is `bytes`
     takes_bytes: bool = False  # whether `reads` or the function reads the body itself
     may_lack_body: bool = False  # whether no body stands for a document without entries
     has_filters: bool = False  # whether it takes parameters `filter.KEY`

@@ -40,7 +40,7 @@ class Resumption(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     start: Annotated[str | None, Meta(description="Leave out usage before then; null: as before.")] = None
 
 
-class Settlement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ReportSettlement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Whether the address has a report."""
 
     identifier: str
@@ -201,7 +201,7 @@ async def resume_sender(around: Surroundings, call: Call) -> Answer:
 
 async def settle_report(around: Surroundings, call: Call) -> Answer:
     """Say whether the address has a report."""
-    wanted: Settlement = call.document
+    wanted: ReportSettlement = call.document
     found = await around.client.senders.settle(
         call.path["id"], wanted.identifier, taken=wanted.taken, timeout=limits.CALL_SECONDS
     )
@@ -253,7 +253,7 @@ ROUTES = [
         settle_report,
         {200: SenderOut},
         MANAGING,
-        body=Settlement,
+        body=ReportSettlement,
         description="A missing report is made anew, also one that the address had taken: it counts twice if the address has it.",
     ),
     Route(

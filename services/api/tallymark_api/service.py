@@ -12,13 +12,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import ipaddress
 import logging
 import math
 import socket
 from collections.abc import Hashable
 from typing import Final
-from urllib.parse import urlsplit
 
 import msgspec
 from aiohttp import web
@@ -27,14 +25,19 @@ from tallymark import AsyncClient
 from tallymark_api import (
     asking,
     books_routes,
+    change_routes,
     cluster_routes,
     correction_routes,
     defining,
     entitling,
     erasure_routes,
+    export_routes,
     file_routes,
     join_routes,
     key_routes,
+    latest_routes,
+    least_left_routes,
+    level_routes,
     limits,
     load_routes,
     named_correction_routes,
@@ -62,8 +65,11 @@ from tallymark_api.metric_book import MetricBook
 from tallymark_api.openapi import describe
 from tallymark_api.openmeter import events as openmeter_events
 from tallymark_api.openmeter import meters, queries, subjects
+from tallymark_api.origins import Origins
+from tallymark_api.otlp import routes as otlp_routes
 from tallymark_api.pages import docs_page
 from tallymark_api.problems import Problem, ProblemError, headers_of, problem, problem_of
+from tallymark_api.refused_requests import RefusedRequests
 from tallymark_api.routes import Answer, Route, Surroundings
 from tallymark_framing.identity import identity_of
 from tallymark_protocol.errors import TallymarkError, UnavailableError
@@ -76,9 +82,14 @@ _log = logging.getLogger(__name__)
 
 ROUTES: Final[list[Route]] = [
     *storing.ROUTES,
+    *level_routes.ROUTES,
     *file_routes.ROUTES,
     *asking.ROUTES,
+    *change_routes.ROUTES,
+    *export_routes.ROUTES,
+    *least_left_routes.ROUTES,
     *reading.ROUTES,
+    *latest_routes.ROUTES,
     *defining.ROUTES,
     *erasure_routes.ROUTES,
     *load_routes.ROUTES,
@@ -101,9 +112,8 @@ OTHER_ROUTES: Final = [  # of other products, whose clients know them
     *lago_events.ROUTES,
     *lago_metrics.ROUTES,
     *lago_usage.ROUTES,
+    *otlp_routes.ROUTES,
 ]
-_FOREIGN_SITES: Final = frozenset({"cross-site", "same-site"})
-_LOCAL_NAMES: Final = frozenset({"localhost"})
 _SWEEP_SECONDS: Final = 5.0
 
 
@@ -122,6 +132,7 @@ class ApiService:
         self._config = config
         self._guard = guard
         self._clock = clock
+        self._origins = Origins(config.hosts, config.origins if guard.access is not None else ())
         self._metrics = MetricBook(coordinator)
         self._connected = asyncio.Event()  # set once there is a gateway
         self._gateways_changed = asyncio.Event()
@@ -138,11 +149,9 @@ class ApiService:
         self._tasks: list[asyncio.Task[None]] = []
         self._is_closing = False
         self._routes = {(route.method, route.path): CheckedRoute(route) for route in ROUTES + OTHER_ROUTES}
-        document = describe(ROUTES, config.version)
         self._pages = {
-            "/openapi.json": ("application/json", msgspec.json.encode(document), pages.SECURITY),
-            "/docs": ("text/html", docs_page(document).encode(), pages.SECURITY),
-            **screen_files.screen_files(config.frames),
+            **_described(config.version),
+            **screen_files.screen_files(config.frames, config.brand_color, config.brand_logo),
         }
 
     @property
@@ -204,7 +213,9 @@ class ApiService:
         def way() -> Way:
             return Way(addresses, self._nodes.insides(), identity.shown, identity.files)
 
-        self._around = Surroundings(client, self._metrics, self._clock.now_ns, self._readers, way)
+        self._around = Surroundings(
+            client, self._metrics, self._clock.now_ns, self._readers, way, RefusedRequests()
+        )
         self._connected.set()
 
     async def _surroundings(self) -> Surroundings:
@@ -253,7 +264,9 @@ class ApiService:
             page = self._pages.get(request.path)
             if page is not None and request.method in {"GET", "HEAD"}:
                 return _page(*page)
-            self._check_origin(request)
+            headers |= self._origins.checked(request)
+            if request.method == "OPTIONS" and headers:
+                return web.Response(status=204, headers=headers)
             checked, path = self._route(request, headers)
             route = f"{checked.route.method} {checked.route.path}"
             answer, caller = await self._executor.answer(request, checked, path)
@@ -289,22 +302,6 @@ class ApiService:
             return web.Response(status=status, body=b"".join(answer.document), headers=headers)
         return await self._long_answers.write(request, status, headers, answer.document, caller)
 
-    def _check_origin(self, request: web.BaseRequest) -> None:
-        host = request.headers.get("Host", "")
-        name = _name_to_check(host)
-        if name is not None and name not in self._config.hosts:
-            raise problem(
-                403,
-                "foreign_host",
-                f"this server has no name {name!r:.100}: allow the name by the setting api_hosts",
-            )
-        # A browser sends no origin with what a page embeds, but says whose page that is.
-        if request.headers.get("Sec-Fetch-Site") in _FOREIGN_SITES:
-            raise problem(403, "foreign_origin", "requests from pages of other sites are refused")
-        origin = request.headers.get("Origin")
-        if origin is not None and origin.partition("://")[2] != host:
-            raise problem(403, "foreign_origin", f"requests from {origin!r:.100} are refused")
-
     def _route(
         self, request: web.BaseRequest, headers: dict[str, str]
     ) -> tuple[CheckedRoute, dict[str, str]]:
@@ -332,20 +329,14 @@ class _Cut(asyncio.Protocol):
             transport.abort()  # type: ignore[attr-defined]
 
 
-@functools.lru_cache(maxsize=256)  # a client says the same in every request
-def _name_to_check(host: str) -> str | None:
-    """Return the name in a `Host` header; None for an address, and for a name that every machine has."""
-    try:
-        name = (urlsplit(f"//{host}").hostname or "") if host.isprintable() else ""
-    except ValueError:  # half of an IPv6 address
-        return ""
-    if name in _LOCAL_NAMES:
-        return None
-    try:
-        ipaddress.ip_address(name)
-    except ValueError:
-        return name
-    return None
+@functools.cache
+def _described(version: str) -> dict[str, tuple[str, bytes, str]]:
+    """Return the pages that describe the routes, by their paths."""
+    document = describe(ROUTES, version)
+    return {
+        "/openapi.json": ("application/json", msgspec.json.encode(document), pages.SECURITY),
+        "/docs": ("text/html", docs_page(document).encode(), pages.SECURITY),
+    }
 
 
 def _page(content_type: str, body: bytes, security: str) -> web.Response:

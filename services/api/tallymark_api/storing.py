@@ -97,7 +97,7 @@ async def _read(around: Surroundings, call: Call, content_type: str, key: str) -
     A long body is read in pieces. The decoded documents end with each: kept until the answer, those of all requests under way would
     fill the processor's caches, and each event would take half as long again.
     """
-    reader = _Reader(around, call, key)
+    reader = Reader(around, call, key)
     has_clouds = has_cloud_lines(call.body, content_type)
     if content_type in LINES:
         pieces = line_pieces(call.body)
@@ -117,16 +117,15 @@ async def _read(around: Surroundings, call: Call, content_type: str, key: str) -
             counting |= metrics
         await reader.add(given, refused)
         await turns.step()
-    can_repeat = bool(key) or all(event.id for event in reader.events)
-    found = SentEvents(reader.events, reader.places, reader.refused, reader.counted, can_repeat)
-    return Reading(found, _needs(call, reader.events, {*reader.schemas, *counting}))
+    return reader.reading(counting)
 
 
-class _Reader:
+class Reader:
     """Makes events of a request's documents; `SentEvents` has the same attributes."""
 
     def __init__(self, around: Surroundings, call: Call, key: str) -> None:
         self._metrics = around.metrics
+        self._call = call
         self._ids = DerivedIds(key) if key else None
         self._is_whole = isinstance(call.params, StoreParams) and call.params.whole == "true"
         self._before = 0  # documents of earlier pieces
@@ -163,6 +162,12 @@ class _Reader:
                     self.counted = code
         self._before += last + 1
         check_count(self._before)
+
+    def reading(self, counting: Iterable[str]) -> Reading:
+        """Return the events for `store`; `counting` has further metrics that the caller's key must cover."""
+        can_repeat = self._ids is not None or all(event.id for event in self.events)
+        found = SentEvents(self.events, self.places, self.refused, self.counted, can_repeat)
+        return Reading(found, _needs(self._call, self.events, {*self.schemas, *counting}))
 
     async def _lookup(self, code: str) -> MetricSchema | None:
         schema = await self._metrics.lookup(code)
@@ -255,24 +260,27 @@ def _no_value(schema: MetricSchema) -> InvalidRequestError:
     return InvalidRequestError(f"it needs a value: metric {schema.code} is no count of events")
 
 
+def code_of(reason: int) -> str:
+    """Return the outcome of an event as documents name it; the number where a newer server has sent it."""
+    try:
+        return Reason(reason).name.lower()
+    except ValueError:
+        return str(int(reason))
+
+
 def _refused(receipt: Receipt, places: list[int], events: list[Event]) -> list[RefusedEvent]:
     """Return the events that the cluster has refused, with their positions in the request."""
     if receipt.ok:
         return []
-    found = []
-    for item in receipt.rejected:
-        try:
-            code = Reason(item.reason).name.lower()
-        except ValueError:
-            code = str(int(item.reason))
-        found.append(
-            RefusedEvent(
-                places[item.index],
-                code,
-                item.message.removeprefix(f"event {item.index}: "),
-                events[item.index].metric_code,
-            )
+    found = [
+        RefusedEvent(
+            places[item.index],
+            code_of(item.reason),
+            item.message.removeprefix(f"event {item.index}: "),
+            events[item.index].metric_code,
         )
+        for item in receipt.rejected
+    ]
     return found + [
         RefusedEvent(
             places[item.index],
@@ -323,25 +331,40 @@ def _open(error: IngestError, *, repeats_safely: bool, is_begun: bool) -> Proble
     return Problem(title=TITLES[status], status=status, code=found.code, detail=f"{found.detail}; {advice}")
 
 
+async def store_cloud_events(around: Surroundings, call: Call) -> Answer:
+    """Store events as `store` does; the function's name is that of the operation in the API's description."""
+    return await store(around, call)
+
+
+_STORING: Final = Route(
+    "POST",
+    "/v1/events",
+    "Store events",
+    store,
+    {200: Stored},
+    Permit(SENDERS, reads=read),
+    params=StoreParams,
+    body=NewEvent | list[NewEvent],
+    bytes_max=limits.BODY_BYTES_MAX,
+    takes_bytes=True,
+    finishes=True,
+    repeats=Repeats.BY_IDS,
+    description=(
+        "One event, an array, or one event a line (`application/x-ndjson`). 200: every event is in the log. 422: the "
+        "listed events are refused, each for the `metric` that it names, and all others are in the log. 429 and 503: repeat "
+        "the whole request; events with ids, or any with an `Idempotency-Key` header, then count once. CloudEvents 1.0 are "
+        "taken as well, in all three modes; the metrics' `source` says what counts."
+    ),
+)
 ROUTES = [
-    Route(
-        "POST",
-        "/v1/events",
-        "Store events",
-        store,
-        {200: Stored},
-        Permit(SENDERS, reads=read),
-        params=StoreParams,
-        body=NewEvent | list[NewEvent],
-        bytes_max=limits.BODY_BYTES_MAX,
-        takes_bytes=True,
-        finishes=True,
-        repeats=Repeats.BY_IDS,
-        description=(
-            "One event, an array, or one event a line (`application/x-ndjson`). 200: every event is in the log. 422: the "
-            "listed events are refused, each for the `metric` that it names, and all others are in the log. 429 and 503: repeat "
-            "the whole request; events with ids, or any with an `Idempotency-Key` header, then count once. CloudEvents 1.0 are "
-            "taken as well, in all three modes; the metrics' `source` says what counts."
-        ),
-    )
+    _STORING,
+    # Generators of clients fail on an operation with several types of bodies, so CloudEvents have an operation of their own.
+    _STORING._replace(
+        path="/v1/cloudevents",
+        summary="Store CloudEvents",
+        handler=store_cloud_events,
+        body=list[CloudEvent],
+        media=BATCH,
+        description="Another name of `POST /v1/events`. `subject` is the account, and the metrics' `source` says what counts.",
+    ),
 ]

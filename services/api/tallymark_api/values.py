@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import datetime as dt
 from decimal import ROUND_HALF_EVEN, Context, Decimal, InvalidOperation
-from fractions import Fraction
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -21,7 +20,7 @@ from tallymark import InvalidRequestError, MetricSchema, Totals, UniqueType
 from tallymark_protocol import limits
 from tallymark_protocol.account_names import account_of
 from tallymark_protocol.instants import rfc3339, to_ns
-from tallymark_protocol.scale import in_units, scale
+from tallymark_protocol.scale import in_units, scale, whole_number
 
 Whole = Annotated[
     Literal["true", "false"],
@@ -145,11 +144,8 @@ def text_of(value: int | Decimal | None) -> str | None:
 
 
 def whole_total(totals: Totals, schema: MetricSchema) -> int | None:
-    """Return a metric's total as a whole number of the metric's smallest part."""
-    if totals.total is None:
-        return None
-    decimals = schema.places if schema.aggregation.has_units else None
-    return int(Fraction(totals.total) * 10 ** (decimals or 0))  # a Decimal's own product may be rounded
+    """Return a metric's total as a whole number, with the metric's `total_decimals`."""
+    return None if totals.total is None else whole_number(totals.total, schema.total_decimals)
 
 
 def shown_amount(amount: int | None, decimals: int | None) -> str | None:

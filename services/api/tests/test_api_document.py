@@ -8,6 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from tallymark_api.openapi import describe
+from tallymark_api.service import ROUTES
+
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(300)
@@ -35,3 +38,11 @@ def test_no_answer_lies_outside_the_document(node, tmp_path):
     assert done.returncode == 0, done.stdout[-5_000:]
     document = json.loads(urllib.request.urlopen(f"http://{node.api_address}/openapi.json").read())
     assert f"Tested: {sum(map(len, document['paths'].values()))}\n" in done.stdout
+
+
+def test_generators_find_a_name_for_each_operation_and_document():
+    """Two classes with one name would be named by their modules, which generators cut off again."""
+    document = describe(ROUTES, "0")
+    names = [operation["operationId"] for path in document["paths"].values() for operation in path.values()]
+    assert len(set(names)) == len(names)
+    assert [name for name in document["components"]["schemas"] if "." in name] == []

@@ -139,3 +139,9 @@ def test_a_load_is_discarded_with_what_others_have_stored(api):
     assert api("POST", "/v1/files?metric=dropped&value=cost&load=aws&replace=true", body=body)[0] == 200
     assert api("DELETE", "/v1/metrics/dropped/loads/aws")[0] == 204
     assert api("GET", "/v1/metrics/dropped/loads")[1] == {"loads": []}
+
+
+def test_a_header_with_bytes_that_are_no_text_costs_no_row(api):
+    body = "account,tokens,größe,time,".encode() + b"note\xee\nacme,5,1,2026-11-01,x\n"
+    status, look, _ = api("POST", "/v1/files/preview?encoding=utf-8&metric=tokens&value=tokens", body=body)
+    assert (status, look["rows"], look["rejected"]) == (200, 1, 0), look

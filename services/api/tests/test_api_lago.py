@@ -68,7 +68,7 @@ def test_a_billable_metric_counts_as_in_lago(api, settings, units):
 @pytest.mark.parametrize(
     ("settings", "advice"),
     [
-        ({"aggregation_type": "weighted_sum_agg", "weighted_interval": "seconds"}, "use sum_agg"),
+        ({"aggregation_type": "weighted_sum_agg", "weighted_interval": "hours"}, "weighted_interval seconds"),
         ({"aggregation_type": "custom_agg"}, "use sum_agg"),
         ({"aggregation_type": "max_agg", "recurring": True}, "leave it out"),
         ({"aggregation_type": "count_agg", "recurring": True}, "leave it out"),

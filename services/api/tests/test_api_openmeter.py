@@ -39,7 +39,8 @@ def rows(api, meter, query="", document=None):
 
 
 @pytest.mark.parametrize(
-    ("aggregation", "value"), [("SUM", 9), ("COUNT", 3), ("MAX", 5), ("LATEST", 1), ("UNIQUE_COUNT", 3)]
+    ("aggregation", "value"),
+    [("SUM", 9), ("COUNT", 3), ("MAX", 5), ("LATEST", 1), ("UNIQUE_COUNT", 3), ("MIN", 1), ("AVG", 3)],
 )
 def test_a_meter_counts_as_in_openmeter(api, aggregation, value):
     """A name, a description and metadata change nothing."""
@@ -58,8 +59,7 @@ def test_a_meter_counts_as_in_openmeter(api, aggregation, value):
 @pytest.mark.parametrize(
     ("settings", "advice"),
     [
-        ({"aggregation": "AVG"}, "divide a SUM by a COUNT"),
-        ({"aggregation": "MIN"}, "is none of"),
+        ({"aggregation": "TIME_SUM"}, "is none of"),
         ({"eventFrom": "2026-01-01T00:00:00Z"}, "ask for usage `from` that time on"),
         ({"path": None}, "needs the path of the value"),
         ({"path": "$.items[0].tokens"}, "write $ and keys"),

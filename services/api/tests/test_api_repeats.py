@@ -17,6 +17,16 @@ WRITING = {
 BY_IDS = {
     f"{route.method} {route.path}" for route in ROUTES + OTHER_ROUTES if route.repeated is Repeats.BY_IDS
 }
+OTLP = {"account": "$.a", "value": "$.value"}
+ATTRIBUTES = [
+    {"key": "a", "value": {"stringValue": "acme"}},
+    {"key": "gen_ai.usage.input_tokens", "value": {"intValue": 2}},
+]
+GAUGE = {
+    "name": "g",
+    "gauge": {"dataPoints": [{"asInt": 1, "timeUnixNano": 10**18, "attributes": ATTRIBUTES}]},
+}
+SPAN = {"traceId": "01", "spanId": "01", "endTimeUnixNano": 10**18, "attributes": ATTRIBUTES}
 # A request for each route: the path, where it isn't the route's, and the document. `<name>` is what an earlier answer has as its `name`.
 REQUESTS = [
     ("POST /v1/metrics", "", {"code": "gb", "aggregation": "sum"}),
@@ -36,6 +46,18 @@ REQUESTS = [
     ("PUT /v1/grants", "", {"account": "acme", "feature": "plan", "id": "trial", "amount": 900}),
     ("POST /v1/events", "", [{"account": "acme", "metric": "gb", "value": 3, "id": one} for one in "abc"]),
     ("POST /v1/events", "", {"account": "acme", "metric": "gb", "value": 3}),
+    ("POST /v1/cloudevents", "", {"account": "acme", "metric": "gb", "value": 4}),
+    ("POST /v1/metrics", "", {"code": "points", "aggregation": "sum", "source": OTLP | {"type": "otlp:g"}}),
+    (
+        "POST /v1/metrics",
+        "",
+        {"code": "spans", "aggregation": "sum", "source": OTLP | {"type": "otlp:spans:gen_ai.usage"}},
+    ),
+    ("POST /otlp/v1/metrics", "", {"resourceMetrics": [{"scopeMetrics": [{"metrics": [GAUGE]}]}]}),
+    ("POST /otlp/v1/traces", "", {"resourceSpans": [{"scopeSpans": [{"spans": [SPAN]}]}]}),
+    ("POST /v1/metrics", "", {"code": "seats", "aggregation": "time_average"}),
+    ("POST /v1/levels", "", {"account": "acme", "metric": "seats", "value": 5}),
+    ("POST /v1/levels", "", {"account": "acme", "metric": "seats", "value": 3}),
     ("POST /v1/take", "", {"account": "acme", "metric": "gb", "value": 5}),
     ("POST /v1/reservations", "", {"account": "acme", "feature": "plan", "id": "job", "amount": 7}),
     (
@@ -113,6 +135,9 @@ STATE = [
     "/v1/senders",
     "/v1/keys",
     "/v1/events?account=acme&metric=gb",
+    "/v1/events?account=acme&metric=seats",
+    "/v1/events?account=acme&metric=points",
+    "/v1/events?account=acme&metric=spans",
     "/v1/metrics/gb/loads",
     "/v1/metrics/gb/corrections",
     "/v1/usage?account=acme&metric=gb&period=all",

@@ -35,7 +35,19 @@ ALL = Period(0, 2**62)
 GB = MetricSchema(code="gb", agg_type=AggType.SUM, decimals=0, grace_seconds=0)
 REQUESTS = MetricSchema(code="requests", source=EventSource(type="request"))
 PLAN = Feature(code="plan", draws=[Draw("gb")])
-COVERED = ["gb", "requests", "gone", *map(grants_metric, ("plan", "gone"))]
+POINTS = [
+    MetricSchema(
+        code=code,
+        agg_type=AggType.SUM,
+        source=EventSource(type=f"otlp:{kind}", account="$.a", value="$.value"),
+    )
+    for code, kind in (("points", "g"), ("spans", "spans:gen_ai.usage"))
+]
+ACME = {"key": "a", "value": {"stringValue": "acme"}}
+GAUGE = {"name": "g", "gauge": {"dataPoints": [{"asInt": 1, "timeUnixNano": 10**18, "attributes": [ACME]}]}}
+TOKENS = {"key": "gen_ai.usage.input_tokens", "value": {"intValue": 1}}
+SPAN = {"traceId": "01", "spanId": "01", "endTimeUnixNano": 10**18, "attributes": [ACME, TOKENS]}
+COVERED = ["gb", "requests", "points", "spans", "gone", *map(grants_metric, ("plan", "gone"))]
 CSV = b"customer,at,gb\nacme,2026-11-01,5\n"
 CLOUD = {"specversion": "1.0", "source": "s", "type": "request", "subject": "acme", "id": "1"}
 LAGO = {"transaction_id": "1", "external_subscription_id": "acme", "code": "request"}
@@ -66,6 +78,7 @@ RULES = {
         {"account": "acme", "metric": "gb", "value": 1},
         lambda c: c.ingest([Event("acme", "gb", 1)]),
     ),
+    "POST /v1/levels": Rule("i+r", "am", "", {"account": "acme", "metric": "gb", "value": 1}),
     "POST /v1/files": Rule("i", "am", "?metric=gb", CSV),
     "POST /v1/files/preview": Rule("i", "am", "?metric=gb", CSV),
     "GET /v1/usage": Rule("r", "amc", "?account=acme&metric=gb", None, lambda c: c.query("acme", "gb", ALL)),
@@ -76,6 +89,14 @@ RULES = {
         None,
         lambda c: c.page_of_events("acme", 0, 1, metric_code="gb"),
     ),
+    "GET /v1/events/latest": Rule(
+        "r", "am", "?account=acme&metric=gb", None, lambda c: c.latest_events("acme", metric_code="gb")
+    ),
+    "GET /v1/changes": Rule(
+        "r", "m", "?metric=gb&from=2026-11-01&to=2026-12-01&before_from=2026-10-01&before_to=2026-11-01"
+    ),
+    "GET /v1/export": Rule("r", "m", "?metric=gb&period=2026-11"),
+    "GET /v1/alerts/latest": Rule("r", "", "", None, lambda c: c.latest_alerts()),
     "GET /v1/alerts": Rule(
         "r", "am", "?account=acme&metric=gb", None, lambda c: c.list_alerts("acme", metric_code="gb")
     ),
@@ -183,6 +204,7 @@ RULES = {
     "GET /v1/entitlements": Rule(
         "r", "amc", "?account=acme&feature=plan", None, lambda c: c.entitlement("acme", "plan")
     ),
+    "GET /v1/entitlements/least": Rule("r", "m", "?feature=plan"),
     "GET /v1/feature-usage": Rule(
         "r", "amc", "?account=acme&feature=plan", None, lambda c: c.feature_usage("acme", "plan", "current")
     ),
@@ -243,6 +265,11 @@ RULES = {
     "DELETE /v1/keys/{name}": Rule("a", "", "/v1/keys/x", None, lambda c: c.keys.revoke("x")),
     "POST /v1/tokens": Rule("r", "amM", "", {"account": "acme"}, lambda c: c.keys.token("acme")),
     "GET /v1/cluster": Rule("a", "", "", None, lambda c: c._call(ClusterStatus(), ClusterInfo, None)),
+    "POST /v1/cloudevents": Rule("i", "am", "", [{"account": "acme", "metric": "gb", "value": 1}]),
+    "POST /otlp/v1/metrics": Rule(
+        "i", "am", "", {"resourceMetrics": [{"scopeMetrics": [{"metrics": [GAUGE]}]}]}
+    ),
+    "POST /otlp/v1/traces": Rule("i", "am", "", {"resourceSpans": [{"scopeSpans": [{"spans": [SPAN]}]}]}),
     "POST /api/v1/events": Rule("i", "am", "", [CLOUD]),
     "POST /api/v3/openmeter/events": Rule("i", "am", "", [CLOUD]),
     "GET /api/v1/meters": Rule("rma", "amAM"),
@@ -312,7 +339,7 @@ async def created(node):
         "for secrets": {"metric_codes": "secrets"},
     }
     async with AsyncClient(node.address, key=ADMIN) as client:
-        for schema in (GB, REQUESTS, MetricSchema(code="secrets")):
+        for schema in (GB, REQUESTS, *POINTS, MetricSchema(code="secrets")):
             await client.metrics.create(schema)
         await client.features.create(PLAN)
         await client.loads.create("gb", "x")

@@ -297,7 +297,7 @@ def test_wrong_requests_are_refused_with_their_cause(api, gigabytes):
         ("GET", "/v1/usage?account=a", None, 400, "metric"),
         ("GET", "/v1/usage?account=a&metric=gb&colour=red", None, 400, "colour"),
         ("GET", "/v1/usage?account=a&metric=gb&period=soon", None, 400, "soon"),
-        ("GET", "/v1/usage?account=a&metric=gb&from=2026-01-01&to=2026-01-02T00:00:00Z", None, 400, "both"),
+        ("GET", "/v1/usage?account=a&metric=gb&from=2026-01-01&period=all", None, 400, "both"),
         ("GET", "/v1/usage?account=a&metric=nothing", None, 404, "nothing"),
         ("GET", "/v1/nowhere", None, 404, "nowhere"),
         ("DELETE", "/v1/usage", None, 405, "GET"),
@@ -307,7 +307,7 @@ def test_wrong_requests_are_refused_with_their_cause(api, gigabytes):
             "/v1/metrics",
             '{"code": "x", "aggregation": "median"}',
             400,
-            "one of count, count_unique, ",
+            "one of average, count, count_unique, ",
         ),
         ("GET", "/v1/usage?account=a&metric=gb&by=year", None, 400, "one of day, hour, minute, month"),
     ):

@@ -59,6 +59,7 @@ from tallymark_protocol.messages import (
     QueryAccounts,
     QueryAlerts,
     QueryEvents,
+    QueryLatest,
     QueryRealtime,
     QuerySums,
     QueryTop,
@@ -220,7 +221,14 @@ class GatewayCalls:
             return await self.cluster.answer(call)
         if isinstance(
             call,
-            QueryTotals | QueryRealtime | QueryTop | QuerySums | QueryAccounts | QueryEvents | QueryAlerts,
+            QueryTotals
+            | QueryRealtime
+            | QueryTop
+            | QuerySums
+            | QueryAccounts
+            | QueryEvents
+            | QueryAlerts
+            | QueryLatest,
         ):
             raise UnavailableError("queries go to a query node, and none has registered with the cluster yet")
         return None

@@ -67,6 +67,7 @@ _log = logging.getLogger(__name__)
 _ATTEMPTS_MAX: Final = 8  # attempts at a change with which other changes interfere
 _NEAR_MAX: Final = 3  # similar names that an error suggests
 _ASK_S: Final = 2.0  # how long a store may take to give its status
+_DETAILS = ("free_bytes", "queued_bytes", "syncs", "sync_ns")  # of a store's status; an older store has none
 # The share of a caller's time that is kept for telling it that the coordinator didn't answer.
 _SPARE: Final = 0.25
 _SPARE_S_MAX: Final = 1.0
@@ -161,6 +162,7 @@ class ClusterAdmin:
             store = known.get(name, StoreNode(name, is_alive=False))
             answer = answers.get(name)
             told = answer if isinstance(answer, StatusResult) else None
+            details = told.details if told else {}
             stores.append(
                 StoreInfo(
                     node_id=name,
@@ -174,6 +176,7 @@ class ClusterAdmin:
                     error=answer if isinstance(answer, str) else "",
                     log_bytes=told.log_bytes if told else 0,
                     is_full=bool(told and told.log_full),
+                    **{name: details[name] for name in _DETAILS if name in details},
                 )
             )
         return ClusterInfo(stores, partitions, picture.placement.replication_factor, base)

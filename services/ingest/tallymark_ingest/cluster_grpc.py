@@ -110,6 +110,10 @@ def _store(store: messages.StoreInfo) -> Store:
         error=store.error,
         log_bytes=store.log_bytes,
         is_full=store.is_full,
+        free_bytes=store.free_bytes,
+        queued_bytes=store.queued_bytes,
+        syncs=store.syncs,
+        sync_ns=store.sync_ns,
     )
 
 

@@ -24,6 +24,7 @@ from tallymark_protocol.errors import (
     NotFoundError,
     UnavailableError,
 )
+from tallymark_protocol.identifiers import OWN_PREFIX
 from tallymark_protocol.loads import (
     MARK_DIGITS,
     LoadState,
@@ -79,7 +80,6 @@ LoadCall = LoadCreate | LoadApply | LoadRevert | LoadDiscard | LoadList | VoidsO
 LOAD_CALLS: Final = (LoadCreate, LoadApply, LoadRevert, LoadDiscard, LoadList, VoidsOpen)
 _ATTEMPTS_MAX: Final = 8  # attempts at a change with which other changes interfere
 _TOGETHER: Final = 50  # parts that one transaction changes
-_OWN: Final = "tallymark."  # grants, and what senders have reported
 _VOIDS: Final = ""  # the name of the load that has voided events
 
 
@@ -101,7 +101,7 @@ class LoadAdmin:
         check_metric_code(call.metric_code)
         if isinstance(call, LoadList):
             return LoadsResult(await self.loads_of(call.metric_code))
-        if call.metric_code.startswith(_OWN):
+        if call.metric_code.startswith(OWN_PREFIX):
             raise InvalidRequestError(
                 f"{call.metric_code!r} is a record that Tallymark keeps itself: it has no loads, and its events stay"
             )
@@ -109,7 +109,7 @@ class LoadAdmin:
             second = await self.second_metrics(call.metric_code)
             codes = [
                 call.metric_code,
-                *(code for code, schema in second.items() if schema.aggregation.adds_up),
+                *(code for code, schema in second.items() if schema.aggregation.subtracts),
             ]
             opened = [await self._changed(VoidsOpen(code)) for code in codes]
             for code in codes:
@@ -234,7 +234,7 @@ class LoadAdmin:
         """Have the copies of voided events subtracted. They are a load without a name, which is applied before it has any."""
         metric, items = await self._read(code)
         record = metric_of(metric)
-        if not record.schema.aggregation.adds_up:
+        if not record.schema.aggregation.subtracts:
             raise InvalidRequestError(
                 f"{code!r} is no count and no sum: nothing can be subtracted from it",
                 code=ErrorCode.INVALID_SCHEMA,

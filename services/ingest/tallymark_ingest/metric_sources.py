@@ -37,6 +37,7 @@ def check_counting(schema: MetricSchema, counted: MetricSchema) -> None:
             f"{pair}: {schema.code!r} has {_decimals(schema)}, and {counted.code!r} has {_decimals(counted)}. They share their "
             f"units: give {schema.code!r} the decimals of {counted.code!r}"
         )
+    _check_late_changes(schema, counted)
     if schema.grace_seconds is None:
         return  # its periods are never sealed
     for field in _SEALING:
@@ -61,6 +62,17 @@ def check_counted(old: MetricSchema, new: MetricSchema | None, counting: Sequenc
         raise _invalid(
             f"the events of {old.code!r} count for {names}: it can't count those of a third metric itself",
             codes,
+        )
+    for one in counting:
+        _check_late_changes(one, new, [one.code])
+
+
+def _check_late_changes(schema: MetricSchema, counted: MetricSchema, others: Sequence[str] = ()) -> None:
+    if schema.carries_over and not counted.carries_over and counted.grace_seconds is not None:
+        raise _invalid(
+            f"{schema.code!r} can't count the events of {counted.code!r} where that metric refuses the changes of sealed periods: "
+            "an amount would stay for ever",
+            others,
         )
 
 

@@ -24,6 +24,7 @@ from tallymark_ingest.feature_admin import check_not_drawn
 from tallymark_ingest.node_releases import ALL_ROLES, check_nodes
 from tallymark_protocol import schema as rules
 from tallymark_protocol.access import check_source, check_types, near_hint
+from tallymark_protocol.aggregations import FIRST_AGGREGATIONS
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     ErrorCode,
@@ -167,6 +168,7 @@ class MetricsAdmin:
             case MetricList():
                 records = [record for record in await self.list() if not is_part(record.schema.code)]
                 check_types(covered, call.types, [record.schema for record in records])
+                records = [record for record in records if record.schema.agg_type < call.aggregations]
                 zones_of.update(call.zones_of)
         return MetricsResult(
             [
@@ -188,6 +190,9 @@ class MetricsAdmin:
         record = rules.make_record(0, schema)
         check_not_of_books(schema.code, "are created with the feature")
         await self._check_retiring(schema)
+        if schema.agg_type >= FIRST_AGGREGATIONS:
+            lacks = f"has no {schema.agg_type.name} metrics"
+            await check_nodes(self._coordinator, lambda node: node.knows_amounts, lacks, ALL_ROLES)
         if covered is not None and await self._coordinator.get(metric_key(schema.code)) is None:
             check_source(covered, schema.source, None)
         version = data_version()
@@ -261,6 +266,7 @@ class MetricsAdmin:
             stored = _stored(record, old.uid - item.create_revision)
             change = [Put(key, stored), *_extras(schema), *_touch(counted)]
             if old.schema.grace_seconds != schema.grace_seconds:
+                metric_sources.check_counted(old.schema, schema, await self._counting(schema.code))
                 change += await self._seal_parts(schema)
             if (old.schema.decimals, old.schema.source) != (schema.decimals, schema.source):
                 before, now = old.schema.source, schema.source

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,11 +12,14 @@ from typing import Any, Final, NamedTuple
 import pyarrow as pa
 import pyarrow.dataset as ds
 
-from tallymark import AggType, InvalidRequestError, OperationType
+from tallymark import AggType, InvalidRequestError, MetricSchema, OperationType, PeriodType
 from tallymark_node import output
-from tallymark_node.cli.recount import Recount
+from tallymark_node.cli.recount import AmountRecount, Recount
 from tallymark_protocol.aggregations import aggregation_of
 from tallymark_protocol.instants import to_ns
+from tallymark_protocol.join_spans import clipped
+from tallymark_protocol.timelines import NO_TOTAL, Timeline, plus
+from tallymark_protocol.zones import transitions
 from tallymark_store.fold.erased import ERASED_TEXT
 
 _ATTEMPTS: Final = 5
@@ -95,6 +99,8 @@ def _taken_out(listed: Path) -> set[tuple[int, int]]:
 
 def _differences(statement: dict[str, Any], folder: Path, out: set[tuple[int, int]]) -> list[str]:
     aggregation = aggregation_of(AggType[statement["aggregation"].upper()])
+    if aggregation.is_over_time:
+        return _differences_over_time(statement, folder, out)
     ordered = {
         int(key): (int(offset), int(since)) for key, (offset, since) in statement.get("ordered", {}).items()
     }
@@ -123,6 +129,33 @@ def _differences(statement: dict[str, Any], folder: Path, out: set[tuple[int, in
     if str(whole.count - voided.count) != statement["events"]:
         found.append("events")
     if (None if total is None else str(total)) != statement["total"]:
+        found.append("total")
+    return found
+
+
+def _differences_over_time(statement: dict[str, Any], folder: Path, out: set[tuple[int, int]]) -> list[str]:
+    """Do the same for an amount, which counts within the ranges of its account and its part, whenever its changes are timed."""
+    terms = statement["over_time"] | {"period_type": PeriodType[statement["over_time"]["period_type"]]}
+    schema = MetricSchema(
+        code=statement["metric"], agg_type=AggType[statement["aggregation"].upper()], **terms
+    )
+    period, accounts = (to_ns(statement["from"]), to_ns(statement["to"])), _accounts(statement)
+    whole, found = NO_TOTAL, []
+    for (account, uid), part in _parts(statement, adds_up=False).items():
+        pieces, _ = clipped(accounts[account], list(itertools.chain(*part.ranges)))
+        spans = list(itertools.chain(*pieces))
+        counted = AmountRecount(
+            Timeline(schema, transitions(schema.time_zone), [period], period[1], cuts=spans), spans
+        )
+        for _, event in _events(folder, account, [uid]):
+            if (event.partition, event.offset) not in out:
+                counted.take(event)
+        whole = plus(whole, counted.total, -1 if part.is_voided else 1)
+        if counted.total.events != part.events:
+            found.append(part.name)
+    if str(whole.events) != statement["events"]:
+        found.append("events")
+    if str(schema.aggregation.total(0, 0, None, None, None, held=whole.held)) != statement["total"]:
         found.append("total")
     return found
 

@@ -69,6 +69,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     tls_key: str = ""
     tls_ca: str = ""  # the authority that signs the nodes' certificates, and none but theirs
     data_dir: str = "tallymark-data"
+    # How many processes `tallymark dev` runs: a number, or "auto" for one on each core. Empty: as many as the data has stores.
+    processes: str = ""
 
     # The cluster's constants, fixed when its first store starts.
     partition_count: int = 4
@@ -114,6 +116,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     api_hosts: str = ""  # names of this server in URLs, with commas; localhost and IP addresses need none
     # Sites that may show a customer's page in a frame: https://app.example.com, with commas.
     api_frames: str = ""
+    api_origins: str = ""  # sites whose pages may read with customer tokens, in the same form
+    api_brand_color: str = ""  # of the bars on a customer's page: #0b57d0
+    api_brand_logo: str = ""  # a PNG, JPEG or SVG file, shown at the top of a customer's page
 
     # Alerts.
     webhook_allow_private: bool = False  # deliver to private, loopback and link-local addresses, too
@@ -201,6 +206,8 @@ def load(
         if name.startswith(ENV_PREFIX) and field in kinds:
             values[field] = _convert(name, text, kinds[field])
     values.update({name: value for name, value in (overrides or {}).items() if value is not None})
+    if type(values.get("processes")) is int:
+        values["processes"] = str(values["processes"])
     unknown = sorted(set(values) - set(kinds))
     if unknown:
         raise InvalidRequestError(f"unknown setting {unknown[0]!r}; there are: {', '.join(sorted(kinds))}")
@@ -235,18 +242,16 @@ def unknown_variables(environment: Mapping[str, str]) -> list[str]:
     return warnings
 
 
-def frames_of(settings: Settings) -> list[str]:
-    """Return the sites of `api_frames`.
+def sites_of(settings: Settings, name: str) -> list[str]:
+    """Return the sites that the setting with a name has.
 
     Raises:
         InvalidRequestError: one of them is no origin. It goes into a header, so nothing else may stand there.
     """
-    sites = [site.strip().lower() for site in settings.api_frames.split(",") if site.strip()]
+    sites = [site.strip().lower() for site in getattr(settings, name).split(",") if site.strip()]
     for site in sites:
         if not _ORIGIN.fullmatch(site):
-            raise InvalidRequestError(
-                f"api_frames names sites as in https://app.example.com, not {site!r:.100}"
-            )
+            raise InvalidRequestError(f"{name} names sites as in https://app.example.com, not {site!r:.100}")
     return sites
 
 
@@ -260,7 +265,16 @@ def unimeter_address_of(settings: Settings) -> str:
 
 
 def _check_texts(settings: Settings) -> None:
-    frames_of(settings)
+    if settings.processes not in {"", "auto", *map(str, range(1, limits.PARTITIONS_MAX + 1))}:
+        raise InvalidRequestError(
+            f'processes must be 1 to {limits.PARTITIONS_MAX}, or "auto", not {settings.processes!r:.40}'
+        )
+    for name in ("api_frames", "api_origins"):
+        sites_of(settings, name)
+    if settings.api_brand_color and not re.fullmatch(r"#[0-9a-fA-F]{6}", settings.api_brand_color):
+        raise InvalidRequestError(
+            f"api_brand_color is a colour such as #0b57d0, not {settings.api_brand_color!r:.40}"
+        )
     opening.addresses_of(settings.coordinator)
     prefix = settings.coordinator_prefix
     # Without the slash, a cluster's prefix could be the beginning of another cluster's.

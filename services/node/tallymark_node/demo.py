@@ -146,9 +146,9 @@ def repository(path: Path | None) -> Path:
         package = Path(__file__).resolve()
         path = next((folder for folder in package.parents if (folder / ".git").exists()), Path())
     try:
-        found = subprocess.run(
-            ["git", "-C", str(path), "rev-parse", "--show-toplevel"], capture_output=True, check=False
-        )
+        found = _rev_parse(path, "--show-toplevel")
+        if found.returncode != 0:  # a bare repository has no top folder, but git reads its history
+            found = _rev_parse(path, "--absolute-git-dir")
     except FileNotFoundError:
         raise InvalidRequestError(
             "git is not installed; the demo reads a repository's history with it"
@@ -159,8 +159,11 @@ def repository(path: Path | None) -> Path:
         raise InvalidRequestError(
             f"{path.absolute()} is not in a git repository: give one with --git PATH{detail}"
         )
-    # A bare repository has no top folder, but git reads its history.
     return Path(found.stdout.decode("utf-8", "surrogateescape").rstrip("\n") or path)
+
+
+def _rev_parse(path: Path, option: str) -> subprocess.CompletedProcess[bytes]:
+    return subprocess.run(["git", "-C", str(path), "rev-parse", option], capture_output=True, check=False)
 
 
 def metric_schemas(sample: list[Change]) -> list[MetricSchema]:

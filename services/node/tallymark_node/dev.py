@@ -1,4 +1,4 @@
-"""All roles in one process, with an embedded coordinator.
+"""All roles in one process: with an embedded coordinator, or as one of the workers of `processes`.
 
 The roles run the same code as on separate machines. They listen on loopback, but reach each other without sockets, which saves a
 tenth of a lone call's time.
@@ -9,22 +9,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 import msgspec
 
-from tallymark_alerts import service as alerts
 from tallymark_api import instance as api
 from tallymark_framing.connecting import join_address
 from tallymark_framing.local_connections import reachable_locally
 from tallymark_ingest import server as ingest
 from tallymark_node.config import ROLES, Settings
+from tallymark_node.data_folder import store_count, store_folder
 from tallymark_node.grpc_endpoint import grpc_served
 from tallymark_node.monitor import Monitor, monitored
-from tallymark_node.protection import follow_keys, protected, warn_if_open
+from tallymark_node.protection import follow_keys, new_secret, protected, warn_if_open
 from tallymark_node.roles import (
     end,
+    lease_coordinator,
     open_coordinator,
     start_alerts,
     start_api,
@@ -32,13 +33,24 @@ from tallymark_node.roles import (
     start_query,
     store_config,
 )
+from tallymark_protocol.errors import InvalidRequestError
 from tallymark_query import service as query
 from tallymark_runtime.clock import RealClock, SteadyClock
-from tallymark_runtime.coordinator import CoordinatorService
+from tallymark_runtime.coordinator import CoordinatorService, FileCoordinator
+from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.disk import RealDisk
 from tallymark_runtime.loops import polling
 from tallymark_runtime.randomness import new_random
 from tallymark_store import service as store
+
+
+class Place(msgspec.Struct, frozen=True):
+    """The place of a process among the processes of one server."""
+
+    number: int  # from 1 on; only the first process has the alerts role
+    secret: str  # by which the processes know each other
+    gateway_listen: str
+    api_listen: str
 
 
 class Node:
@@ -47,7 +59,7 @@ class Node:
     Attributes:
         address: "host:port" of the gateway, to which SDKs connect.
         query_address: of the query node.
-        alerts_address: of the alerts instance.
+        alerts_address: of the alerts instance; "" in a worker without one.
         api_address: of the HTTP API.
         store_address: of the store.
         failed: when one of these is set, the process must end.
@@ -60,7 +72,7 @@ class Node:
         gateway: ingest.GatewayServer,
         queries: query.QueryService,
         stores: store.StoreService,
-        alerting: alerts.AlertsService,
+        alerts_address: str,
         http: api.ApiInstance,
         failed: tuple[asyncio.Event, ...],
         monitor: Monitor,
@@ -70,16 +82,26 @@ class Node:
         self.grpc_address = grpc_address
         self.address = gateway.address
         self.query_address = queries.address
-        self.alerts_address = alerting.address
+        self.alerts_address = alerts_address
         self.api_address = http.address
         self.store_address = stores.address
         self.failed = failed
         self._store = stores.node.parts
 
+    def addresses(self, settings: Settings) -> str:
+        """Return the addresses as the line `ready` has them."""
+        scheme = "https" if settings.tls_cert else "http"
+        telemetry = f" telemetry={self.monitor.address}" if self.monitor.address else ""
+        return (
+            f"gateway={self.address} query={self.query_address} store={self.store_address} "
+            f"alerts={self.alerts_address} api={scheme}://{self.api_address}{telemetry}"
+        )
+
 
 def api_listen(settings: Settings) -> str:
     """Return where the API of `dev` listens: at its port, or at a free one where that is taken."""
-    if settings.port and settings.api_port:
+    # With a free port for the gateway the API takes one as well, unless it was given another port than the usual one.
+    if settings.api_port and (settings.port or settings.api_port != Settings().api_port):
         with socket.socket(socket.AF_INET6 if ":" in settings.host else socket.AF_INET) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             with contextlib.suppress(OSError):
@@ -90,38 +112,78 @@ def api_listen(settings: Settings) -> str:
 
 @contextlib.asynccontextmanager
 async def running(settings: Settings, report: Callable[[str], None] = lambda _: None) -> AsyncIterator[Node]:
-    """Start all roles; stop them at the end, the gateway first.
+    """Start the coordinator and all roles; stop them at the end.
+
+    Raises:
+        TallymarkError, OSError, DiskError: why a role can't start.
+    """
+    if store_count(Path(settings.data_dir)) > 1:
+        raise InvalidRequestError(
+            f"the data in {settings.data_dir} has several stores: serve it with `tallymark dev`"
+        )
+    place = Place(1, new_secret(), join_address(settings.host, settings.port), api_listen(settings))
+    async with roles_running(settings, place, open_coordinator(settings), report) as node:
+        yield node
+
+
+@contextlib.asynccontextmanager
+async def roles_running(
+    settings: Settings,
+    place: Place,
+    coordinator: FileCoordinator | RemoteCoordinator,
+    report: Callable[[str], None],
+    drained: Callable[[], Awaitable[None]] | None = None,
+) -> AsyncIterator[Node]:
+    """Start all roles; stop them at the end, the gateway first, and close the coordinator.
+
+    Args:
+        settings: of this process.
+        place: of this process.
+        coordinator: this process's own, or its parent's.
+        report: takes sentences for the operator.
+        drained: awaited at the end, between the stop of the gateway and the stop of the store.
 
     Raises:
         TallymarkError, OSError, DiskError: why a role can't start.
     """
     rng = new_random()
     clock = SteadyClock(RealClock(), report)
-    data = Path(settings.data_dir)
-    coordinator = open_coordinator(settings)
-    # All roles but the gateway listen on loopback.
+    # All roles but the gateway and the API listen on loopback.
     inner = "127.0.0.1:0"
     alone = msgspec.structs.replace(settings, advertise="", advertise_inside="")
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(reachable_locally(asyncio.get_running_loop()))
         stack.enter_context(polling(settings.poll_us, clock))
         stack.push_async_callback(coordinator.close)
-        protection = await stack.enter_async_context(protected(settings, is_alone=True))
+        protection = await stack.enter_async_context(protected(settings, place.secret))
         monitor = await stack.enter_async_context(monitored(settings, clock, protection.context))
-        monitor.watch_coordinator(coordinator)
+        hosted: CoordinatorService | RemoteCoordinator
+        coordinator_failed: tuple[asyncio.Event, ...]
+        if isinstance(coordinator, FileCoordinator):
+            monitor.watch_coordinator(coordinator)
+            hosted, for_lease, coordinator_failed = (
+                CoordinatorService(coordinator),
+                None,
+                (coordinator.failed,),
+            )
+        else:
+            for_lease = lease_coordinator(settings, monitor, protection.identity)
+            hosted, coordinator_failed = coordinator, ()
         keys = await follow_keys(coordinator, clock)
         stack.push_async_callback(keys.close)
         for_callers, for_nodes = protection.guards(keys, clock)
         for role in ROLES:
-            monitor.readiness.starting(role)
+            if role != "alerts" or place.number == 1:
+                monitor.readiness.starting(role)
         stores = await store.serve(
             store_config(alone, inner),
-            RealDisk(data / "store"),
+            RealDisk(store_folder(Path(settings.data_dir), place.number)),
             monitor.counted("store", coordinator),
             clock,
             rng,
             report=report,
-            hosted=CoordinatorService(coordinator),
+            hosted=hosted,
+            lease_coordinator=for_lease,
             guard=for_nodes,
         )
         stack.push_async_callback(stores.close)
@@ -131,27 +193,35 @@ async def running(settings: Settings, report: Callable[[str], None] = lambda _: 
         stack.push_async_callback(queries.close)
         monitor.watch_query(queries)
         stack.push_async_callback(end, query_task)
-        counted = monitor.counted("alerts", coordinator)
-        alerting, alerts_task = await start_alerts(alone, counted, clock, rng, inner, for_callers)
-        stack.push_async_callback(alerting.close)
-        monitor.watch_alerts(alerting)
-        stack.push_async_callback(end, alerts_task)
-        listen = join_address(settings.host, settings.port)
+        alerting = None
+        if place.number == 1:
+            counted = monitor.counted("alerts", coordinator)
+            alerting, alerts_task = await start_alerts(alone, counted, clock, rng, inner, for_callers)
+            stack.push_async_callback(alerting.close)
+            monitor.watch_alerts(alerting)
+            stack.push_async_callback(end, alerts_task)
+        if drained is not None:
+            stack.push_async_callback(drained)
         counted = monitor.counted("ingest", coordinator)
-        gateway, gateway_task = await start_gateway(settings, counted, clock, rng, listen, for_callers)
+        gateway, gateway_task = await start_gateway(
+            settings, counted, clock, rng, place.gateway_listen, for_callers
+        )
         stack.push_async_callback(gateway.close)
         stack.push_async_callback(end, gateway_task)
-        stack.push_async_callback(alerting.senders.finish)  # they write through the gateway
+        if alerting is not None:
+            stack.push_async_callback(alerting.senders.finish)  # they write through the gateway
         monitor.watch_ingest(gateway)
         counted = monitor.counted("api", coordinator)
         http, http_task = await start_api(
-            alone, counted, clock, api_listen(settings), [gateway.address], for_callers, waits=True
+            alone, counted, clock, place.api_listen, [gateway.address], for_callers, waits=True
         )
         stack.push_async_callback(http.close)
         stack.push_async_callback(end, http_task)
         monitor.watch_api(http)
         grpc = await stack.enter_async_context(grpc_served(settings, monitor.readiness, gateway, for_callers))
         stack.callback(monitor.stopping)
-        warn_if_open(keys, gateway.address, report)
-        failed = (stores.failed, coordinator.failed)
-        yield Node(gateway, queries, stores, alerting, http, failed, monitor, grpc)
+        if place.number == 1:
+            warn_if_open(keys, gateway.address, report)
+        failed = (stores.failed, *coordinator_failed)
+        alerts_address = "" if alerting is None else alerting.address
+        yield Node(gateway, queries, stores, alerts_address, http, failed, monitor, grpc)

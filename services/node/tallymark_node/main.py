@@ -27,6 +27,7 @@ from tallymark_node.cli.export import export
 from tallymark_node.cli.features import entitlement, features, grant
 from tallymark_node.cli.ingest import ingest
 from tallymark_node.cli.keys import keys
+from tallymark_node.cli.levels import level
 from tallymark_node.cli.loads import loads
 from tallymark_node.cli.metrics import metrics
 from tallymark_node.cli.recount import recount
@@ -66,6 +67,7 @@ for command in (
     ingest,
     loads,
     explain,
+    level,
     void,
     voided,
     amend,

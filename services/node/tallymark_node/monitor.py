@@ -5,7 +5,7 @@ telemetry is gathered; readiness is known all the same, for gRPC health.
 
 **Ready** means that this process serves the requests that it gets, as far as it can know:
 
-    store   its log is recovered, and it leads or follows in every partition that it has a copy of
+    store   its log is recovered, and each of its copies leads, or has caught up with a leader
     ingest  it has seen a leader for every partition once, and knows at least one now. A gateway that counted as not ready
             for one partition without a leader would get no requests for the others either
     query   as `ingest`

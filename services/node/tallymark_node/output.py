@@ -11,7 +11,7 @@ from __future__ import annotations
 import datetime as dt
 import json
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, TextIO
 
 from tallymark_protocol.aggregations import Aggregation
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 NOTHING = "–"
 _PLAIN_WIDTH = 200  # columns, if the output is not a terminal
-_WIDEST = 10_000  # the most columns that a line may take
+_GAP = 3  # characters between two columns of a table
 
 
 def console(*, stderr: bool = False) -> Console:
@@ -106,26 +106,52 @@ def table(
         to: the console; standard output by default.
     """
     from rich import box
-    from rich.measure import Measurement
     from rich.table import Table
     from rich.text import Text
 
+    target = console() if to is None else to
+    lines = [[printable(cell) for cell in row] for row in rows]
+    gaps = _GAP * (len(columns) - 1)
+    widths = _widths([columns, *lines], numbers, target.width - gaps)
     drawn = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="bold")
     for position, heading in enumerate(columns):
-        # Never break a number over two lines, because it would look like two numbers.
-        right = position in numbers
-        drawn.add_column(Text(heading), justify="right" if right else "left", overflow="fold", no_wrap=right)
-    for row in rows:
-        drawn.add_row(*(Text(printable(cell)) for cell in row))
-    target = console() if to is None else to
+        drawn.add_column(
+            Text(heading),
+            justify="right" if position in numbers else "left",
+            overflow="fold",
+            width=widths[position],
+        )
+    for cells in lines:
+        drawn.add_row(*map(Text, cells))
     if title:
         target.print(Text(printable(title), style="bold"))
-    # Cells are folded at spaces. If that isn't enough, lines become too long, which is better than half an id or a
-    # date.
     width = target.width
-    target.width = max(width, Measurement.get(target, target.options.update(width=_WIDEST), drawn).minimum)
+    target.width = max(width, sum(widths) + gaps)
     target.print(drawn, crop=False)
     target.width = width
+
+
+def _widths(lines: Sequence[Sequence[str]], numbers: Collection[int], room: int) -> list[int]:
+    """Return the widths of a table's columns, whose first line has the headings.
+
+    Cells are folded at spaces. If that isn't enough, lines become too long, which is better than half a word, an id or a date. A number
+    is never folded, because it would look like two numbers.
+    """
+    from rich.cells import cell_len
+
+    widths, least = [], []
+    for position, (heading, *cells) in enumerate(zip(*lines, strict=True)):
+        words = cells if position in numbers else [word for cell in cells for word in cell.split()]
+        widths.append(max(1, *map(cell_len, (heading, *cells))))
+        least.append(max(map(cell_len, (" ", *heading.split(), *words))))
+    for _ in range(sum(widths) - room):
+        spare, position = max(
+            (width - low, position) for position, (width, low) in enumerate(zip(widths, least, strict=True))
+        )
+        if not spare:
+            break
+        widths[position] -= 1
+    return widths
 
 
 def facts(pairs: Iterable[tuple[str, str]]) -> None:
@@ -189,8 +215,15 @@ def exact(**values: int | str | None) -> dict[str, Any]:
 
 
 def total(aggregation: Aggregation, stats: Any) -> int | None:
-    """Return the total of a metric with this aggregation; None for an empty MAX or LATEST."""
-    return aggregation.total(stats.count, stats.sum, stats.max, stats.last_value, stats.unique)
+    """Return the total of a metric with this aggregation as a whole number; None where there is none without events."""
+    return aggregation.total(
+        stats.count, stats.sum, stats.max, stats.last_value, stats.unique, stats.min, stats.held
+    )
+
+
+def total_decimals(aggregation: Aggregation, decimals: int) -> int:
+    """Return the decimals of `total`, given those of the metric's values."""
+    return decimals + aggregation.more_decimals if aggregation.has_units else 0
 
 
 # --- times ---------------------------------------------------------------------------------------------------
@@ -257,9 +290,19 @@ def period_json(start_ns: int, end_ns: int) -> dict[str, Any]:
 
 def stats_json(aggregation: Aggregation, stats: Any, decimals: int = 0) -> dict[str, Any]:
     """Return totals for JSON."""
-    units = decimals if aggregation.has_units else 0
+    units = total_decimals(aggregation, decimals)
     if aggregation.counts_distinct:
         return {**exact(total=stats.unique or 0), "count": stats.count}
+    if aggregation.is_over_time:
+        return {
+            **exact(total=plain(total(aggregation, stats), units)),
+            "count": stats.count,
+            **exact(
+                sum=plain(stats.sum, decimals),
+                amount=plain(stats.held.amount, decimals),
+                average=plain(stats.held.average, units),
+            ),
+        }
     return {
         **exact(total=plain(total(aggregation, stats), units)),
         "count": stats.count,

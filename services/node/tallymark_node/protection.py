@@ -36,10 +36,9 @@ class Protection:
         context: encrypts ports that applications and people reach; None without a certificate.
     """
 
-    def __init__(self, settings: Settings, *, is_alone: bool) -> None:
+    def __init__(self, settings: Settings, own_secret: str) -> None:
         self._secret_file = _secret_file(settings)
-        # All roles may be in this process: then nobody else has to know the secret.
-        self._own_secret = key_of(secret_bytes(SECRET_BYTES)) if is_alone else ""
+        self._own_secret = own_secret
         self._admin_key = settings.admin_key
         self._admin_file = None
         if settings.admin_key_file:
@@ -113,6 +112,11 @@ class Protection:
             introduce(asyncio.get_running_loop(), self.identity)
 
 
+def new_secret() -> str:
+    """Return a secret by which the roles of one command know each other."""
+    return key_of(secret_bytes(SECRET_BYTES))
+
+
 def _secret_file(settings: Settings) -> SecretFile | None:
     if not settings.cluster_secret_file:
         return None
@@ -126,17 +130,17 @@ def cluster_secrets(settings: Settings) -> list[str]:
 
 
 @contextlib.asynccontextmanager
-async def protected(settings: Settings, *, is_alone: bool = False) -> AsyncIterator[Protection]:
+async def protected(settings: Settings, own_secret: str = "") -> AsyncIterator[Protection]:
     """Introduce this process to other nodes, and keep its certificates, secrets and keys new.
 
     Args:
         settings: of the process.
-        is_alone: whether all roles are in this process.
+        own_secret: serves without `cluster_secret_file`, where one command starts all roles.
 
     Raises:
         InvalidRequestError: a file that the settings name can't be used.
     """
-    protection = Protection(settings, is_alone=is_alone)
+    protection = Protection(settings, own_secret)
     loop = asyncio.get_running_loop()
     introduce(loop, protection.identity)
     task = loop.create_task(protection.keep_new())

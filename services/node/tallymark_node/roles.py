@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from tallymark_alerts import service as alerts
 from tallymark_api import instance as api
+from tallymark_framing.identity import Identity, introduce
 from tallymark_ingest import server as ingest
 from tallymark_ingest.gateway import GatewayConfig
 from tallymark_ingest.unimeter.calls import UnimeterConfig
-from tallymark_node.config import Settings, frames_of, unimeter_address_of
-from tallymark_node.monitor import software_version
+from tallymark_node.config import Settings, open_coordinator_of, sites_of, unimeter_address_of
+from tallymark_node.monitor import Monitor, software_version
 from tallymark_protocol.errors import UnavailableError
 from tallymark_query import service as query
 from tallymark_runtime.access import OPEN, Guard
@@ -21,6 +22,7 @@ from tallymark_runtime.catalog import register
 from tallymark_runtime.clock import Clock, RealClock
 from tallymark_runtime.cluster_records import read_cluster
 from tallymark_runtime.coordinator import Coordinator, FileCoordinator
+from tallymark_runtime.randomness import new_random
 from tallymark_store import service as store
 from tallymark_store.wal import WalConfig
 
@@ -175,7 +177,10 @@ async def start_api(
         listen=listen,
         gateways=list(gateways),
         hosts=[name.strip().lower() for name in settings.api_hosts.split(",") if name.strip()],
-        frames=frames_of(settings),
+        frames=sites_of(settings, "api_frames"),
+        origins=sites_of(settings, "api_origins"),
+        brand_color=settings.api_brand_color,
+        brand_logo=settings.api_brand_logo,
         version=software_version(),
         waits=waits,
     )
@@ -203,3 +208,14 @@ def open_coordinator(settings: Settings) -> FileCoordinator:
             f"a server runs on the data in {settings.data_dir} already: use it, stop it, or choose another folder",
             retriable=False,
         ) from None
+
+
+def lease_coordinator(settings: Settings, monitor: Monitor, identity: Identity) -> Callable[[], Coordinator]:
+    """Return the function that makes the lease's own connection; the lease's thread calls it."""
+    counting = monitor.counting("store_lease")
+
+    def connect() -> Coordinator:
+        introduce(asyncio.get_running_loop(), identity)  # the thread's loop is another
+        return counting(open_coordinator_of(settings, new_random()))
+
+    return connect

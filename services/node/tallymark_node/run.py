@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Any
 
 from tallymark_framing.connecting import join_address
-from tallymark_framing.identity import Identity, introduce
 from tallymark_node.config import ROLES, Settings, open_coordinator_of
 from tallymark_node.grpc_endpoint import grpc_served
 from tallymark_node.monitor import Monitor, monitored
 from tallymark_node.protection import follow_keys, protected, warn_if_open
 from tallymark_node.roles import (
     end,
+    lease_coordinator,
     open_coordinator,
     start_alerts,
     start_api,
@@ -112,7 +112,7 @@ async def running(
                 # A thread renews the lease on its own connection: a busy event loop doesn't hold it up.
                 lease_coordinator=None
                 if embedded is not None
-                else _lease_coordinator(settings, monitor, protection.identity),
+                else lease_coordinator(settings, monitor, protection.identity),
                 guard=for_nodes,
             )
             stack.push_async_callback(stores.close)
@@ -222,17 +222,6 @@ async def _check_etcd(coordinator: Coordinator, settings: Settings, report: Call
         warning = "" if error.retriable else error.message  # the store reports itself that etcd is away
     if warning:
         report(warning)
-
-
-def _lease_coordinator(settings: Settings, monitor: Monitor, identity: Identity) -> Callable[[], Coordinator]:
-    """Return the function that makes the lease's own connection; the lease's thread calls it."""
-    counting = monitor.counting("store_lease")
-
-    def connect() -> Coordinator:
-        introduce(asyncio.get_running_loop(), identity)  # the thread's loop is another
-        return counting(_remote(settings))
-
-    return connect
 
 
 def _remote(settings: Settings) -> Coordinator:

@@ -13,6 +13,7 @@ import threading
 
 import pytest
 from click.testing import CliRunner
+from rich.console import Console
 
 from tallymark_node import output
 from tallymark_node.cli import common
@@ -612,7 +613,27 @@ main()
     assert "Traceback" not in done.stderr
 
 
-def test_the_demo_meters_a_git_repository(tmp_path):
+def test_a_table_is_folded_between_words():
+    text = io.StringIO()
+    rows = [
+        (
+            "files_changed",
+            "every_100_files (100), and a few more words than fit into a line",
+            "2026-11-01",
+            "1 234 567",
+        )
+    ]
+    output.table(
+        ("metric", "threshold", "period", "total then"), rows, numbers={3}, to=Console(file=text, width=60)
+    )
+    lines = text.getvalue().splitlines()
+    assert max(map(len, lines)) <= 60
+    assert {word for cell in rows[0] for word in cell.split()} <= set(text.getvalue().split())
+    assert "1 234 567" in text.getvalue()
+
+
+@pytest.mark.parametrize("is_bare", [False, True])
+def test_the_demo_meters_a_git_repository(tmp_path, is_bare):
     """The demo stores the history as events and shows tables. Without a terminal it ends with status 0."""
     environment = {**os.environ, **ENVIRONMENT}
     repository = tmp_path / "repository"
@@ -629,6 +650,9 @@ def test_the_demo_meters_a_git_repository(tmp_path):
         (repository / f"note{number}.md").write_text("y\n")
         git("add", ".")
         git("commit", "-q", "-m", str(number), "--date", f"2026-0{number + 1}-10T00:00:00Z")
+    if is_bare:
+        git("clone", "-q", "--bare", ".", "../bare.git")
+        repository = tmp_path / "bare.git"
     shown = subprocess.run(
         [sys.executable, "-m", "tallymark_node.main", "demo", "--git", str(repository)],
         stdin=subprocess.DEVNULL,

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tallymark import AggType, AlertThreshold, DimensionFilter, InvalidRequestError, Totals
+from tallymark import AggType, AlertThreshold, DimensionFilter, Held, InvalidRequestError, Totals
 from tallymark_node import output
 from tallymark_node.cli import parse
 from tallymark_node.cli.usage import choose_period, heard_text
@@ -245,9 +245,29 @@ def test_numbers_are_shown_exactly():
 
 def test_each_aggregation_shows_its_own_number():
     """MAX and LATEST without events show none."""
-    stats = Totals(count=3, sum=10, min=1, max=7, last_value=2, unique=2)
-    assert [output.total(aggregation_of(kind), stats) for kind in AggType] == [3, 10, 7, 2, 2]
-    assert [output.total(aggregation_of(kind), Totals()) for kind in AggType] == [0, 0, None, None, 0]
+    stats = Totals(count=3, sum=10, min=1, max=7, last_value=2, unique=2, held=Held(4, 6, 2, 6, 12))
+    assert [output.total(aggregation_of(kind), stats) for kind in AggType] == [
+        3,
+        10,
+        7,
+        2,
+        2,
+        1,
+        3_333_333,
+        500_000,
+        3_000_000,
+    ]
+    assert [output.total(aggregation_of(kind), Totals()) for kind in AggType] == [
+        0,
+        0,
+        None,
+        None,
+        0,
+        None,
+        None,
+        0,
+        0,
+    ]
 
 
 def test_times_are_shown_exactly():

@@ -12,6 +12,7 @@ import zlib
 
 import msgspec
 import pytest
+from tests.sim.amount_model import count
 
 from tallymark import (
     OTHER,
@@ -38,6 +39,7 @@ from tallymark_ingest.join_admin import JoinAdmin
 from tallymark_node import dev
 from tallymark_node.archived_usage import differences_from_archive
 from tallymark_node.config import Settings
+from tallymark_protocol.aggregations import aggregation_of
 from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.messages import AccountJoin, JoinsResult, QueryAccounts, QueryResult, QueryTotals
 from tallymark_protocol.periods import Period
@@ -99,6 +101,7 @@ def counted(agg, events):
         AggType.COUNT: len(values),
         AggType.SUM: sum(values),
         AggType.MAX: max(values),
+        AggType.MIN: min(values),
         AggType.LATEST: values[-1],
         AggType.COUNT_UNIQUE: sum(kind is not OperationType.REMOVE for kind in members.values()),
     }[agg]
@@ -107,9 +110,11 @@ def counted(agg, events):
 # ---------------------------------------------------------------- totals
 
 
-@pytest.mark.parametrize("agg", AggType, ids=lambda agg: agg.name)
+@pytest.mark.parametrize(
+    "agg", [kind for kind in AggType if not aggregation_of(kind).more_decimals], ids=lambda agg: agg.name
+)
 def test_every_read_has_each_event_once(client, code, agg):
-    """Before joins, while two accounts are joined into each of two others, and after their separation."""
+    """Before joins, while two accounts are joined into each of two others, and after their separation. Quotients: `test_node_amounts`."""
     rng = random.Random(agg.name)
     client.metrics.create(schema_of(code, agg))
     start_ns = client.query(1, code, last_month()).period.start_ns
@@ -300,20 +305,27 @@ async def test_a_separation_leaves_a_sealed_period_joined(tmp_path, agg):
     """The statement stays the same text, and the archive proves it."""
     settings = Settings(port=0, data_dir=str(tmp_path), archive_events=1, archive_interval_seconds=0.05)
     async with dev.running(settings) as node, AsyncClient([node.address]) as client:
-        schema = await client.metrics.create(schema_of("m", agg))
+        schema = await client.metrics.create(
+            schema_of("m", agg, time_unit="day" if agg is AggType.TIME_SUM else None)
+        )
         at = (await client.query(1, "m", last_month())).period.start_ns
         events = [
             Event(name, "m", value, at + place, id=str(place))
             for place, (name, value) in enumerate([("old", 9), ("new", 5), ("old", 5), ("old", 2)])
         ]
         await client.ingest([*events, Event("old", "m", 100)])
-        if agg is AggType.SUM:
+        if agg in {AggType.SUM, AggType.TIME_SUM}:
             await client.void("old", "m", id="0")
             del events[0]
         await client.accounts.join("old", into="new")
         await client.metrics.update(msgspec.structs.replace(schema, grace_seconds=0))
         made = [await client.statement(name, "m", last_month()) for name in ("new", "old")]
-        assert (made[0].total, made[1].document["events"]) == (counted(agg, events), "0")
+        if schema.total_decimals:
+            month = (await client.query(1, "m", last_month())).period
+            wanted = count(schema, events, month.start_ns, month.end_ns, month.end_ns).total * 10**6
+        else:
+            wanted = counted(agg, events)
+        assert (made[0].total, made[1].document["events"]) == (wanted, "0")
         await client.accounts.separate("old")
         assert (await client.query("new", "m", current_month())).count == 0
         await client.accounts.join("new", into="old")

@@ -34,6 +34,7 @@ from tallymark import (
 from tallymark.history.corrections import copy_of
 from tallymark_protocol.messages import LoadsResult, VoidsOpen
 from tallymark_protocol.periods import ALL_TIME, DAY_NS
+from tallymark_store.correcting import work
 
 HOUR_NS = DAY_NS // 24
 
@@ -303,6 +304,24 @@ def test_allowances_follow_and_no_alert_is_repeated(client, make):
     client.ingest([Event("acme", code, 12)])
     assert standing() == (8, 0)
     assert len(client.list_alerts("acme", metric_code=code)) == 1
+
+
+def test_refused_amended_events_are_reported_to_each_repeat(client, make, month, monkeypatch):
+    """The first answer may be lost, and a repeat that succeeds would hide missing usage. The revert brings the usage back."""
+    code = make()
+    client.ingest([Event("acme", code, value, month.start_ns, id=str(value)) for value in (1, 2)])
+    terms = client.corrections.preview(code, month, factor=10).terms
+    amended = work.amended
+    monkeypatch.setattr(
+        work, "amended", lambda *args: msgspec.structs.replace(amended(*args), timestamp=2**62)
+    )
+    for _ in range(2):
+        with pytest.raises(
+            InvalidRequestError, match=r"2 amended events were refused.*revert the correction 'tenfold'"
+        ):
+            client.corrections.apply(terms, "tenfold")
+    client.corrections.revert(code, "tenfold")
+    assert total(client, code) == 3
 
 
 def test_a_sealed_total_stays_and_its_adjustments_are_settled_once(client, make, month, tally):

@@ -17,7 +17,8 @@ def events(server):
     with Client([server]) as client:
         for agg in AggType:
             unique = {"unique_type": UniqueType.STRING} if agg is AggType.COUNT_UNIQUE else {}
-            client.metrics.create(MetricSchema(code=agg.name.lower(), agg_type=agg, **unique))
+            unit = {"time_unit": "hour"} if agg is AggType.TIME_SUM else {}
+            client.metrics.create(MetricSchema(code=agg.name.lower(), agg_type=agg, **unique, **unit))
         batch = []
         for agg in AggType:
             for i in range(60):
@@ -50,7 +51,11 @@ def test_a_recount_equals_the_total(tally, agg, choice):
     found = json.loads(result.stdout)
     assert found["differs"] == []
     assert found["running"] == found["recounted"]
-    assert 0 < found["recounted"]["count"] == len(found["events"]) <= 60
+    in_range = [event for event in found["events"] if event["time"] >= found["start"]]
+    assert 0 < found["recounted"]["count"] == len(in_range) <= 60
+    assert in_range == found["events"] or agg.name.startswith(
+        "TIME_"
+    )  # earlier changes bring the amount along
     empty = json.loads(tally("recount", 8, agg.name.lower(), *choice, "--json").stdout)
     assert empty["recounted"]["count"] == 0
     shown = tally("recount", 7, agg.name.lower(), *choice).stdout

@@ -128,7 +128,7 @@ def test_usage_is_reported_again_where_a_correction_moves_it(client, stripe):
     client.metrics.create(MetricSchema(code="moved", agg_type=AggType.SUM))
     first, second, third = (NOW_NS - hours * HOUR for hours in (60, 58, 55))
     client.ingest([Event("cus_moved", "moved", 5, timestamp=first, id="a")])
-    client.senders.create("moved", kind="stripe", url=url, secret=KEY, event_name=METER, start=first)
+    sender = client.senders.create("moved", kind="stripe", url=url, secret=KEY, event_name=METER, start=first)
 
     def sums():
         return {
@@ -143,6 +143,32 @@ def test_usage_is_reported_again_where_a_correction_moves_it(client, stripe):
         client.ingest([Event("cus_moved", load.code, 7, timestamp=hour)])
         client.loads.apply("moved", "file")
         wait_for(lambda hour=hour: sums() == {second: 5, hour: 7})
+    client.senders.delete(sender.id)
+
+
+def test_an_amount_is_reported_hour_by_hour_without_losing_fractions(client, stripe):
+    """Two units make a twelfth of a unit-day in an hour. A late change corrects every later hour."""
+    account, url = stripe
+    client.metrics.create(MetricSchema(code="held", agg_type=AggType.TIME_SUM, time_unit="day", decimals=1))
+    first = NOW_NS - 36 * HOUR
+    client.ingest(Event("cus_held", "held", 20, timestamp=first))
+    sender = client.senders.create("held", kind="stripe", url=url, secret=KEY, event_name=METER, start=first)
+
+    def sums():
+        return [account.totals["cus_held", first + hour * HOUR] for hour in range(36)]
+
+    wait_for(lambda: sums() == [0, 1, 1, 1, 1, 1] * 6)
+    client.ingest(Event("cus_held", "held", -20, timestamp=first + 12 * HOUR))
+    wait_for(lambda: sums() == [0, 1, 1, 1, 1, 1] * 2 + [0] * 24)
+    # The same usage moves by twelve hours.
+    client.ingest(
+        [
+            Event("cus_held", "held", value, timestamp=first + hour * HOUR)
+            for hour, value in ((0, -20), (12, 40), (24, -20))
+        ]
+    )
+    wait_for(lambda: sums() == [0] * 12 + [0, 1, 1, 1, 1, 1] * 2 + [0] * 12)
+    client.senders.delete(sender.id)
 
 
 def test_reports_are_settled_by_hand(client, stripe, monkeypatch):
@@ -290,7 +316,7 @@ def test_a_start_is_a_reading_of_the_metrics_clocks(client, stripe, tally):
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (("top", "--secret", KEY), "only COUNT and SUM"),
+        (("top", "--secret", KEY), "only COUNT, SUM and TIME_SUM"),
         (("gone", "--secret", KEY), "no metric"),
         (("few", "--secret", KEY), "keeps its events for 7 days"),
         (("good",), "needs a secret key"),

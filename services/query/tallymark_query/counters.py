@@ -10,6 +10,7 @@ from tallymark_protocol.messages import (
     QueryAccounts,
     QueryAlerts,
     QueryEvents,
+    QueryLatest,
     QueryRealtime,
     QuerySums,
     QueryTop,
@@ -26,6 +27,7 @@ KINDS: dict[type[Call], str] = {
     QuerySums: "sums",
     QueryAccounts: "accounts",
     QueryEvents: "events",
+    QueryLatest: "events",
     QueryAlerts: "alerts",
 }
 

@@ -48,7 +48,7 @@ class Reading(NamedTuple):
     def result(self, own: QueryResult) -> QueryResult:
         """Return the caller's answer, given the one about the account's own events."""
         answers = self.answers
-        counted = [answer for answer in answers if any(row.stats.count for row in answer.rows)]
+        counted = [answer for answer in answers if any(row.stats.has_usage for row in answer.rows)]
         return msgspec.structs.replace(
             own,
             rows=self.rows,
@@ -100,10 +100,12 @@ class JoinedReads:
             # The caller asks again, about the code's present metric.
             return Reading([], answers, shares, None)
         pieces = [
-            Piece(share.account_id, share.pieces[row.bucket], share.buckets[row.bucket], row, answer)
+            Piece(share.account_id, question.buckets[row.bucket], row.bucket, row, answer)
+            if self._aggregation.is_over_time
+            else Piece(share.account_id, share.pieces[row.bucket], share.buckets[row.bucket], row, answer)
             for share, answer in zip(shares, answers, strict=True)
             for row in answer.rows
-            if row.stats.count
+            if row.stats.has_usage
         ]
         if question.by_part:
             return await self._by_part(question, owner, pieces, Reading([], answers, shares, None))
@@ -113,11 +115,16 @@ class JoinedReads:
         return Reading(rows, answers, shares, None)
 
     def _question_for(self, question: StoreTotals, share: Share) -> StoreTotals:
+        # An amount counts for the account that has it at the time, whenever its changes are timed.
+        spans = (
+            [bound for piece in share.pieces for bound in piece] if self._aggregation.is_over_time else None
+        )
         return msgspec.structs.replace(
             question,
             partition=partition_of(share.account_id, self._partition_count),
             account_id=share.account_id,
-            buckets=share.pieces,
+            buckets=share.pieces if spans is None else question.buckets,
+            spans=spans,
             top=0,
             after=None,
             named=None,
@@ -251,7 +258,7 @@ class JoinedReads:
         async def one(account: int) -> tuple[list[Row], list[TotalsResult]]:
             found = await self.account(question, account)
             assert found is not None, "joins change the account's totals"
-            rows, name = [row for row in found.rows if row.stats.count], ""
+            rows, name = [row for row in found.rows if row.stats.has_usage], ""
             if rows and found.shares[0].account_id == account:
                 name = found.answers[0].account
             elif rows:  # none of the account's own events count
@@ -290,7 +297,7 @@ class JoinedReads:
         """Add the accounts that joins change to a sum. Return the questions for all other accounts, and the stores' answers."""
         first = questions[0]
         counts_accounts = len(first.buckets) == 1 and not first.group_by
-        if self._aggregation.adds_up and not counts_accounts:
+        if self._aggregation.subtracts and not counts_accounts:
             return questions, []  # no join changes such a sum
         changed = self._changed(first)
         rows, answers = await self._listed(first, [one for own in changed.values() for one in own])

@@ -58,9 +58,8 @@ def added(pieces: Sequence[Piece], owner: int) -> Stats:
 def as_sum(row: Row, aggregation: Aggregation, *, counts_accounts: bool) -> Row:
     """Return an account's row as a part of the sum of all accounts."""
     stats = row.stats
-    total = aggregation.total(
-        stats.count, int128.from_bytes(stats.sum), stats.max, stats.last_value, stats.unique
-    )
+    # A quotient of all accounts follows from their statistics.
+    total = 0 if aggregation.more_decimals else stats.total(aggregation)
     return Row(
         msgspec.structs.replace(stats, last_value=None, last_offset=-1, alert_flags=0),
         row.bucket,

@@ -16,9 +16,8 @@ import msgspec
 from tallymark_framing.turns import ordered
 from tallymark_protocol import limits
 from tallymark_protocol.account_sums import add_rows
-from tallymark_protocol.errors import ErrorCode, InvalidRequestError
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
 from tallymark_protocol.identifiers import partition_of
-from tallymark_protocol.int128 import from_bytes
 from tallymark_protocol.messages import (
     AlertRecord,
     AlertsPage,
@@ -29,6 +28,7 @@ from tallymark_protocol.messages import (
     QueryAccounts,
     QueryAlerts,
     QueryEvents,
+    QueryLatest,
     QueryRealtime,
     QueryResult,
     QuerySums,
@@ -44,7 +44,7 @@ from tallymark_protocol.messages import (
     TotalsResult,
 )
 from tallymark_protocol.period_names import OWN_KINDS
-from tallymark_protocol.periods import Period, PeriodSpec, buckets, resolve
+from tallymark_protocol.periods import Period, PeriodSpec, bucket_bounds, resolve
 from tallymark_protocol.schema import MetricRecord
 from tallymark_protocol.zones import TIME_END_NS, transitions
 
@@ -96,16 +96,16 @@ def _question(
     check_dimensions(record, [item.key for item in request.filters])
     check_dimensions(record, list(request.group_by))
     period = bounds(request.period, record, now_ns)
-    parts = [period]
+    parts = [(period.start_ns, period.end_ns)]
     if request.unit is not None:
         zone = transitions(request.zone) if request.zone else record.zone
-        parts = buckets(period.start_ns, period.end_ns, request.unit, zone, limits.QUERY_BUCKETS_MAX)
+        parts = bucket_bounds(period.start_ns, period.end_ns, request.unit, zone, limits.QUERY_BUCKETS_MAX)
     return (
         StoreTotals(
             partition=partition,
             metric_code=request.metric_code,
             account_id=account,
-            buckets=[(part.start_ns, part.end_ns) for part in parts],
+            buckets=parts,
             filters=request.filters,
             group_by=request.group_by,
             consistency=request.consistency,
@@ -279,11 +279,10 @@ def merge_top(
     request: QueryTop, period: Period, record: MetricRecord, answers: list[TotalsResult]
 ) -> QueryResult:
     """Return the best accounts of all partitions. An account is in one partition only."""
-    total = record.schema.aggregation.total
+    aggregation = record.schema.aggregation
 
     def rank(row: Row) -> tuple[bool, int, int]:
-        stats = row.stats
-        value = total(stats.count, from_bytes(stats.sum), stats.max, stats.last_value, stats.unique)
+        value = row.stats.total(aggregation)
         return (value is None, -(value or 0), row.account_id)
 
     rows = sorted((row for answer in answers for row in answer.rows), key=rank)[: request.limit]
@@ -361,6 +360,35 @@ def events_page(partition: int, answer: EventsResult) -> EventsPage:
     )
 
 
+def latest(request: QueryLatest, partition_count: int) -> list[StoreEvents]:
+    """Return a request for the newest events of each partition concerned."""
+    account = request.account_id
+    return [
+        StoreEvents(
+            partition,
+            account,
+            request.metric_code,
+            0,
+            TIME_END_NS,
+            limit=request.limit,
+            latest=True,
+            only_refused=request.only_refused,
+        )
+        for partition in (
+            range(partition_count) if account is None else [partition_of(account, partition_count)]
+        )
+    ]
+
+
+def merge_latest(request: QueryLatest, answers: list[EventsResult]) -> EventsPage:
+    """Return the newest events of all partitions. Raises UnavailableError."""
+    if not all(answer.are_latest for answer in answers):
+        raise UnavailableError("a store runs an older release, which can't list the latest events")
+    events = [event for answer in answers for event in answer.events]
+    events.sort(key=lambda event: (event.append_time_ns, event.partition, event.offset), reverse=True)
+    return EventsPage(events[: request.limit], "")
+
+
 def alerts(request: QueryAlerts, partition_count: int) -> list[StoreAlerts]:
     """Return one request for each partition concerned."""
     if not 1 <= request.limit <= limits.PAGE_EVENTS_MAX:
@@ -386,6 +414,7 @@ def alerts(request: QueryAlerts, partition_count: int) -> list[StoreAlerts]:
             consistency=request.consistency,
             start_ns=request.start_ns,
             end_ns=request.end_ns,
+            newest=request.newest,
         )
         for partition in partitions
     ]
@@ -401,6 +430,8 @@ def merge_alerts(request: QueryAlerts, asked: list[StoreAlerts], answers: list[A
     """Return one page in order of time. A partition's cursor stops at its last returned alert, so none is skipped."""
     found: list[AlertRecord] = [alert for answer in answers for alert in answer.alerts]
     found.sort(key=lambda alert: (alert.triggered_at_ns, alert.partition, alert.position))
+    if request.newest:
+        del found[: -request.limit]
     shown = found[: request.limit]
     cursor = dict(request.since)
     more = len(found) > len(shown)

@@ -38,6 +38,7 @@ from tallymark_protocol.messages import (
     QueryAlerts,
     QueryEvents,
     QueryJoins,
+    QueryLatest,
     QueryRealtime,
     QueryResult,
     QuerySums,
@@ -242,6 +243,9 @@ class QueryService(HandlerBase):
                 page = plan.events(call, count)
                 found = await self._asking.ask(page.partition, page, EventsResult)
                 return plan.events_page(page.partition, found)
+            case QueryLatest():
+                asked = (self._asking.ask(q.partition, q, EventsResult) for q in plan.latest(call, count))
+                return plan.merge_latest(call, await asyncio.gather(*asked))
             case QueryAlerts():
                 if call.metric_code is not None:
                     await self._metric(call.metric_code)

@@ -7,6 +7,8 @@ import importlib
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+import msgspec
+
 from tallymark_runtime import reserved_disk
 from tallymark_runtime.cluster_records import Node
 from tallymark_runtime.erasures import ErasureCatalog
@@ -21,6 +23,7 @@ from tallymark_store.calls.names import NameCalls
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.status import StatusCalls
+from tallymark_store.calls.threshold_watch import ThresholdWatch
 from tallymark_store.calls.withdrawals import WithdrawalCalls
 from tallymark_store.checkpoints.checkpointer import Checkpointer
 from tallymark_store.checkpoints.id_budget import IdBudget
@@ -36,6 +39,7 @@ from tallymark_store.copies.placement import Placement
 from tallymark_store.copies.snapshots import Snapshots
 from tallymark_store.correcting.calls import CorrectionCalls
 from tallymark_store.correcting.work import Tools
+from tallymark_store.engine.pacing import Pace, steps_of
 from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.store import Definitions, Store, StoreData
 from tallymark_store.fold.rules import NEVER
@@ -74,6 +78,7 @@ class StoreParts(NamedTuple):
     spilling: Spilling
     checkpointer: Checkpointer
     purger: Purger
+    threshold_watch: ThresholdWatch
     calls: Calls
 
     @property
@@ -125,7 +130,7 @@ def compose(
         StoreData(identity, recovered.wal, recovered.partitions, opened.file, opened.histories),
         definitions,
         ports,
-        replica_config(config),
+        msgspec.structs.replace(replica_config(config), lone_ticks=steps_of(partition_count)),
         keys=requests,
         checkpoints=manifests,
         snapshots=lambda: snapshots,
@@ -154,6 +159,7 @@ def compose(
             knows_plans=True,
             knows_erasures=True,
             knows_joins=True,
+            knows_amounts=True,
         ),
         sources=definitions.sources,
         lease=lease,
@@ -270,6 +276,7 @@ def compose(
         spilling=spilling,
         checkpointer=checkpointer,
         purger=purger,
+        threshold_watch=ThresholdWatch(store, reads),
         calls=Calls(
             store,
             ReadCalls(store, reads, definitions.metrics, clock, lease),
@@ -280,7 +287,7 @@ def compose(
                 names_max=-(-config.account_names_max // partition_count),
                 offload=offload,
             ),
-            StatusCalls(store, checkpointer, pins, node_id=config.node_id, offload=offload),
+            StatusCalls(store, checkpointer, pins, opened.disk, node_id=config.node_id, offload=offload),
             backups,
             definitions.sources,
             EntitlementCalls(store, lease),
@@ -342,7 +349,7 @@ def running_work(
     if opened.reserve is not None:
         work.append(reserved_disk.keep(opened.reserve, ports.offload))
     if memory_budget.cells_of(config.memory_bytes) is not None:
-        work.append(parts.spilling.run())
+        work.append(parts.spilling.run(Pace(store)))
     if opened.histories.waiting:
         work.append(opened.histories.settle(store))
     return work if archiver is None else work + _work_of(archiver)

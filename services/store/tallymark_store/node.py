@@ -17,6 +17,7 @@ from tallymark_protocol.schema import MetricRecord
 from tallymark_runtime.erasures import Erasure, ErasureCatalog
 from tallymark_runtime.metric_catalogs import FeatureCatalog, MetricCatalog, SourceCatalog
 from tallymark_store import memory_budget
+from tallymark_store.calls.threshold_watch import is_watched
 from tallymark_store.composition import Erasures, StoreParts, compose, running_work
 from tallymark_store.config import StoreConfig
 from tallymark_store.engine.ports import Ports
@@ -48,6 +49,7 @@ class StoreNode:
         self._erasures = Erasures(ErasureCatalog(ports.coordinator, self._on_erasure), {})
         self._erased: set[int] = set()  # the accounts of `_erasures`
         self._has_erasure = asyncio.Event()
+        self._is_watching = False
         self._second_metrics = SecondMetrics()
         self.parts: StoreParts | None = None
         self._config = config
@@ -58,6 +60,13 @@ class StoreNode:
     def _on_metric_change(self, record: MetricRecord) -> None:
         if self.parts is not None:  # before that nothing depends on metrics
             self.parts.store.on_metric_change(record)
+            self._watch_thresholds(self.parts, record)
+
+    def _watch_thresholds(self, parts: StoreParts, record: MetricRecord) -> None:
+        """Start the watch with the first metric that needs it: a store without any has no work with it."""
+        if not self._is_watching and is_watched(record.schema):
+            self._is_watching = True
+            self._background.spawn(parts.threshold_watch.run())
 
     def _on_sources(self) -> None:
         self._second_metrics.use(self.sources.of_metrics())
@@ -131,6 +140,8 @@ class StoreNode:
         for work in running_work(config, ports, opened, parts):
             self._background.spawn(work)
         self._background.spawn(self._erase(parts))
+        for record in self.catalog.all():
+            self._watch_thresholds(parts, record)
         if config.replication_factor == 1:
             await self._wait_leading(parts)
             # A restored server shows no erased account, even for a moment.

@@ -9,7 +9,10 @@ _NAMED_MAX = 3  # partitions that a sentence names
 
 
 def store_problem(store: Store | None) -> str:
-    """Return why a store neither leads nor follows in some partition that it has a copy of; "" where it does in all."""
+    """Return why some copy of a store neither leads nor has caught up with a leader; "" where there is no such copy.
+
+    A rolling upgrade stops the next store as soon as this store is ready, and then each commit needs this store's copies.
+    """
     if store is None:
         return "is starting"
     problems = []
@@ -23,6 +26,8 @@ def store_problem(store: Store | None) -> str:
             problems.append(f"partition {number} is damaged ({replica.why})")
         elif replica.role is not Role.LEADER and not (replica.role is Role.FOLLOWER and replica.leader):
             problems.append(f"partition {number} has no leader that this copy follows ({replica.role.value})")
+        elif replica.role is Role.FOLLOWER and not replica.has_caught_up:
+            problems.append(f"partition {number} catches up with {replica.leader}")
     if not problems:
         return ""
     more = f", and {len(problems) - _NAMED_MAX} more" if len(problems) > _NAMED_MAX else ""

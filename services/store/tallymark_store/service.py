@@ -31,6 +31,7 @@ from tallymark_runtime.access import OPEN, Guard
 from tallymark_runtime.catalog import NodeCatalog
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.coordinator import Coordinator, CoordinatorService
+from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.disk import Disk
 from tallymark_runtime.transport import FrameServer, HandlerBase, ServerConnection
 from tallymark_store.config import StoreConfig
@@ -68,7 +69,7 @@ class StoreService(HandlerBase):
         clock: Clock,
         rng: random.Random,
         report: Callable[[str], None],
-        hosted: CoordinatorService | None,
+        hosted: CoordinatorService | RemoteCoordinator | None,
         lease_coordinator: Callable[[], Coordinator] | None,
         guard: Guard,
     ) -> None:
@@ -197,7 +198,7 @@ async def serve(
     rng: random.Random,
     *,
     report: Callable[[str], None],
-    hosted: CoordinatorService | None = None,
+    hosted: CoordinatorService | RemoteCoordinator | None = None,
     lease_coordinator: Callable[[], Coordinator] | None = None,
     guard: Guard = OPEN,
 ) -> StoreService:
@@ -210,7 +211,7 @@ async def serve(
         clock: stamps events.
         rng: for ids.
         report: takes sentences for the operator: what lasts long, or needs attention.
-        hosted: answers calls to the coordinator, where this process hosts it.
+        hosted: answers calls to the coordinator, where this process or its parent hosts it.
         lease_coordinator: makes a connection for the lease alone, which a thread then renews; None: the event loop does.
         guard: what the store asks of its callers.
 

@@ -53,7 +53,7 @@ class FoldReference:
         self._fired: dict[
             tuple[Any, ...], int
         ] = {}  # (account, uid, period start, threshold) -> highest multiple
-        self._combos: dict[tuple[Any, ...], list[tuple[GroupValue, ...]]] = {}
+        self._combos: dict[tuple[Any, ...], set[tuple[GroupValue, ...]]] = {}
         self._overflowed: set[tuple[int, int, int]] = set()
         self._in_cells: dict[int, bool] = {}
         # The RULES record that ended it: offset, append time.
@@ -117,10 +117,10 @@ class FoldReference:
         self.events.append(folded)
         if schema.filters:
             key = (folded.account, metric.record.uid, folded.day)
-            combos = self._combos.setdefault(key, [])
+            combos = self._combos.setdefault(key, set())
             if folded.group not in combos:
                 if len(combos) < limits.DIMENSION_COMBINATIONS_MAX:
-                    combos.append(folded.group)
+                    combos.add(folded.group)
                 else:
                     self._overflowed.add(key)
         self._check_thresholds(folded, append_ns)
@@ -171,6 +171,10 @@ class FoldReference:
             return None
         if agg == AggType.MAX:
             return max(e.value for e in events)
+        if agg == AggType.MIN:
+            return min(e.value for e in events)
+        if agg == AggType.AVERAGE:
+            return sum(e.value for e in events) // len(events)
         assert agg == AggType.LATEST
         return max(events, key=self.order).value
 

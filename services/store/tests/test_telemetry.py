@@ -33,9 +33,9 @@ def _prepared(verdicts, stored, *, appended=True):
     return SimpleNamespace(item=SimpleNamespace(verdicts=column) if appended else None, stored=stored)
 
 
-def _replica(role, leader="", why="", followers=None):
+def _replica(role, leader="", why="", followers=None, *, has_caught_up=True):
     progress = {node: SimpleNamespace(match_end=end) for node, end in (followers or {}).items()}
-    return SimpleNamespace(role=role, leader=leader, why=why, followers=progress)
+    return SimpleNamespace(role=role, leader=leader, why=why, followers=progress, has_caught_up=has_caught_up)
 
 
 def _partition(number, *, log_end=10, high_watermark=8, applied=6, epoch=0, error=None):
@@ -281,6 +281,7 @@ def test_a_store_that_does_not_run_yet_has_no_figures():
     [
         (_replica(Role.LEADER), None, ""),
         (_replica(Role.FOLLOWER, leader="s2"), None, ""),
+        (_replica(Role.FOLLOWER, leader="s2", has_caught_up=False), None, "partition 0 catches up with s2"),
         (_replica(Role.FOLLOWER), None, "partition 0 has no leader that this copy follows (follower)"),
         (_replica(Role.CANDIDATE), None, "partition 0 has no leader that this copy follows (candidate)"),
         (_replica(Role.STARTING), None, "partition 0 has no leader that this copy follows (starting)"),

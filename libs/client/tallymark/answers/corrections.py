@@ -1,4 +1,4 @@
-"""Corrections and adjustments, as calls return them. Totals are whole numbers, in the units in which the metric's values are stored."""
+"""Corrections and adjustments, as calls return them. Totals are whole numbers with the metric's `total_decimals`."""
 
 from __future__ import annotations
 

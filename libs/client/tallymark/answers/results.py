@@ -13,7 +13,13 @@ import msgspec
 
 from tallymark_framing.turns import listed
 from tallymark_protocol.aggregations import aggregation_of
-from tallymark_protocol.errors import ErrorCode, InvalidRequestError, Reason, RemoteProtocolError
+from tallymark_protocol.errors import (
+    ErrorCode,
+    InvalidRequestError,
+    Reason,
+    RemoteProtocolError,
+    outcome_text,
+)
 from tallymark_protocol.features import ALERTS_PREFIX, UNLIMITED
 from tallymark_protocol.identifiers import decode_event_id, text_of_event_id
 from tallymark_protocol.instants import coarse_unit, instant_of_argument, period_of_ns
@@ -31,6 +37,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.model import AggType, OperationType
 from tallymark_protocol.period_names import NEWER_KINDS, PERIOD_NAMES, named_period
 from tallymark_protocol.periods import Period, PeriodSpec, from_ns, to_spec
+from tallymark_protocol.quotients import NOTHING_HELD, QUOTIENT_DECIMALS, Held, held_of
 from tallymark_protocol.scale import in_units
 
 Filters = Mapping[str, str | Sequence[str]]
@@ -73,12 +80,34 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True):
     last_event_at: dt.datetime | None = None
     unique: int | None = None  # number of distinct values; only for COUNT_UNIQUE metrics
     alert_flags: int = 0  # bit i: threshold i was crossed in this period (whole billing periods only)
-    # The total by the metric's aggregation (count, sum, greatest or latest value, number of distinct values), in units if
-    # the metric has `decimals`. None for an empty MAX or LATEST.
+    # The total by the metric's aggregation, in units if the metric has `decimals`. None for a MAX, MIN, LATEST or AVERAGE without
+    # events. Averages and amounts over time are rounded once, to six more decimals than the metric has.
     total: int | Decimal | None = None
     # How many accounts have events; None unless one total of all accounts was asked for.
     accounts: int | None = None
     last_event_ns: int | None = None  # `last_event_at` in nanoseconds since the Unix epoch, exactly
+    # Only of a metric over time, whose `count` and `sum` are those of the changes that are timed in the period.
+    held: Held | None = None  # the exact numbers, before any division
+    decimals: int | None = None  # of the metric
+
+    @property
+    def amount(self) -> int | Decimal | None:
+        """The amount at the period's end, or now, in units; None unless the metric is one over time."""
+        if self.held is None:
+            return None
+        return self.held.amount if self.decimals is None else in_units(self.held.amount, self.decimals)
+
+    @property
+    def average(self) -> Decimal | None:
+        """The average of the amount over the time that has passed of the period, in units; None unless the metric is one over time."""
+        if self.held is None:
+            return None
+        return in_units(self.held.average, (self.decimals or 0) + QUOTIENT_DECIMALS)
+
+    @property
+    def has_usage(self) -> bool:
+        """Whether there are events, or an amount has held."""
+        return bool(self.count or (self.held is not None and self.held != NOTHING_HELD))
 
 
 class Usage(msgspec.Struct, frozen=True, kw_only=True):
@@ -105,6 +134,16 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True):
     def total(self) -> int | Decimal | None:
         """The total by the metric's aggregation, as in `Totals`."""
         return self.value.total
+
+    @property
+    def amount(self) -> int | Decimal | None:
+        """Of a metric over time: the amount at the period's end, or now."""
+        return self.value.amount
+
+    @property
+    def average(self) -> Decimal | None:
+        """Of a metric over time: the amount's average, as far as the period has passed."""
+        return self.value.average
 
     @property
     def count(self) -> int:
@@ -218,6 +257,18 @@ class StoredEvent(msgspec.Struct, frozen=True, kw_only=True):
         return "" if self.id is None else text_of_event_id(self.id)
 
 
+class LatestEvent(msgspec.Struct, frozen=True):
+    """An event that has reached the log, and what became of it."""
+
+    event: StoredEvent
+    reason: int  # a `Reason`; ACCEPTED: the event is stored
+
+    @property
+    def message(self) -> str:
+        """The reason in English."""
+        return outcome_text(self.reason)
+
+
 class StoredEvents(list[StoredEvent]):
     """A page of events, in log order. `next` is the `cursor` that goes on after this page; "" after the last."""
 
@@ -286,13 +337,20 @@ def totals_of(
     if stats is None:
         stats = Stats(unique=0 if aggregation.counts_distinct else None)
     value_sum = int.from_bytes(stats.sum, "little", signed=True)
-    if total_of_all:
+    held = held_of(stats.held) if aggregation.is_over_time else None
+    if total_of_all and not aggregation.more_decimals:
         total: int | None = wide(total_of_all)
     else:
-        total = aggregation.total(stats.count, value_sum, stats.max, stats.last_value, stats.unique)
+        total = aggregation.total(
+            stats.count, value_sum, stats.max, stats.last_value, stats.unique, stats.min, held
+        )
     shown: int | Decimal | None = total
-    if result.decimals is not None and total is not None and aggregation.has_units:
-        shown = in_units(total, result.decimals)
+    if (
+        total is not None
+        and aggregation.has_units
+        and (result.decimals is not None or aggregation.more_decimals)
+    ):
+        shown = in_units(total, (result.decimals or 0) + aggregation.more_decimals)
     return Totals(
         count=stats.count,
         sum=value_sum,
@@ -305,6 +363,8 @@ def totals_of(
         alert_flags=stats.alert_flags,
         total=shown,
         accounts=None if accounts < 0 else accounts,
+        held=held,
+        decimals=None if held is None else result.decimals,
     )
 
 

@@ -223,6 +223,9 @@ class Client(BlockingCalls):
         finally:
             self._wait(reservation.__aexit__(None, None, None))
 
+    latest_events = blocking(AsyncClient.latest_events)
+    latest_alerts = blocking(AsyncClient.latest_alerts)
+    set_level = blocking(AsyncClient.set_level)
     void = blocking(AsyncClient.void)
     amend = blocking(AsyncClient.amend)
     explain = blocking(AsyncClient.explain)

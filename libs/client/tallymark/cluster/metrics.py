@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from typing import Final
 
 import msgspec
 
@@ -26,8 +27,10 @@ from tallymark_protocol.messages import (
     MetricsResult,
     MetricUpdate,
 )
-from tallymark_protocol.model import EventSource, MetricSchema
+from tallymark_protocol.model import AggType, EventSource, MetricSchema
 from tallymark_protocol.zones import ZoneTable
+
+_LIST: Final = MetricList(aggregations=len(AggType))
 
 
 class AsyncMetrics:
@@ -116,7 +119,7 @@ class AsyncMetrics:
 
     async def list(self, *, timeout: float | None = None) -> list[MetricSchema]:
         """Return all metrics' schemas, by code."""
-        result = await self._call(MetricList(), MetricsResult, timeout)
+        result = await self._call(_LIST, MetricsResult, timeout)
         return sorted((info.schema for info in result.metrics), key=lambda schema: schema.code)
 
     async def zones(self, codes: Iterable[str], *, timeout: float | None = None) -> dict[str, ZoneTable]:
@@ -127,7 +130,7 @@ class AsyncMetrics:
         at all.
         """
         wanted = list(codes)
-        result = await self._call(MetricList(wanted), MetricsResult, timeout)
+        result = await self._call(MetricList(wanted, aggregations=len(AggType)), MetricsResult, timeout)
         return {info.schema.code: info.zone for info in result.metrics if info.zone is not None}
 
     async def _check_types(self, types: Iterable[str]) -> None:
@@ -156,7 +159,7 @@ class Backfilled(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def _info(ask: Ask, code: str) -> MetricInfo | None:
-    result: MetricsResult = await ask(MetricList(), MetricsResult)
+    result: MetricsResult = await ask(_LIST, MetricsResult)
     return next((info for info in result.metrics if info.schema.code == code), None)
 
 
@@ -182,6 +185,11 @@ def _single(result: MetricsResult, sent: MetricSchema) -> MetricSchema:
                 f"the server's release doesn't know a metric's {field}: the metric was stored without",
                 retriable=False,
             )
+    if sent.source and made.source and sent.source.account != made.source.account:
+        raise UnavailableError(
+            "the server's release doesn't know a source's account: the metric was stored without",
+            retriable=False,
+        )
     if sent.has_retired_thresholds and not made.has_retired_thresholds:
         raise UnavailableError("the server's release retires no threshold: they stay active", retriable=False)
     return made

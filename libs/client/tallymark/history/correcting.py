@@ -12,7 +12,7 @@ from tallymark.answers.results import (
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.cluster.metrics import Backfilled
 from tallymark.connections.account_numbers import Account
-from tallymark.history import backfilling, corrections, explanations, invoices, statements
+from tallymark.history import backfilling, corrections, explanations, invoices, levels, statements
 from tallymark.history.corrections import Voided
 from tallymark.history.explanations import Explanation
 from tallymark.history.statements import Statement
@@ -22,6 +22,39 @@ from tallymark_protocol.zones import TIME_END_NS
 
 class AsyncCorrectionCalls(AsyncClusterCalls):
     """The calls of an `AsyncClient` that correct events, and say what totals are made of."""
+
+    async def set_level(
+        self,
+        account_id: Account,
+        metric_code: str,
+        level: int,
+        *,
+        timestamp: Any = None,
+        properties: Mapping[str, str] | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Set the amount of a metric over time, for callers that know the amount and not its change. Return the change.
+
+        The level holds until the next level of the account with the same dimension values; other changes count on top. Of two levels at one
+        instant the later call counts, so the call can be repeated, and a wrong level is corrected by setting the right one. The key needs the
+        rights to send and to read.
+
+        Args:
+            account_id: the account, by number or by name.
+            metric_code: a TIME_SUM or TIME_AVERAGE metric.
+            level: a whole number, as an event's value: 120.5 is 120_500 for a metric with three decimals.
+            timestamp: from when on; None: now.
+            properties: each combination of dimension values has a level of its own.
+            timeout: seconds for each step.
+
+        Raises:
+            NotFoundError: no metric has this code.
+            InvalidRequestError: the metric has no levels, a property is no declared dimension value, or the time lies in a sealed period.
+            UnavailableError, OutcomeUnknownError: call again.
+        """
+        return await levels.set_level(
+            self, account_id, metric_code, level, timestamp, properties or {}, timeout
+        )
 
     async def void(
         self,

@@ -20,10 +20,11 @@ from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.connections.account_numbers import Account
 from tallymark.history.explanations import by_part, kind_of
 from tallymark.history.finding import find
+from tallymark.history.levels import check_is_no_level
 from tallymark.history.named_corrections import whole_value
 from tallymark.history.single_corrections import correct, taken_out
 from tallymark_protocol import limits
-from tallymark_protocol.correction_terms import check_reason, sealed_error
+from tallymark_protocol.correction_terms import check_reason, sealed_change_error, sealed_error
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -34,6 +35,7 @@ from tallymark_protocol.errors import (
 )
 from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.instants import instant_of_argument
+from tallymark_protocol.join_spans import open_since
 from tallymark_protocol.messages import (
     Amendment,
     GroupValue,
@@ -85,6 +87,7 @@ async def void(
 ) -> Voided:
     """Void an event; see `AsyncClient.void`."""
     event = first = await find(client, account, metric_code, id=id, place=place, timeout=timeout)
+    check_is_no_level(event)
     for _ in range(_ATTEMPTS_MAX):
         while (found := await _copies(client, event, reason, timeout=timeout)).known is not None:
             # An id also stands for the event that was stored in place of its own, and for usage after its event was voided.
@@ -133,6 +136,9 @@ async def amend(
 ) -> Voided:
     """Void an event and store another one in its place; see `AsyncClient.amend`."""
     event = await find(client, account, metric_code, id=id, place=place, timeout=timeout)
+    check_is_no_level(event)
+    if time is not None:  # the leader would store the amended change at the first open instant
+        await _check_adjustable(client, metric_code, instant_of_argument(time), timeout)
     for _ in range(_ATTEMPTS_MAX):
         found = await _copies(client, event, reason, timeout=timeout)
         if found.known is not None and id is not None:
@@ -193,6 +199,8 @@ async def _store(
     """Store the events that void or amend an event; None where another call has corrected it meanwhile."""
     receipt = await client._store_together(events, timeout)
     for refused in receipt.rejected:
+        if refused.reason is Reason.PERIOD_SEALED:
+            await _check_adjustable(client, event.metric_code, event.timestamp_ns, timeout)
         if refused.reason is not Reason.REFUSED_TOGETHER:
             raise refusal(refused.reason, refused.message)
     if not receipt.n_stored:
@@ -201,6 +209,17 @@ async def _store(
     return Voided(
         event=event, reason=reason, is_new=True, counted_before=found.counted_before, kept_by=kept_by
     )
+
+
+async def _check_adjustable(
+    client: AsyncClusterCalls, metric_code: str, time_ns: int, timeout: float | None
+) -> None:
+    """Refuse a time in a sealed period of a metric whose amounts go on. Raises InvalidRequestError."""
+    schema = await client.metrics.get(metric_code, timeout=timeout)
+    if schema.carries_over and schema.grace_seconds is not None:
+        zone = (await client.metrics.zones([metric_code], timeout=timeout))[metric_code]
+        if time_ns < open_since(schema, zone, client._server_ns()):
+            raise sealed_change_error()
 
 
 async def _void_recounted(

@@ -142,7 +142,7 @@ def lines_of(result: QueryResult) -> list[Line]:
             account="" if row.account_id < 0 else row.account or str(row.account_id),
         )
         for row in result.rows
-        if row.stats.count or not (row.load or row.subtracts)
+        if row.stats.has_usage or not (row.load or row.subtracts)
     ]
     return sorted(lines, key=lambda line: (line.account, _KINDS.index(line.kind), line.load))
 

@@ -51,12 +51,34 @@ async def list_billed(
             raise joins_changed()
 
 
+async def billed_range(
+    client: AsyncQueryCalls, account: int | str, metric_code: str, spec: PeriodSpec, timeout: float | None
+) -> PeriodLike:
+    """Return the time for which `list_billed` has an account's totals.
+
+    Raises:
+        InvalidRequestError: no month of the account ends in the period.
+    """
+    number = await client._number_of(account, timeout)
+    months = await _own_months(client, metric_code, spec, timeout, number)
+    own = [month for month in months if month.account_id == number]
+    if not own:
+        return spec
+    if own[0].start_ns == own[-1].end_ns:
+        raise InvalidRequestError("no month of the account ends in this period")
+    return Period(own[0].start_ns, own[-1].end_ns)
+
+
 async def _own_months(
-    client: AsyncQueryCalls, metric_code: str, spec: PeriodSpec, timeout: float | None
+    client: AsyncQueryCalls,
+    metric_code: str,
+    spec: PeriodSpec,
+    timeout: float | None,
+    only: int | None = None,
 ) -> list[MonthRow]:
     """Return the months of the accounts that have a billing day."""
     rows = client._month_rows(
-        lambda partition, cursor: BillingMonths(partition, metric_code, spec, cursor), timeout
+        lambda partition, cursor: BillingMonths(partition, metric_code, spec, cursor, only), timeout
     )
     try:
         return [row async for row in rows]
@@ -91,5 +113,5 @@ async def _totals_in(
             period=period,
         )
         for row in rows
-        if row.value.count or row.value.sum
+        if row.value.has_usage or row.value.sum
     ]

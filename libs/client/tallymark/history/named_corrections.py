@@ -14,16 +14,15 @@ import msgspec
 
 from tallymark.answers.books import is_unknown_call
 from tallymark.answers.corrections import Correction, CorrectionEffect, correction_of, effect_of
-from tallymark.answers.results import PeriodLike, StoredEvent, period_of_argument
+from tallymark.answers.results import PeriodLike, StoredEvent
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.connections.account_numbers import Account
+from tallymark.history.period_bounds import bounds_of
 from tallymark_protocol import limits, messages
 from tallymark_protocol.correction_terms import check_same, check_terms, reverted_error
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
 from tallymark_protocol.loads import LoadState
 from tallymark_protocol.messages import Amendment, CorrectionTerms, EventChoice, Filter
-from tallymark_protocol.period_names import OWN_KINDS
-from tallymark_protocol.periods import Period, resolve
 from tallymark_protocol.zones import TIME_END_NS
 
 T = TypeVar("T")
@@ -83,7 +82,7 @@ class AsyncCorrections:
             choice = choice_of(period)
         else:
             number = None if account is None else await self._client._number_of(account, timeout)
-            bounds = await self._bounds(metric_code, period, number, timeout)
+            bounds = await bounds_of(self._client, metric_code, period, number, timeout)
             choice = EventChoice(max(bounds.start_ns, 0), min(bounds.end_ns, TIME_END_NS), number)
         if load:
             await self._client.loads.get(metric_code, load, timeout=timeout)
@@ -96,18 +95,6 @@ class AsyncCorrections:
         return await self._preview(
             CorrectionTerms(metric_code, choice, None if is_void else amendment), timeout
         )
-
-    async def _bounds(
-        self, code: str, period: PeriodLike, account: int | None, timeout: float | None
-    ) -> Period:
-        spec, client = period_of_argument(period), self._client
-        if account is not None and spec.kind in OWN_KINDS:  # the account may have months of its own
-            return (await client.query(account, code, spec, timeout=timeout)).period
-        schema, zones = (
-            await client.metrics.get(code, timeout=timeout),
-            await client.metrics.zones([code], timeout=timeout),
-        )
-        return resolve(spec, client._server_ns(), schema.period_type, schema.billing_cycle_day, zones[code])
 
     async def _preview(self, terms: CorrectionTerms, timeout: float | None) -> CorrectionEffect:
         partitions = await self._client._partitions(terms.choice.account_id, timeout)

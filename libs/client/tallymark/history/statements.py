@@ -26,6 +26,7 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.model import MetricSchema
 from tallymark_protocol.periods import Period, period_of
+from tallymark_protocol.scale import whole_number
 
 FORMAT: Final = 1
 _DIGEST: Final = "sha256"
@@ -37,7 +38,7 @@ _NAMES: Final = {0: "value", 1: "missing", 2: "other"}
 class Statement(msgspec.Struct, frozen=True):
     """The totals of a sealed period.
 
-    Amounts are whole numbers, as text, in the units in which the metric's values are stored.
+    Amounts are whole numbers, as text, with the document's `decimals`.
     """
 
     document: dict[str, Any]  # as in the text
@@ -86,24 +87,33 @@ async def make(
     await _check_sealed(client, schema, answer, timeout=timeout)
     stored = msgspec.structs.replace(answer, decimals=None)  # values as they are stored, not units
     total = total_of(stored)
+    more = schema.aggregation.more_decimals
     document = {
         "tallymark_statement": FORMAT,
         "account": str(account),
         "account_id": str(number),
         "metric": metric_code,
         "metric_uid": str(answer.metric_uid),
-        "decimals": schema.places or 0,
+        "decimals": (schema.places or 0) + more,
         "aggregation": schema.aggregation.name,
         "from": rfc3339(answer.start_ns),
         "to": rfc3339(answer.end_ns),
         "events": str(total.count),
-        "total": _text(total.total),
+        "total": _text(total.total, more),
         "lines": _lines(schema, stored),
     }
     if answer.shares is not None:
         document["accounts"] = {
             str(one): [[rfc3339(start), rfc3339(end)] for start, end in ranges]
             for one, ranges in answer.shares.items()
+        }
+    if schema.aggregation.is_over_time:  # whoever counts again needs these
+        document["over_time"] = {
+            "time_unit": schema.time_unit,
+            "ends_with_period": schema.ends_with_period,
+            "period_type": schema.period_type.name,
+            "billing_cycle_day": schema.billing_cycle_day,
+            "time_zone": schema.time_zone,
         }
     if schema.aggregation.needs_order:  # whoever counts again needs it, too
         document["ordered"] = {
@@ -181,7 +191,7 @@ def _lines(schema: MetricSchema, result: QueryResult) -> list[dict[str, Any]]:
     """Return a line for each part of the metric and combination of dimension values, in an order that follows from them."""
     lines: list[dict[str, Any]] = []
     for row in result.rows:
-        if not row.stats.count:
+        if not row.stats.has_usage:
             continue
         group = [[_NAMES[value.kind], value.value] for value in row.group]
         line: dict[str, Any] = {
@@ -190,7 +200,7 @@ def _lines(schema: MetricSchema, result: QueryResult) -> list[dict[str, Any]]:
             "metric_uid": str(row.metric_uid),
             "dimensions": dict(zip((dimension.key for dimension in schema.filters), group, strict=False)),
             "events": str(row.stats.count),
-            "total": _text(totals_of(row.stats, result).total),
+            "total": _text(totals_of(row.stats, result).total, schema.aggregation.more_decimals),
         }
         ranges = _ranges(row.spans, Period(result.start_ns, result.end_ns))
         if ranges:
@@ -212,5 +222,5 @@ def _ranges(spans: list[int], period: Period) -> list[list[str]]:
     return [] if found in ([], whole) else [[rfc3339(start), rfc3339(end)] for start, end in found]
 
 
-def _text(total: int | Decimal | None) -> str | None:
-    return None if total is None else str(total)
+def _text(total: int | Decimal | None, more_decimals: int) -> str | None:
+    return None if total is None else str(whole_number(total, more_decimals))

@@ -9,10 +9,12 @@ import msgspec
 
 from tallymark.answers.results import (
     AccountTotal,
+    Alert,
     Alerts,
     BreakdownRow,
     ConsistencyLike,
     Filters,
+    LatestEvent,
     PeriodLike,
     Refused,
     Rows,
@@ -54,6 +56,7 @@ from tallymark_protocol.messages import (
     QueryAccounts,
     QueryAlerts,
     QueryEvents,
+    QueryLatest,
     QueryRealtime,
     QueryResult,
     QuerySums,
@@ -135,8 +138,8 @@ class AsyncQueryCalls(AsyncIngestCalls):
 
         Args:
             account_id: the account, by number or by name. None: all accounts. Then `total` is the sum of their totals, also
-                of greatest and latest values and of distinct ones, `value.accounts` the number of accounts with events, and
-                the other figures are those of all events, without a last one.
+                of greatest, least and latest values and of distinct ones; an AVERAGE is that of all events. `value.accounts` is the
+                number of accounts with usage, and the other figures are those of all events, without a last one.
             metric_code: the metric.
             period: `current_month()`, `current_billing_period(15)` and the like, a `Period`, or (start, end).
             filters: by dimension the value, or values, to count; an event must match all of them.
@@ -401,6 +404,33 @@ class AsyncQueryCalls(AsyncIngestCalls):
         )
         return await self._events_page(msgspec.structs.replace(asked, corrected=corrected), timeout)
 
+    async def latest_events(
+        self,
+        account_id: Account | None = None,
+        *,
+        metric_code: str | None = None,
+        only_refused: bool = False,
+        limit: int = 100,
+        timeout: float | None = None,
+    ) -> list[LatestEvent]:
+        """Return the events that have reached the log last, the newest first, with duplicates and refused events among them.
+
+        The list is chosen from the last 262,144 events of each partition, and is for people who look whether events arrive. It lacks
+        the events that an SDK has refused before it sent them.
+
+        Args:
+            account_id: only events that were sent to this account.
+            metric_code: only events that were sent with this code, which need not be a metric's.
+            only_refused: leave out the stored events.
+            limit: 1 to 200.
+            timeout: seconds.
+        """
+        number = None if account_id is None else await self._number_of(account_id, timeout)
+        page: EventsPage = await self._query(
+            QueryLatest(number, metric_code, limit, only_refused), EventsPage, timeout
+        )
+        return [LatestEvent(stored_event_of(record), record.verdict) for record in page.events]
+
     async def _events_message(
         self,
         account_id: Account,
@@ -497,6 +527,15 @@ class AsyncQueryCalls(AsyncIngestCalls):
             end_ns,
         )
         return alerts_of(await self._query(message, AlertsPage, timeout))
+
+    async def latest_alerts(self, *, limit: int = 100, timeout: float | None = None) -> list[Alert]:
+        """Return the alerts that were raised last, of all accounts, the newest first. Raises as `query` does."""
+        page = alerts_of(await self._query(QueryAlerts(limit=limit, newest=True), AlertsPage, timeout))
+        if page.more:
+            raise InvalidRequestError(
+                "a server of an older release can't list the newest alerts: use list_alerts"
+            )
+        return page[::-1]
 
 
 def loads_changed(metric_code: str) -> UnavailableError:

@@ -30,12 +30,17 @@ static void add_cell(const tm_scan *scan, tm_scan_row *row, const tm_cell *cell,
         row->last_offset = ROW_REDUCED;
         return;
     }
-    row->min = row->count == 0 ? cell->min : min_i64(row->min, cell->min);
-    row->max = row->count == 0 ? cell->max : max_i64(row->max, cell->max);
+    bool are_changes = scan->request->aggregation == SCAN_CHANGES;
+    if (are_changes) {
+        add_moment(&row->moment, cell->moment);
+    } else {
+        row->min = row->count == 0 ? cell->min : min_i64(row->min, cell->min);
+        row->max = row->count == 0 ? cell->max : max_i64(row->max, cell->max);
+    }
     if (is_last_of_row(row, cell->last_time, cell->last_offset, scan_order(scan))) {
         row->last_time = cell->last_time;
         row->last_offset = cell->last_offset;
-        row->last_value = cell->last_value;
+        if (!are_changes) row->last_value = cell->last_value;
     }
     add_to_sum(row, cell->lo, cell->hi);
     row->count += cell->count;

@@ -66,7 +66,7 @@ static int64_t add_archived(
     if (needs_uniques(scan)) return SCAN_NEEDS_UNIQUES;
     tm_scan_row *row = find_scan_row(scan, scan->buckets[bucket], request->keep_accounts ? account : 0, group);
     if (!row) return SCAN_NEEDS_ROWS;
-    time = min_i64(time, time_bound(offset, number_at(events->append_ns, i), scan_order(scan)));
+    time = time_in_rows(scan, time, offset, number_at(events->append_ns, i));
     if (request->aggregation != SCAN_UNIQUES) {
         add_to_row(scan, row, number_at(events->number, i), time, offset);
     } else {

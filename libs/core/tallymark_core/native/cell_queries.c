@@ -1,7 +1,7 @@
 /* Queries over cells: an account's days, days merged by group, and the largest accounts. */
 #include "calendar.h"
 #include "dimensions.h"
-#include "thresholds.h"
+#include "units.h"
 
 bool tm_running_total(
     const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account, int64_t time, int64_t *found) {
@@ -14,6 +14,39 @@ bool tm_running_total(
     const tm_cell *cell = &fold->cells[row];
     memcpy(found, &cell->count, sizeof *cell - offsetof(tm_cell, count));
     return true;
+}
+
+/* Return an account's period cell, in memory or in a file; NULL if there is none, or if `is_damaged` is set. */
+static const tm_cell *period_cell(
+    const tm_fold *fold, int64_t metric, uint64_t account, int64_t start, bool *is_damaged) {
+    int64_t key = cell_key(metric, PERIOD);
+    int64_t row = find_cell(fold, cell_hash(account, start, key, fold->seed), account, start, key);
+    if (row >= 0) return &fold->cells[row];
+    if (fold->file_count == 0) return NULL;
+    int64_t file = find_unit(fold->files, 0, fold->file_count, (tm_unit_name){metric << 1 | 1, account, start}, &row);
+    *is_damaged |= file == DAMAGED;
+    return file < 0 ? NULL : record_of(&fold->files[file], row);
+}
+
+bool tm_running_amount(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account, int64_t time,
+    bool carries_over, int64_t *found) {
+    const tm_calendar *calendar = &schemas->metrics[metric].period;
+    tm_interval period = find_interval(calendar, schemas->bounds, time);
+    bool is_damaged = false;
+    wide amount = 0;
+    for (int64_t at = fold->counters->changes_from; carries_over && at < period.start;) {
+        tm_interval earlier = find_interval(calendar, schemas->bounds, at);
+        const tm_cell *cell = period_cell(fold, metric, account, earlier.start, &is_damaged);
+        if (cell) amount += to_wide((tm_total){cell->lo, cell->hi});
+        at = earlier.end;
+    }
+    const tm_cell *cell = period_cell(fold, metric, account, period.start, &is_damaged), none = {0};
+    *found++ = period.start;
+    *found++ = period.end;
+    *found++ = (int64_t)amount;
+    *found++ = (int64_t)(amount >> 64);
+    memcpy(found, content_of(cell ? cell : &none), sizeof none - offsetof(tm_cell, count));
+    return !is_damaged;
 }
 
 void tm_collect_days(const tm_fold *fold, const tm_schemas *schemas, const tm_combination *combinations,
@@ -42,18 +75,22 @@ void tm_collect_days(const tm_fold *fold, const tm_schemas *schemas, const tm_co
 /* ---------------------------------------------------------------- merging */
 
 static void begin_merged(tm_merged *merged, const tm_cell *cell, int64_t row, int64_t day) {
-    *merged = (tm_merged){row, day, cell->count, cell->lo, cell->hi, cell->min, cell->max, cell->last_value,
-        cell->last_time, cell->last_offset};
+    *merged = (tm_merged){.row = row, .day = day};
+    memcpy((uint8_t *)merged + offsetof(tm_merged, count), content_of(cell), STATISTICS_BYTES);
 }
 
-static void merge_cell(tm_merged *merged, const tm_cell *cell, event_order order) {
+static void merge_cell(tm_merged *merged, const tm_cell *cell, bool are_changes, event_order order) {
     merged->lo += cell->lo;
     merged->hi += cell->hi + (merged->lo < cell->lo);
     merged->count += cell->count;
-    merged->min = min_i64(merged->min, cell->min);
-    merged->max = max_i64(merged->max, cell->max);
+    if (are_changes) {
+        add_moment(&merged->moment, cell->moment);
+    } else {
+        merged->min = min_i64(merged->min, cell->min);
+        merged->max = max_i64(merged->max, cell->max);
+    }
     if (!is_later(cell->last_time, cell->last_offset, merged->last_time, merged->last_offset, order)) return;
-    merged->last_value = cell->last_value;
+    if (!are_changes) merged->last_value = cell->last_value;
     merged->last_time = cell->last_time;
     merged->last_offset = cell->last_offset;
 }
@@ -65,8 +102,8 @@ static bool is_same_group(const tm_combination *a, const tm_combination *b, cons
 }
 
 int64_t tm_merge_days(const tm_fold *fold, const tm_combination *combinations, const int64_t *found,
-    int64_t found_count, const int64_t *dimensions, int64_t dimension_count, bool per_day, int64_t *groups,
-    int64_t group_room, tm_merged *merged) {
+    int64_t found_count, const int64_t *dimensions, int64_t dimension_count, bool per_day, bool are_changes,
+    int64_t *groups, int64_t group_room, tm_merged *merged) {
     int64_t count = 0, mask = group_room - 1;
     for (int64_t i = 0; i < found_count; i++) {
         const tm_cell *cell = &fold->cells[found[i]];
@@ -83,7 +120,7 @@ int64_t tm_merge_days(const tm_fold *fold, const tm_combination *combinations, c
             if (group->day == day && is_same_group(combination, other, dimensions, dimension_count)) break;
         }
         if (groups[at] >= 0) {
-            merge_cell(&merged[groups[at]], cell, order_of(fold));
+            merge_cell(&merged[groups[at]], cell, are_changes, order_of(fold));
         } else {
             groups[at] = count;
             begin_merged(&merged[count++], cell, found[i], day);
@@ -96,7 +133,8 @@ int64_t tm_merge_days(const tm_fold *fold, const tm_combination *combinations, c
 
 /* Whether cell a has the larger number, or an equal number and the lower account id. */
 static bool ranks_before(const tm_fold *fold, int64_t a, int64_t b, int64_t rank_by) {
-    wide number_a = total_of_cell(&fold->cells[a], rank_by), number_b = total_of_cell(&fold->cells[b], rank_by);
+    wide number_a = rank_of(rank_by, figures_of(&fold->cells[a]));
+    wide number_b = rank_of(rank_by, figures_of(&fold->cells[b]));
     return number_a != number_b ? number_a > number_b : fold->cells[a].account < fold->cells[b].account;
 }
 

@@ -2,6 +2,7 @@
 #ifndef TM_CELLS_H
 #define TM_CELLS_H
 
+#include "aggregations.h"
 #include "event_order.h"
 #include "hash_index.h"
 
@@ -82,6 +83,15 @@ static inline void add_value(tm_cell *cell, int64_t value, int64_t time, int64_t
     cell->count++;
 }
 
+/* Add a change of an amount. `time` is its event time. */
+static inline void add_change(tm_cell *cell, int64_t value, int64_t time, int64_t offset, event_order order) {
+    cell->lo += (uint64_t)value;
+    cell->hi += (value >> 63) + (cell->lo < (uint64_t)value);
+    add_moment(&cell->moment, moment_of(value, time));
+    take_last(cell, time, offset, order);
+    cell->count++;
+}
+
 /* Add an event to a cell of a COUNT metric, which ignores values. */
 static inline void add_count(tm_cell *cell, int64_t time, int64_t offset, event_order order) {
     take_last(cell, time, offset, order);
@@ -95,6 +105,17 @@ static inline int64_t new_cell_row(const tm_fold *fold) {
     if (row < 0) return counters->cells++; /* fresh rows are zero */
     counters->free_cell = (int64_t)fold->cells[row].account;
     counters->free_cells--;
+    return row;
+}
+
+/* Make a cell, and return its row. The index has room. */
+static inline int64_t new_cell(const tm_fold *fold, uint64_t hash, uint64_t account, int64_t start, int64_t key) {
+    int64_t row = new_cell_row(fold);
+    tm_cell *cell = &fold->cells[row];
+    cell->account = account;
+    cell->start = start;
+    cell->key = key;
+    index_row(&fold->cell_index, hash, row);
     return row;
 }
 

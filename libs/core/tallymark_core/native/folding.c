@@ -18,7 +18,7 @@ typedef struct {
     int64_t metric; /* -1: the event doesn't count */
     int64_t aggregation;
     uint64_t account;
-    int64_t time; /* its order time, see event_order.h */
+    int64_t time; /* its order time, see event_order.h; of a change its event time */
     tm_interval period;
     int64_t day_start;
     int64_t combination; /* -1: the combination has no number yet */
@@ -114,7 +114,7 @@ static void plan_block(const pass *p, int64_t first, int64_t count, planned *blo
         event->metric = s.metric;
         event->aggregation = s.aggregation;
         event->account = account_of(p->data, p->columns, i);
-        event->time = min_i64(time, latest);
+        event->time = is_over_time(s.aggregation) ? time : min_i64(time, latest);
         event->period = s.period;
         event->period_hash = account_hash(event->account, s.period_hash, fold->seed);
         prefetch_entry(&fold->cell_index, event->period_hash);
@@ -153,16 +153,6 @@ static void plan_block(const pass *p, int64_t first, int64_t count, planned *blo
 }
 
 /* ---------------------------------------------------------------- finding and making cells */
-
-static int64_t new_cell(const tm_fold *fold, uint64_t hash, uint64_t account, int64_t start, int64_t key) {
-    int64_t row = new_cell_row(fold);
-    tm_cell *cell = &fold->cells[row];
-    cell->account = account;
-    cell->start = start;
-    cell->key = key;
-    index_row(&fold->cell_index, hash, row);
-    return row;
-}
 
 /* Return the day cell of an event whose metric has dimensions; -1 if its day has too many combinations.
  *
@@ -302,6 +292,13 @@ static inline void update_cells(const pass *p, int64_t i, const planned *event) 
         int64_t operation = operation_of(p->data, p->columns, i);
         cell->lo += (uint64_t)apply_operation(fold, event->period_row, value, event->time, offset, operation, p->order);
         cell->count++;
+    } else if (is_over_time(event->aggregation)) {
+        int64_t value = value_of(p->data, p->columns, i);
+        add_change(cell, value, event->time, offset, p->order);
+        if (day) add_change(day, value, event->time, offset, p->order);
+        fold->counters->changes_from = min_i64(fold->counters->changes_from, event->time);
+        fold->counters->changes++;
+        return; /* its thresholds are a matter of time: see reached_totals.c */
     } else {
         int64_t value = value_of(p->data, p->columns, i);
         add_value(cell, value, event->time, offset, p->order);
@@ -314,7 +311,7 @@ static inline void update_cells(const pass *p, int64_t i, const planned *event) 
         record_feature_alert(
             fold, cell, p->data, p->columns, i, (crossing){.offset = offset, .append_ns = p->append_ns});
     if (metric->role == ROLE_ALERTS || count == 0) return;
-    wide aggregate = total_of_cell(cell, event->aggregation);
+    wide aggregate = total_of(event->aggregation, figures_of(cell));
     if (is_below_thresholds(fold, cell, count, aggregate)) return;
     crossing found = {event->period, offset, p->append_ns};
     check_thresholds(

@@ -30,11 +30,15 @@ static int64_t next_of_account(const uint8_t *data, const tm_columns *columns, i
     return i < columns->events && get_u64(accounts) == account ? i : columns->events;
 }
 
+static inline uint8_t verdict_at(const uint8_t *data, int64_t verdicts, int64_t i) {
+    return verdicts < 0 ? ACCEPTED : data[verdicts + i];
+}
+
 /* Return whether a scan counts an event: an accepted one of a metric in `match`. */
 static inline bool is_counted(
     const uint8_t *data, const tm_columns *columns, int64_t verdicts, matches found, const uint8_t *match, int64_t i) {
     if (found == MATCHES_SOME && !match[metric_of(data, columns, i)]) return false;
-    return verdicts < 0 || data[verdicts + i] == ACCEPTED;
+    return verdict_at(data, verdicts, i) == ACCEPTED;
 }
 
 /* ---------------------------------------------------------------- totals */
@@ -63,7 +67,7 @@ static int64_t add_event(const tm_scan *scan, const uint8_t *data, const tm_colu
     tm_scan_row *row = find_scan_row(scan, scan->buckets[bucket], owner, group);
     if (!row) return SCAN_NEEDS_ROWS;
     int64_t offset = record->base_offset + i;
-    time = min_i64(time, time_bound(record->base_offset, record->append_ns, scan_order(scan)));
+    time = time_in_rows(scan, time, record->base_offset, record->append_ns);
     if (scan->request->aggregation != SCAN_UNIQUES) {
         add_to_row(scan, row, value_of(data, columns, i), time, offset);
     } else {
@@ -119,7 +123,8 @@ int64_t tm_select_events(const uint8_t *data, int64_t size, const tm_record *rec
         for (; i < columns.events; i++) {
             if (!choice->all_accounts) i = next_of_account(data, &columns, i, choice->account);
             if (i >= columns.events) break;
-            if (!is_counted(data, &columns, verdicts, found, match, i)) continue;
+            if (!is_counted(data, &columns, choice->with_refused ? ALL_ACCEPTED : verdicts, found, match, i)) continue;
+            if (choice->only_refused && verdict_at(data, verdicts, i) == ACCEPTED) continue;
             int64_t time = time_of(data, &columns, i, records[r].append_ns);
             if (time < choice->start || time >= choice->end) continue;
             if (state->hits == room) {
@@ -138,10 +143,11 @@ void tm_describe_events(const uint8_t *data, int64_t size, const tm_record *reco
     tm_event_parts *events) {
     tm_columns columns = {0};
     int64_t opened = -1; /* a hit's record is sound: the scan that found the hit has opened it */
+    int64_t verdicts = ALL_ACCEPTED;
     for (int64_t h = 0; h < count; h++) {
         const tm_record *record = &records[hits[h].record];
         int64_t i = hits[h].event;
-        if (hits[h].record != opened) open_record(data, size, record, &columns);
+        if (hits[h].record != opened) verdicts = open_record(data, size, record, &columns);
         opened = hits[h].record;
         span code = metric_code_of(data, &columns, metric_of(data, &columns, i));
         span set = property_set_of(data, &columns, properties_of(data, &columns, i));
@@ -157,6 +163,7 @@ void tm_describe_events(const uint8_t *data, int64_t size, const tm_record *reco
             .properties = {set.start, set.end},
             .id = {id.start, id.end},
             .text = {text.start, text.end},
+            .verdict = verdict_at(data, verdicts, i),
         };
     }
 }

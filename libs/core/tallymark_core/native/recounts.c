@@ -20,6 +20,7 @@ int64_t tm_replace_cells(const tm_cell *cells, int64_t first, int64_t count, con
         bool may_be_away = fold->file_count > 0 && find_unit_in_memory(fold, schemas, name_of(counted)) < 0;
         if (may_be_away && !bring_unit(fold, dimensions, name_of(counted), is_set)) break;
         tm_cell *cell = cell_named(fold, counted->account, counted->start, counted->key);
+        fold->counters->changes += is_over_time(schemas->metrics[counted->metric].aggregation);
         if (cell) memcpy(content_of(cell), content_of(counted), STATISTICS_BYTES);
     }
     return first;

@@ -143,6 +143,9 @@ void add_to_row(const tm_scan *scan, tm_scan_row *row, int64_t value, int64_t ti
         row->min = row->count == 0 ? value : min_i64(row->min, value);
         row->max = row->count == 0 ? value : max_i64(row->max, value);
         add_to_sum(row, (uint64_t)value, value >> 63);
+    } else if (scan->request->aggregation == SCAN_CHANGES) {
+        add_moment(&row->moment, moment_of(value, time));
+        add_to_sum(row, (uint64_t)value, value >> 63);
     }
     if (is_last_of_row(row, time, offset, scan_order(scan))) {
         row->last_time = time;
@@ -219,8 +222,8 @@ void tm_move_scan_uniques(const tm_scan_unique *old, int64_t old_room, tm_scan_u
 /* ---------------------------------------------------------------- rankings */
 
 static wide total_of_row(const tm_scan_row *row, int64_t aggregation) {
-    tm_total sum = {row->lo, row->hi};
-    return total_of(aggregation, row->count, sum, row->max, row->last_value, row->uniques);
+    return rank_of(
+        aggregation, (figures){row->count, {row->lo, row->hi}, row->min, row->max, row->last_value, row->uniques});
 }
 
 /* Whether row a ranks before row b: a larger total, or the lower account id. */

@@ -71,7 +71,13 @@ static inline bool is_last_of_row(const tm_scan_row *row, int64_t time, int64_t 
     return row->last_offset < 0 || is_later(time, offset, row->last_time, row->last_offset, order);
 }
 
-/* Add an event to a row; `time` is its order time. */
+/* Return the time by which rows know an event: its order time, but the event time of a change. */
+static inline int64_t time_in_rows(const tm_scan *scan, int64_t time, int64_t offset, int64_t append_ns) {
+    if (scan->request->aggregation == SCAN_CHANGES) return time;
+    return min_i64(time, time_bound(offset, append_ns, scan_order(scan)));
+}
+
+/* Add an event to a row; `time` comes from `time_in_rows`. */
 void add_to_row(const tm_scan *scan, tm_scan_row *row, int64_t value, int64_t time, int64_t offset);
 
 /* Add an operation on a set's value, unless it is another pass's turn or a later operation has taken effect. */

@@ -95,6 +95,10 @@ enum tm_aggregation {
     AGGREGATION_MAX = 2,
     AGGREGATION_LATEST = 3,
     AGGREGATION_COUNT_UNIQUE = 4,
+    AGGREGATION_MIN = 5,
+    AGGREGATION_AVERAGE = 6,
+    AGGREGATION_TIME_SUM = 7,
+    AGGREGATION_TIME_AVERAGE = 8,
 };
 enum { UNIQUE_UINT64 = 0, UNIQUE_STRING = 2 };
 enum { OPERATION_NONE = 0, OPERATION_REMOVE = 2 };
@@ -223,6 +227,13 @@ typedef struct {
     uint64_t lo;
     int64_t hi;
 } tm_total;
+
+/* The sum of value times event time of some changes: 192 bits, two's complement, so that no number of events overflows it. */
+typedef struct {
+    uint64_t lo;
+    uint64_t mid;
+    uint64_t hi;
+} tm_moment_sum;
 
 typedef struct {
     tm_total value;
@@ -474,7 +485,10 @@ typedef struct {
  *
  * Of a COUNT_UNIQUE metric, `count` is the number of operations, `lo` the number of members, and `last_offset` that of the last
  * recount. COUNT ignores values. A cell whose events were all taken out by corrections has the count 0. A
- * freed row has the key FREE_CELL, and in `account` one plus the next freed row. */
+ * freed row has the key FREE_CELL, and in `account` one plus the next freed row.
+ *
+ * A metric over time has a moment in place of three statistics, and `last_time` is an event time. Its period cell may have no event,
+ * and only the state of thresholds. */
 typedef struct {
     uint64_t account;
     int64_t start; /* of the period or the day */
@@ -488,9 +502,14 @@ typedef struct {
     int64_t count;
     uint64_t lo; /* of the sum */
     int64_t hi;
-    int64_t min;
-    int64_t max;
-    int64_t last_value;
+    union {
+        struct {
+            int64_t min;
+            int64_t max;
+            int64_t last_value;
+        };
+        tm_moment_sum moment; /* of a metric over time */
+    };
     int64_t last_time; /* order time, see event_order.h */
     int64_t last_offset;
     union {
@@ -551,6 +570,8 @@ typedef struct {
     int64_t alert_base;    /* the position of the first alert record in memory */
     int64_t ordered_from;  /* see event_order.h */
     int64_t ordered_since; /* see event_order.h */
+    int64_t changes_from;  /* no change of a metric over time is timed earlier; TIME_END: there is none */
+    int64_t changes;       /* grows whenever cells of such a metric change; of this process only */
 } tm_counters;
 
 /* ---------------------------------------------------------------- files of cells: units.h, units.c, unit_files.c */
@@ -700,6 +721,17 @@ TM_LONG int64_t tm_replace_cells(const tm_cell *cells, int64_t first, int64_t co
     const tm_dimensions *dimensions, const tm_fold *fold);
 /* Do the same for entries of sets, whose cells were just replaced. */
 TM_LONG void tm_replace_members(const tm_counted_member *members, int64_t count, const tm_fold *fold);
+
+/* The total of a metric over time that a leader has found for an account. */
+typedef struct {
+    uint64_t account;
+    tm_total total;
+} tm_reached;
+
+/* Compare the totals [first, count) of the billing period that contains `time` with the metric's thresholds, and write alert records;
+ * in reached_totals.c. Return as `tm_fold_events` does. */
+TM_LONG int64_t tm_take_reached(const tm_reached *totals, int64_t first, int64_t count, int64_t metric, int64_t time,
+    int64_t offset, int64_t append_ns, const tm_schemas *schemas, const tm_dimensions *dimensions, const tm_fold *fold);
 
 /* A small event batch among others in one buffer; all positions are in the buffer. */
 typedef struct {
@@ -989,10 +1021,10 @@ TM_LONG int64_t tm_load_unit(
  * [first_start, end_start). `copy` is a state without an index. Return the record to go on with if it is full. */
 TM_LONG int64_t tm_copy_units(const tm_fold *fold, const tm_schemas *schemas, int64_t file, int64_t record, int64_t end,
     int64_t kind, int64_t first_start, int64_t end_start, int64_t combination_count, const tm_fold *copy);
-/* Copy a unit if it is in a file and not in memory; without `is_whole` only its first cell. Return 0, or the room that it
- * needs if `copy` has less. */
-TM_LONG int64_t tm_copy_unit(const tm_fold *fold, const tm_schemas *schemas, int64_t kind, uint64_t account,
-    int64_t start, int64_t combination_count, bool is_whole, const tm_fold *copy);
+/* Copy an account's units with the starts [first, count) that are in a file and not in memory; without `is_whole` only
+ * their first cells. Return `count`, the place of a start whose unit needs more room than `copy` has, or -1. */
+TM_LONG int64_t tm_copy_account_units(const tm_fold *fold, const tm_schemas *schemas, int64_t kind, uint64_t account,
+    const int64_t *starts, int64_t first, int64_t count, int64_t combination_count, bool is_whole, const tm_fold *copy);
 /* Return the first record from `record` on, which isn't the first of all, that begins a unit, or `end`. */
 TM_LONG int64_t tm_next_unit(const tm_fold *fold, int64_t file, int64_t record, int64_t end);
 
@@ -1070,9 +1102,14 @@ typedef struct {
     int64_t count;
     uint64_t lo;
     int64_t hi;
-    int64_t min;
-    int64_t max;
-    int64_t last_value;
+    union {
+        struct {
+            int64_t min;
+            int64_t max;
+            int64_t last_value;
+        };
+        tm_moment_sum moment; /* of a metric over time */
+    };
     int64_t last_time;
     int64_t last_offset;
 } tm_merged;
@@ -1081,6 +1118,10 @@ typedef struct {
  * Return false if no cell is in memory; then only the period is written. */
 TM_DIRECT bool tm_running_total(
     const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account, int64_t time, int64_t *found);
+/* Write the billing period as `tm_running_total` does, then two words with the account's amount at its start, and then the words of
+ * the cell, or zeros. The amount is 0 unless it `carries_over`. Cells may lie in files; return false if one of these is damaged. */
+TM_DIRECT bool tm_running_amount(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account,
+    int64_t time, bool carries_over, int64_t *found);
 /* Find an account's day cells in the days that begin in [first, end). Days that overflowed are listed instead of their cells.
  * `counts` gets the number of cells and of such days, even if there is no room for all. */
 TM_LONG void tm_collect_days(const tm_fold *fold, const tm_schemas *schemas, const tm_combination *combinations,
@@ -1089,8 +1130,8 @@ TM_LONG void tm_collect_days(const tm_fold *fold, const tm_schemas *schemas, con
 /* Merge cells by the given dimensions, and by day if asked to. Return the number of groups. `groups` is an index of a power
  * of two, at least twice as many as there are cells, and -1 everywhere. */
 TM_LONG int64_t tm_merge_days(const tm_fold *fold, const tm_combination *combinations, const int64_t *found,
-    int64_t found_count, const int64_t *dimensions, int64_t dimension_count, bool per_day, int64_t *groups,
-    int64_t group_room, tm_merged *merged);
+    int64_t found_count, const int64_t *dimensions, int64_t dimension_count, bool per_day, bool are_changes,
+    int64_t *groups, int64_t group_room, tm_merged *merged);
 /* Find the cells of one period with the largest numbers, as many as `heap` has room for. Return how many. */
 TM_LONG int64_t tm_rank_period(
     const tm_fold *fold, int64_t metric, int64_t start, int64_t rank_by, int64_t *heap, int64_t room);
@@ -1124,7 +1165,7 @@ enum {
     SCAN_FULL = 5,
     SCAN_MALFORMED = 6, /* the record that the state points at */
 };
-enum { SCAN_COUNT = 0, SCAN_VALUES = 1, SCAN_UNIQUES = 2 }; /* COUNT ignores values */
+enum { SCAN_COUNT = 0, SCAN_VALUES = 1, SCAN_UNIQUES = 2, SCAN_CHANGES = 3 }; /* COUNT ignores values */
 
 typedef struct {
     uint64_t account;
@@ -1156,9 +1197,14 @@ typedef struct {
     int64_t count;
     uint64_t lo; /* of the sum */
     int64_t hi;
-    int64_t min;
-    int64_t max;
-    int64_t last_value;
+    union {
+        struct {
+            int64_t min;
+            int64_t max;
+            int64_t last_value;
+        };
+        tm_moment_sum moment; /* of a metric over time */
+    };
     int64_t last_time; /* order time */
     int64_t last_offset;
     int64_t uniques; /* members of its set */
@@ -1239,6 +1285,8 @@ typedef struct {
     int64_t start;
     int64_t end;
     int64_t first_offset;
+    int64_t with_refused; /* of the log: also events that weren't accepted */
+    int64_t only_refused;
 } tm_event_choice;
 
 typedef struct {
@@ -1258,6 +1306,7 @@ typedef struct {
     tm_interval properties;
     tm_interval id;
     tm_interval text;
+    int64_t verdict;
 } tm_event_parts;
 
 /* Collect wanted events in log order, until there is no room for the next one. An empty code is every metric. */

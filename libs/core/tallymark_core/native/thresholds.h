@@ -12,10 +12,9 @@
 #include "cells.h"
 #include "columns.h"
 
-/* Return the total of a cell, with which thresholds are compared. A set's cell has its members in place of a sum. */
-static inline wide total_of_cell(const tm_cell *cell, int64_t aggregation) {
-    tm_total sum = {cell->lo, cell->hi};
-    return total_of(aggregation, cell->count, sum, cell->max, cell->last_value, (int64_t)cell->lo);
+/* A set's cell has its members in place of a sum. */
+static inline figures figures_of(const tm_cell *cell) {
+    return (figures){cell->count, {cell->lo, cell->hi}, cell->min, cell->max, cell->last_value, (int64_t)cell->lo};
 }
 
 /* Return the first of `count` free rows. */

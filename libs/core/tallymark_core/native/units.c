@@ -224,17 +224,22 @@ int64_t tm_next_unit(const tm_fold *fold, int64_t file, int64_t record, int64_t 
     return length < 0 ? DAMAGED : min_i64(record - 1 + length, end);
 }
 
-int64_t tm_copy_unit(const tm_fold *fold, const tm_schemas *schemas, int64_t kind, uint64_t account, int64_t start,
-    int64_t combination_count, bool is_whole, const tm_fold *copy) {
-    tm_unit_name unit = {kind, account, start};
-    if (find_unit_in_memory(fold, schemas, unit) >= 0) return 0;
-    int64_t record;
-    int64_t file = find_unit(fold->files, 0, fold->file_count, unit, &record);
-    if (file < 0) return file == DAMAGED ? -1 : 0;
-    int64_t length = is_whole ? unit_length(&fold->files[file], record) : 1;
-    if (length < 0) return -1;
-    if (copy->counters->cells + length > copy->cell_room) return length;
-    return load_unit(copy, &fold->files[file], record, length, 0, combination_count, false) < 0 ? -1 : 0;
+int64_t tm_copy_account_units(const tm_fold *fold, const tm_schemas *schemas, int64_t kind, uint64_t account,
+    const int64_t *starts, int64_t first, int64_t count, int64_t combination_count, bool is_whole,
+    const tm_fold *copy) {
+    for (int64_t place = first; place < count; place++) {
+        tm_unit_name unit = {kind, account, starts[place]};
+        if (find_unit_in_memory(fold, schemas, unit) >= 0) continue;
+        int64_t record;
+        int64_t file = find_unit(fold->files, 0, fold->file_count, unit, &record);
+        if (file == DAMAGED) return -1;
+        if (file < 0) continue;
+        int64_t length = is_whole ? unit_length(&fold->files[file], record) : 1;
+        if (length < 0) return -1;
+        if (copy->counters->cells + length > copy->cell_room) return place;
+        if (load_unit(copy, &fold->files[file], record, length, 0, combination_count, false) < 0) return -1;
+    }
+    return count;
 }
 
 int64_t tm_unsound_block(const tm_unit_file *file, int64_t first, int64_t end) {

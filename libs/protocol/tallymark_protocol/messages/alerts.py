@@ -23,6 +23,7 @@ class StoreAlerts(Message, frozen=True, tag="store_alerts"):
     end_ns: int = 2**63 - 1
     account_ids: list[int] = []  # empty: all
     metric_codes: list[str] = []  # empty: all
+    newest: bool = False  # begin no earlier than `limit` records before the end
 
 
 class AlertRecord(Message, frozen=True):
@@ -99,6 +100,7 @@ class QueryAlerts(Message, frozen=True, tag="query_alerts"):
     consistency: Consistency = Consistency.LEADER
     start_ns: int = 0  # bounds the append time of the crossing event
     end_ns: int = 2**63 - 1
+    newest: bool = False  # the last `limit` records, not the first; an older node answers with `more`
 
 
 class AlertsFetch(Message, frozen=True, tag="alerts_fetch"):

@@ -40,6 +40,7 @@ class BillingMonths(Message, frozen=True, tag="billing_months"):
     metric_code: str  # whose periods the accounts had before their billing days
     period: PeriodSpec
     cursor: int = 0
+    account_id: int | None = None  # only this account; a store that doesn't know the field lists all
 
 
 class FeatureMonths(Message, frozen=True, tag="feature_months"):

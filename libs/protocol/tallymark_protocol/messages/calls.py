@@ -23,6 +23,7 @@ Call = (
     | events.StoreWithdraw
     | events.TakeWithdraw
     | events.QueryEvents
+    | events.QueryLatest
     | totals.StoreTotals
     | totals.StoreRealtime
     | totals.QueryTotals

@@ -157,6 +157,10 @@ class StoreInfo(Message, frozen=True):
     error: str = ""  # why the store could not be asked
     log_bytes: int = 0
     is_full: bool = False
+    free_bytes: int = -1  # of its disk; -1: not known
+    queued_bytes: int = 0  # of events that wait for the disk or for the fold
+    syncs: int = 0  # of its log, since its start
+    sync_ns: int = 0  # that these syncs took
 
 
 class PartitionInfo(Message, frozen=True):

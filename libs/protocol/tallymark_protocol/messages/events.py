@@ -101,6 +101,9 @@ class StoreEvents(Message, frozen=True, tag="store_events"):
     corrected: bool = False  # also the events that corrections have taken out
     # For uniting sets: the events have no ids, their strings are hashed, and an erased account has its events, too.
     as_members: bool = False
+    # The newest events of the log, the newest first, also refused ones. Only account, metric and limit choose among them.
+    latest: bool = False
+    only_refused: bool = False  # of the latest events
 
 
 class EventRecord(Message, frozen=True):
@@ -120,6 +123,7 @@ class EventRecord(Message, frozen=True):
     load: str = ""  # the name of the load that the event belongs to
     correction: str = ""  # the name of a correction that has taken the event out
     replaced_by: int = -1  # the offset of the event that this correction has stored in its place
+    verdict: int = 0  # a `Reason`; only lists of the latest events have refused ones
 
 
 class EventsResult(Message, frozen=True):
@@ -133,6 +137,16 @@ class EventsResult(Message, frozen=True):
     # Refused events by `Reason`, if asked for; None from an older store.
     refused: dict[int, int] | None = None
     refused_since_ns: int = 0  # refused events up to then have left the log and aren't counted; 0: all are
+    are_latest: bool = False  # False from an older store, which lists the oldest events
+
+
+class QueryLatest(Message, frozen=True, tag="query_latest"):
+    """The newest events of all partitions, the newest first, also refused ones. The answer is an EventsPage."""
+
+    account_id: int | None = None
+    metric_code: str | None = None
+    limit: int = 100
+    only_refused: bool = False
 
 
 class QueryEvents(Message, frozen=True, tag="query_events"):

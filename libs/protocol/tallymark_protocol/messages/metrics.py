@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tallymark_protocol.aggregations import FIRST_AGGREGATIONS
 from tallymark_protocol.messages.base import Message
 from tallymark_protocol.model import MetricSchema
 from tallymark_protocol.zones import ZoneTable
@@ -56,6 +57,8 @@ class MetricList(Message, frozen=True, tag="metric_list"):
     zones_of: list[str] = []  # codes of the metrics whose clock changes to return as well
     # Types of CloudEvents that the caller is about to store: refuse a caller whose key doesn't cover all metrics that count them.
     types: list[str] = []
+    # How many aggregations the caller's release knows. The answer leaves out metrics with later ones, which the caller couldn't read.
+    aggregations: int = FIRST_AGGREGATIONS
 
 
 # A load has versions, which are known by their codes. Calls of older clients name none: they mean what the load has when the call

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from tallymark_protocol.aggregations import Aggregation
 from tallymark_protocol.messages.base import Consistency, Message
 from tallymark_protocol.periods import Period, PeriodSpec
+from tallymark_protocol.quotients import held_of
 
 # An answer has up to 100,000 rows: the garbage collector would look through them again and again while they are read, and
 # structs that no cycle can go through need none (`gc=False`).
@@ -24,6 +26,19 @@ class Stats(Message, frozen=True, gc=False):
     last_offset: int = -1
     unique: int | None = None
     alert_flags: int = 0  # bit i: threshold i was crossed in this period (period totals only)
+    # Of a metric over time, as `quotients.Held.text`. Then `count` and `sum` are those of the changes that are timed in the bucket.
+    held: str = ""
+
+    @property
+    def has_usage(self) -> bool:
+        """Whether there are events, or an amount has held."""
+        return bool(self.count or self.held)
+
+    def total(self, aggregation: Aggregation) -> int | None:
+        """Return the total by an aggregation. Raises RemoteProtocolError for a malformed `held`."""
+        held = held_of(self.held) if self.held else None
+        total = int.from_bytes(self.sum, "little", signed=True)
+        return aggregation.total(self.count, total, self.max, self.last_value, self.unique, self.min, held)
 
 
 class Row(Message, frozen=True, gc=False):
@@ -35,7 +50,7 @@ class Row(Message, frozen=True, gc=False):
     account_id: int = -1  # set in Top rows
     account: str = ""  # the account's name, if it has one
     # Set where the row is about all accounts: the sum of their totals, as 16 bytes, and their number, -1 if nobody counted
-    # them. Then `stats` is of all their events, without a last one.
+    # them. Then `stats` is of all their events, without a last one. A quotient follows from `stats`, and has the total 0.
     total: bytes = b""
     accounts: int = -1
     # Set where a metric's parts are asked for one by one: the load's name, "" for its own events and for voided ones.
@@ -84,10 +99,12 @@ class StoreTotals(Message, frozen=True, tag="store_totals"):
     # Accounts that a sum leaves out; only for sums of one total, or of totals that don't add up.
     without: list[int] = []
     with_name: bool = False  # whether the answer has the account's name
+    # For one account's amounts over time: the only ranges of time in which they count, as start, end, start, end. None: all.
+    spans: list[int] | None = None
 
 
 class TotalsResult(Message, frozen=True):
-    """Rows with at least one event (or operation). Ungrouped totals have a row for every bucket."""
+    """Rows with at least one event or operation, or with an amount that has held. Ungrouped totals have a row for every bucket."""
 
     rows: list[Row]
     as_of: int  # the applied offset at which the answer was computed

@@ -194,6 +194,10 @@ class RemoteCoordinator:
         """Close the connection; see the port. Leases run on."""
         await self._peer.close()
 
+    async def on_call(self, call: CoordinatorCall) -> CoordinatorResult:
+        """Pass another process's call on, once; as `CoordinatorService.on_call`."""
+        return CoordinatorResult(await self._call(call.operation, call.body, _POLL_MAX_S + self._timeout_s))
+
     # ------------------------------------------------------------ calls
 
     async def _call(self, operation: str, body: bytes, timeout_s: float) -> bytes:

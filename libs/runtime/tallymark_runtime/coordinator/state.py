@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -32,6 +33,8 @@ from tallymark_runtime.coordinator.port import (
 
 # The bytes by which a key counts besides its own, in the state's size.
 ITEM_BYTES = 64
+
+_revision_of = attrgetter("item.mod_revision")  # of an event
 
 
 class Image(msgspec.Struct, frozen=True, array_like=True):
@@ -137,7 +140,7 @@ class CoordinatorState:
         history = self._history
         if not history or history[-1].item.mod_revision < from_revision:
             return []  # most watchers are up to date
-        start = bisect_left(history, from_revision, key=lambda event: event.item.mod_revision)
+        start = bisect_left(history, from_revision, key=_revision_of)
         return [event for event in history[start:] if event.item.key.startswith(prefix)]
 
     def _keys(self) -> list[bytes]:
@@ -289,7 +292,7 @@ class CoordinatorState:
         if excess > 0:
             # Drop whole revisions only, so that a watcher never gets a part of one.
             self.compacted = history[excess - 1].item.mod_revision
-            keep = bisect_left(history, self.compacted + 1, key=lambda event: event.item.mod_revision)
+            keep = bisect_left(history, self.compacted + 1, key=_revision_of)
             del history[:keep]
 
 

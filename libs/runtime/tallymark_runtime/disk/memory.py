@@ -47,7 +47,7 @@ class _Inode:
         position, content = change
         if len(self.durable) < position + len(content):
             self.durable = _resized(self.durable, position + len(content))
-        self.durable[position : position + len(content)] = np.frombuffer(content, np.uint8)
+        self.durable.data[position : position + len(content)] = content
 
     def settle(self) -> None:
         for change in self.pending:
@@ -71,8 +71,8 @@ def _overlap(change: tuple[int, bytes], position: int, length: int) -> bool:
 def _resized(data: ByteArray, size: int) -> ByteArray:
     """Return `data` cut or zero-filled to `size`; in a new array, as views of the old one may exist."""
     fresh = np.zeros(size, np.uint8)
-    keep = min(size, len(data))
-    fresh[:keep] = data[:keep]
+    if keep := min(size, len(data)):
+        fresh[:keep] = data[:keep]
     return fresh
 
 
@@ -134,7 +134,7 @@ class MemoryFile:
         end = position + len(content)
         if end > len(inode.data):
             self._grow(end)
-        inode.data[position:end] = np.frombuffer(content, np.uint8)
+        inode.data.data[position:end] = content
         inode.pending.append((position, content))
 
     def _grow(self, size: int) -> None:
@@ -226,8 +226,8 @@ class MemoryDisk:
     def list(self) -> list[str]:
         """Return the names of the files here, sorted."""
         skip = len(self._folder)
-        inside = (path[skip:] for path in self._memory.names if path.startswith(self._folder))
-        return sorted(name for name in inside if "/" not in name)
+        inside = [path[skip:] for path in self._memory.names if path.startswith(self._folder)]
+        return sorted([name for name in inside if "/" not in name])
 
     def create(self, name: str) -> MemoryFile:
         """Create or empty a file."""

@@ -6,8 +6,10 @@ name the account that stays.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
+from fractions import Fraction
 from typing import Final
 
 from tallymark import (
@@ -100,7 +102,7 @@ class ClusterBooks:
         return [
             Part(part, amount, events, marks.get(part, NO_MARKS))
             for part, amount, events in await self._series(account_id, span, unit)
-            if events or part in marks
+            if events or amount or part in marks
         ]
 
     async def _usage(self, span: Period) -> dict[int, Used]:
@@ -177,6 +179,55 @@ class ClusterBooks:
         return written
 
 
+class AmountBooks(ClusterBooks):
+    """The books of a sender of amount times time.
+
+    Reports are whole numbers, and an hour's total isn't. So a span's amount is by how much the total of all time, rounded down, grows in
+    it. Amounts of hours add up to those of days then, and no fraction is lost.
+    """
+
+    async def _usage(self, span: Period) -> dict[int, Used]:
+        # A change that comes between the two questions moves less than one whole number.
+        before = {row.account_id: _exact(row.value) async for row in self._listed(Period(0, span.start_ns))}
+        return {
+            row.account_id: Used(
+                row.account,
+                _grown(before.get(row.account_id, 0), row.value),
+                row.value.count,
+                has_negative=row.value.count
+                > 0,  # the cells have no least value, and any change may be a removal
+            )
+            async for row in self._listed(span)
+        }
+
+    def _listed(self, span: Period) -> AsyncIterator[AccountTotal]:
+        return self._client.list_totals(
+            self._sender.metric_code, span, alone=True, consistency="quorum", timeout=TIMEOUT_S
+        )
+
+    async def _series(self, account_id: int, span: Period, unit: str) -> list[tuple[Period, int, int]]:
+        client, code = self._client, self._sender.metric_code
+        earlier = await client.query(
+            account_id, code, Period(0, span.start_ns), alone=True, consistency="quorum", timeout=TIMEOUT_S
+        )
+        total, found = _exact(earlier.value), []
+        for part, value in await client.series(
+            account_id, code, span, unit=unit, alone=True, consistency="quorum", timeout=TIMEOUT_S
+        ):
+            found.append((part, _grown(total, value), value.count))
+            total += _exact(value)
+        return found
+
+
+def _exact(totals: Totals) -> Fraction:
+    assert totals.held is not None, "the metric is one over time"
+    return Fraction(totals.held.dividend, totals.held.divisor)
+
+
+def _grown(before: Fraction | int, totals: Totals) -> int:
+    return math.floor(before + _exact(totals)) - math.floor(before)
+
+
 class AdjustmentBooks(ClusterBooks):
     """The books of a sender of adjustments. The sender settles each open one, which is usage of that moment from then on."""
 
@@ -230,8 +281,9 @@ class AdjustmentBooks(ClusterBooks):
 
 def books_of(sender_id: str, sender: Sender, client: AsyncClient) -> ClusterBooks:
     """Return the books of a sender."""
-    is_of_usage = reported_metric(sender.metric_code) == sender.metric_code
-    return (ClusterBooks if is_of_usage else AdjustmentBooks)(sender_id, sender, client)
+    if reported_metric(sender.metric_code) != sender.metric_code:
+        return AdjustmentBooks(sender_id, sender, client)
+    return (AmountBooks if sender.is_over_time else ClusterBooks)(sender_id, sender, client)
 
 
 def _step_of(row: AccountTotal) -> str | None:

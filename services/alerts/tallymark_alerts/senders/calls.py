@@ -181,6 +181,7 @@ class SenderCalls:
             accounts=call.accounts,
             decimals=metric.schema.places,
             is_count=not metric.schema.aggregation.has_values,
+            is_over_time=metric.schema.aggregation.is_over_time,
             ledger_uid=ledger.uid,
             cluster_id=cluster.cluster_id,
             start_ns=start_ns,
@@ -416,9 +417,9 @@ def _checked(call: SenderCreate) -> SenderKind:
 
 def _check_metric(metric: MetricRecord) -> None:
     schema = metric.schema
-    if not schema.aggregation.adds_up:
+    if not schema.aggregation.adds_up and schema.time_unit is None:
         raise InvalidRequestError(
-            f"metric {schema.code!r} is a {schema.agg_type.name}: only COUNT and SUM metrics are reported"
+            f"metric {schema.code!r} is a {schema.agg_type.name}: only COUNT, SUM and TIME_SUM metrics are reported"
         )
     if problem := retention_problem(metric):
         raise InvalidRequestError(problem)

@@ -66,7 +66,7 @@ def _as_adjustments(metric: MetricRecord | None, code: str) -> MetricRecord | No
     if metric is None:
         return None
     own = metric.schema
-    decimals = own.decimals if own.aggregation.has_units else None
+    decimals = own.total_decimals or (own.decimals if own.aggregation.has_units else None)
     schema = MetricSchema(
         code=code,
         agg_type=AggType.SUM,

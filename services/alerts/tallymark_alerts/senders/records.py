@@ -45,6 +45,7 @@ class Sender(msgspec.Struct, frozen=True, kw_only=True):
     paused: str = ""  # why nothing is sent; "" while it is
     report_time: str = "end"  # which second of an hour its reports carry
     retried_ns: int = 0  # when accounts that Stripe had refused were to be tried again
+    is_over_time: bool = False  # whether the metric's totals are amount times time
 
 
 class State(msgspec.Struct, frozen=True, kw_only=True):

@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from itertools import groupby, repeat
 from typing import Any
 
 import msgspec
@@ -79,7 +80,15 @@ class MemoryBooks:
         # The ledger's events by account and hour, then by id.
         self._entries: dict[tuple[int, int], dict[Any, tuple[Event, int]]] = defaultdict(dict)
         self._voided: dict[int, list[int]] = defaultdict(list)  # hours of voided events
+        # Results of `_sums_of`, by account and range of a day or more. Each change forgets the ranges that it lies in.
+        self._known: dict[int, dict[tuple[int, int], Any]] = defaultdict(dict)
         self.corrections = Corrections()
+
+    def _changed(self, account_id: int, *times_ns: int) -> None:
+        known = self._known[account_id]
+        for time_ns in times_ns:
+            for key in [key for key in known if key[0] <= time_ns < key[1]]:
+                del known[key]
 
     def use(self, account_id: int, time_ns: int, value: int = 1, *, name: str = "") -> None:
         """Store an event."""
@@ -88,6 +97,7 @@ class MemoryBooks:
         hour = hour_of(time_ns, UTC).start_ns
         amount, events = self.used[account_id].get(hour, (0, 0))
         self.used[account_id][hour] = (amount + value, events + 1)
+        self._changed(account_id, hour)
         if value < 0:
             self._negative.add(account_id)
 
@@ -96,6 +106,7 @@ class MemoryBooks:
         amount, events = self.used[account_id][hour_ns]
         value = min(amount, 1)
         self.used[account_id][hour_ns] = (amount - value, events - 1)
+        self._changed(account_id, hour_ns)
         self._voided[account_id].append(hour_ns)
         self.corrections = Corrections(self.corrections.revision or 1, "voids")
         self.use(account_id, time_ns, value, name=self._names[account_id])
@@ -105,6 +116,7 @@ class MemoryBooks:
         amount, events = self.used[account_id].pop(hour_ns)
         before = self.used[account_id].get(time_ns, (0, 0))
         self.used[account_id][time_ns] = (before[0] + amount, before[1] + events)
+        self._changed(account_id, hour_ns, time_ns)
         self.corrections = self.corrections._replace(revision=self.corrections.revision + 1)
 
     async def take_corrections(self) -> int:
@@ -130,11 +142,14 @@ class MemoryBooks:
         await self.step()
         found = {}
         for account_id in self.used.keys() | self._marks.keys():
-            for part in self._parts(account_id, span, span.end_ns):
+            if span.end_ns - span.start_ns < HOUR:
+                sums = self._within_an_hour(account_id, span)
+            else:
+                sums = self._sums_of(account_id, span.start_ns, span.end_ns)
+            if sums is not None:
+                amount, events, marks = sums
                 has_negative = account_id in self._negative
-                found[account_id] = Used(
-                    self._names[account_id], part.amount, part.events, has_negative, part.marks
-                )
+                found[account_id] = Used(self._names[account_id], amount, events, has_negative, marks)
         await self.step()
         return found
 
@@ -148,27 +163,46 @@ class MemoryBooks:
     def _parts(self, account_id: int, span: Period, length_ns: int) -> list[Part]:
         """Return the parts of a span that have anything, each `length_ns` long and cut to the span."""
         if span.end_ns - span.start_ns < HOUR:
-            within = [value for time, value in self._times[account_id] if span.start_ns <= time < span.end_ns]
-            marks = self._marks[account_id].get(span.start_ns, NO_MARKS)
-            return [Part(span, sum(within), len(within), marks)] if within or marks.planned else []
-        found: dict[int, list[int]] = {}
-        for place, hours in ((0, self.used[account_id]), (2, self._marks[account_id])):
-            is_short = span.end_ns - span.start_ns <= DAY
-            for hour in range(span.start_ns, span.end_ns, HOUR) if is_short else hours:
-                one = hours.get(hour)
-                if one is not None and span.start_ns <= hour < span.end_ns:
-                    part = found.setdefault(hour // length_ns, [0] * 6)
-                    for offset in range(2 + place):
-                        part[place + offset] += one[offset]
-        return [
-            Part(
-                Period(max(number * length_ns, span.start_ns), min((number + 1) * length_ns, span.end_ns)),
-                part[0],
-                part[1],
-                Marks(*part[2:]),
-            )
-            for number, part in sorted(found.items())
-        ]
+            sums = self._within_an_hour(account_id, span)
+            return [Part(span, *sums)] if sums else []
+        parts = []
+        for number, hours in groupby(
+            self._hours(account_id, span.start_ns, span.end_ns), lambda hour: hour // length_ns
+        ):
+            start, end = max(number * length_ns, span.start_ns), min((number + 1) * length_ns, span.end_ns)
+            sums = self._known[account_id].get((start, end)) or self._sums(account_id, list(hours))
+            if end - start == DAY:
+                self._known[account_id][start, end] = sums
+            parts.append(Part(Period(start, end), *sums))
+        return parts
+
+    def _sums_of(self, account_id: int, start: int, end: int) -> tuple[int, int, Marks] | None:
+        known = self._known[account_id]
+        sums = known.get((start, end)) or self._sums(account_id, self._hours(account_id, start, end))
+        if end - start >= DAY:
+            known[start, end] = sums
+        return sums
+
+    def _hours(self, account_id: int, start: int, end: int) -> list[int]:
+        """Return the starts of a range's hours that have usage or marks, in order."""
+        used, marks = self.used[account_id], self._marks[account_id]
+        if end - start <= DAY:
+            return [hour for hour in range(start, end, HOUR) if hour in used or hour in marks]
+        return sorted([hour for hour in used | marks if start <= hour < end])
+
+    def _sums(self, account_id: int, hours: list[int]) -> tuple[int, int, Marks] | None:
+        """Return the amount, the number of events and the marks of some hours; None without an hour."""
+        used, marks = self.used[account_id], self._marks[account_id]
+        if len(hours) <= 1:
+            return (*used.get(hours[0], (0, 0)), marks.get(hours[0], NO_MARKS)) if hours else None
+        amount, events = map(sum, zip(*map(used.get, hours, repeat((0, 0))), strict=True))
+        return amount, events, Marks(*map(sum, zip(*map(marks.get, hours, repeat(NO_MARKS)), strict=True)))
+
+    def _within_an_hour(self, account_id: int, span: Period) -> tuple[int, int, Marks] | None:
+        """Return the same for a span that is shorter than an hour."""
+        within = [value for time, value in self._times[account_id] if span.start_ns <= time < span.end_ns]
+        marks = self._marks[account_id].get(span.start_ns, NO_MARKS)
+        return (sum(within), len(within), marks) if within or marks.planned else None
 
     async def filed(self, account_id: int, span: Period) -> list[Filed]:
         """As in the port."""
@@ -214,6 +248,7 @@ class MemoryBooks:
         hours = self._marks[event.account_id]
         before = hours.get(event.timestamp, NO_MARKS)
         hours[event.timestamp] = before.add(event.properties["step"], 1, event.value)
+        self._changed(event.account_id, event.timestamp)
         return Written.STORED
 
 

@@ -35,8 +35,10 @@ from tallymark_api.routes import (
 )
 from tallymark_protocol.access import Right
 from tallymark_protocol.aggregations import aggregation_of
+from tallymark_protocol.identifiers import OWN_PREFIX
 
-_RECURRING: Final = frozenset({AggType.SUM, AggType.COUNT_UNIQUE})  # in Lago as well
+_RECURRING: Final = frozenset({AggType.SUM, AggType.COUNT_UNIQUE, AggType.TIME_AVERAGE})  # in Lago as well
+_CUSTOM: Final = "custom_agg"  # stands for the aggregations that Lago lacks
 _LONG_AGO: Final = "1970-01-01T00:00:00Z"
 
 
@@ -47,9 +49,13 @@ def _name_of(kind: AggType) -> str:
             return f"{kind.name.lower()}_agg"
         case AggType.COUNT_UNIQUE:
             return "unique_count_agg"
+        case AggType.TIME_AVERAGE:
+            return "weighted_sum_agg"
+        case AggType.MIN | AggType.AVERAGE | AggType.TIME_SUM:
+            return _CUSTOM
 
 
-_AGGREGATIONS: Final = {_name_of(kind): kind for kind in AggType}
+_AGGREGATIONS: Final = {_name_of(kind): kind for kind in AggType if _name_of(kind) != _CUSTOM}
 
 
 class LagoFilter(msgspec.Struct, frozen=True):
@@ -69,7 +75,7 @@ class LagoMetric(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     field_name: str | None = None
     filters: list[LagoFilter] | None = None
     recurring: bool | None = None
-    weighted_interval: str | None = None  # says something of weighted sums alone, which are refused
+    weighted_interval: str | None = None  # says something of weighted sums alone
     rounding_precision: int | None = None  # says something of rounded totals alone, which are refused
     rounding_function: str | None = None
     expression: str | None = None
@@ -81,11 +87,15 @@ def schema_of(metric: LagoMetric) -> MetricSchema:
     kind = _AGGREGATIONS.get(metric.aggregation_type)
     if kind is None:
         raise InvalidRequestError(
-            f"aggregation_type {metric.aggregation_type!r:.40} is none of {', '.join(_AGGREGATIONS)}: weigh or compute the value "
+            f"aggregation_type {metric.aggregation_type!r:.40} is none of {', '.join(_AGGREGATIONS)}: compute the value "
             "before you send it, and use sum_agg"
         )
     if metric.recurring and kind not in _RECURRING:
-        raise InvalidRequestError("recurring is for sum_agg and unique_count_agg: leave it out")
+        raise InvalidRequestError(
+            "recurring is for sum_agg, unique_count_agg and weighted_sum_agg: leave it out"
+        )
+    if kind is AggType.TIME_AVERAGE and metric.weighted_interval != "seconds":
+        raise InvalidRequestError("a weighted_sum_agg needs the weighted_interval seconds")
     if metric.rounding_function:
         raise InvalidRequestError(
             "totals have all their decimals: leave rounding_function out, and round the units where you make the invoice"
@@ -103,7 +113,10 @@ def schema_of(metric: LagoMetric) -> MetricSchema:
         agg_type=kind,
         filters=[DimensionFilter(key=item.key, values=item.values) for item in filters],
         # The total of a recurring metric goes on from one billing period to the next.
-        period_type=PeriodType.LIFETIME if metric.recurring else PeriodType.CALENDAR,
+        period_type=PeriodType.LIFETIME
+        if metric.recurring and not aggregation.is_over_time
+        else PeriodType.CALENDAR,
+        ends_with_period=aggregation.is_over_time and not metric.recurring,
         unique_type=UniqueType.STRING if aggregation.counts_distinct else UniqueType.UINT64,
         decimals=DECIMALS if aggregation.has_units else None,
         description=metric.description or metric.name or "",
@@ -132,8 +145,9 @@ def document_of(schema: MetricSchema) -> dict[str, Any]:
         "name": schema.description or schema.code,
         "code": schema.code,
         "description": schema.description,
-        "recurring": schema.period_type is PeriodType.LIFETIME,
+        "recurring": schema.period_type is PeriodType.LIFETIME or schema.carries_over,
         "aggregation_type": _name_of(schema.agg_type),
+        "weighted_interval": "seconds" if schema.agg_type is AggType.TIME_AVERAGE else None,
         "field_name": source.value.removeprefix("$.") if source is not None and source.value else None,
         "created_at": _LONG_AGO,
         "filters": [{"key": item.key, "values": list(item.values)} for item in schema.filters],
@@ -168,7 +182,7 @@ async def covered(around: Surroundings, call: Call) -> list[MetricSchema]:
     return [
         schema
         for schema in found
-        if (codes is None or schema.code in codes) and not schema.code.startswith("tallymark.")
+        if (codes is None or schema.code in codes) and not schema.code.startswith(OWN_PREFIX)
     ]
 
 

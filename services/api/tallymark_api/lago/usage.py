@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from tallymark import (
+    AggType,
     InvalidRequestError,
     MetricSchema,
     NotFoundError,
@@ -27,6 +28,7 @@ from tallymark_api.routes import Answer, Call, Permit, Route, Surroundings, cove
 from tallymark_protocol.access import Right
 from tallymark_protocol.instants import rfc3339
 from tallymark_protocol.periods import ALL_TIME, month_of
+from tallymark_protocol.quotients import quotient
 from tallymark_protocol.zones import TIME_END_NS, transitions
 
 _ASKED_AT_ONCE: Final = 16
@@ -110,6 +112,10 @@ async def current_usage(around: Surroundings, call: Call) -> Answer:
     asked = question_of(call.params)
     account = values.account(asked.subscription)
     schemas = _chosen(await covered(around, call), asked)
+    if asked.is_full and any(schema.agg_type is AggType.TIME_AVERAGE for schema in schemas):
+        raise InvalidRequestError(
+            "a weighted sum is one of a billing period: leave full_usage out, or name another metric as billable_metric_code"
+        )
     period = ALL_TIME if asked.is_full else current_billing_period()
     slots = asyncio.Semaphore(_ASKED_AT_ONCE)
 
@@ -130,7 +136,7 @@ async def current_usage(around: Surroundings, call: Call) -> Answer:
         "amount_cents": 0,
         "taxes_amount_cents": 0,
         "total_amount_cents": 0,
-        "charges_usage": [_charge(schema, usage) for schema, usage in found if usage.count],
+        "charges_usage": [_charge(schema, usage) for schema, usage in found if usage.value.has_usage],
     }
     return Answer(200, {"customer_usage": usage})
 
@@ -145,12 +151,22 @@ def _bounds(found: Iterable[tuple[MetricSchema, Usage]], now_ns: int) -> Period:
     return Period(min(one.start_ns for one in periods), max(one.end_ns for one in periods))
 
 
+def _weighted_sum(schema: MetricSchema, usage: Usage) -> str:
+    """Return the average over the whole billing period. Lago takes the present amount to hold until the period's end."""
+    held, length_ns = usage.value.held, usage.period.end_ns - usage.period.start_ns
+    assert held is not None, "the metric is one over time"
+    amount_ns = held.amount_ns + held.amount * (length_ns - held.length_ns)
+    return values.shown(quotient(amount_ns, length_ns), schema.total_decimals)
+
+
 def _charge(schema: MetricSchema, usage: Usage) -> dict[str, Any]:
-    units = values.text_of(usage.total) or "0"
+    units = aggregated = values.text_of(usage.total) or "0"
+    if schema.agg_type is AggType.TIME_AVERAGE:
+        units, aggregated = _weighted_sum(schema, usage), values.text_of(usage.amount) or "0"
     document = document_of(schema)
     return {
         "units": units,
-        "total_aggregated_units": units,
+        "total_aggregated_units": aggregated,
         "events_count": usage.count,
         "amount_cents": 0,
         "amount_currency": "USD",

@@ -33,15 +33,19 @@ _LONG_AGO: Final = "1970-01-01T00:00:00Z"  # nobody notes when a metric was made
 
 
 def _name_of(kind: AggType) -> str:
-    """Return OpenMeter's name of an aggregation."""
+    """Return OpenMeter's name of an aggregation; "" where OpenMeter has none."""
     match kind:
-        case AggType.COUNT | AggType.SUM | AggType.MAX | AggType.LATEST:
+        case AggType.COUNT | AggType.SUM | AggType.MAX | AggType.MIN | AggType.LATEST:
             return kind.name
         case AggType.COUNT_UNIQUE:
             return "UNIQUE_COUNT"
+        case AggType.AVERAGE:
+            return "AVG"
+        case AggType.TIME_SUM | AggType.TIME_AVERAGE:
+            return ""
 
 
-_AGGREGATIONS: Final = {_name_of(kind): kind for kind in AggType}
+_AGGREGATIONS: Final = {_name_of(kind): kind for kind in AggType if _name_of(kind)}
 
 
 class NewMeter(msgspec.Struct, frozen=True, rename="camel", kw_only=True, forbid_unknown_fields=True):
@@ -83,14 +87,14 @@ class Meter(msgspec.Struct, frozen=True, rename="camel", kw_only=True):
 
 
 def meter_of(schema: MetricSchema, counted: MetricSchema | None = None) -> Meter | None:
-    """Return a metric as a meter; None for one that counts no CloudEvents.
+    """Return a metric as a meter; None for one that counts no CloudEvents, or whose aggregation OpenMeter lacks.
 
     Args:
         schema: the metric's.
         counted: that of the metric whose events it counts, if there is one.
     """
     source = source_of(schema, counted)
-    if source is None or not source.type:
+    if source is None or not source.type or not _name_of(schema.agg_type):
         return None
     return Meter(
         id=schema.code,
@@ -113,7 +117,7 @@ def schema_of(meter: NewMeter) -> MetricSchema:
     kind = _AGGREGATIONS.get(meter.aggregation)
     if kind is None:
         raise InvalidRequestError(
-            f"the aggregation {meter.aggregation!r:.40} is none of {', '.join(_AGGREGATIONS)}: for an average, divide a SUM by a COUNT"
+            f"the aggregation {meter.aggregation!r:.40} is none of {', '.join(_AGGREGATIONS)}"
         )
     if meter.event_from is not None:
         raise InvalidRequestError(

@@ -221,12 +221,10 @@ class _Asking:
 
     def _value(self, totals: Totals, subject: str | None) -> Decimal:
         """Return the one number of a row. All subjects together count as one subject."""
-        match self._schema.agg_type:
-            case AggType.MAX if subject is None:
-                assert totals.max is not None, "a row has events"
-                return Decimal(in_units(totals.max, self._schema.decimals or 0))
-            case AggType.COUNT | AggType.SUM | AggType.MAX | AggType.LATEST | AggType.COUNT_UNIQUE:
-                return Decimal(totals.total or 0)
+        extremes = {AggType.MAX: totals.max, AggType.MIN: totals.min}
+        if subject is None and (extreme := extremes.get(self._schema.agg_type)) is not None:
+            return in_units(extreme, self._schema.decimals or 0)
+        return Decimal(totals.total or 0)
 
 
 def _group(value: Any) -> str | None:

@@ -22,6 +22,7 @@ from tallymark_ingest.unimeter.layout import (
     field_of,
     text_of,
 )
+from tallymark_protocol.aggregations import FIRST_AGGREGATIONS
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import AggType, AlertThreshold, DimensionFilter, MetricSchema, PeriodType
 
@@ -47,7 +48,7 @@ def put_of(payload: bytes) -> Put:
     if len(payload) < place:
         raise InvalidRequestError(f"a metric of {len(payload)} bytes is too short")
     code, aggregation, _, dimension_count, _ = METRIC.unpack_from(payload)
-    if aggregation not in {*AggType}:
+    if aggregation >= FIRST_AGGREGATIONS:
         raise InvalidRequestError(f"aggregation {aggregation} isn't known")
     dimensions = []
     for _ in range(dimension_count):
@@ -134,6 +135,9 @@ def _union(old: list[str], new: list[str]) -> list[str]:
 
 def list_of(schemas: Iterable[MetricSchema], *, counted: bool) -> bytes:
     """Return the answer to a metric list: bare records, or whole ones behind their number (`counted`)."""
+    schemas = [
+        schema for schema in schemas if schema.agg_type < FIRST_AGGREGATIONS
+    ]  # its clients know no others
     if not counted:
         return b"".join(_head_of(schema) for schema in schemas)
     records = [_record_of(schema) for schema in schemas]

@@ -171,7 +171,7 @@ async def _introduced(options: Options, make: Callable[[], Coroutine[Any, Any, i
         from tallymark_node.config import load
         from tallymark_node.protection import Protection
 
-        identity = Protection(load(None, os.environ), is_alone=False).identity
+        identity = Protection(load(None, os.environ), own_secret="").identity
     else:
         identity = identity_for(options.addresses, None, None)
     introduce(asyncio.get_running_loop(), identity)
@@ -361,6 +361,12 @@ class Units:
     def of(self, code: str) -> int:
         """Return the decimals of a metric; 0 for whole numbers, and for a metric that was deleted."""
         return SCALED_DECIMALS if self._scaled else self._decimals.get(code, 0)
+
+
+def counts_what(schema: MetricSchema) -> str:
+    """Return a metric's aggregation for people."""
+    text = schema.aggregation.name + (f" in {schema.time_unit}s" if schema.time_unit else "")
+    return text.replace("_", " ") + (", ends with each period" if schema.ends_with_period else "")
 
 
 async def clocks(client: AsyncClient, schemas: Iterable[MetricSchema]) -> dict[str, ZoneTable]:

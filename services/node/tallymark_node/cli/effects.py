@@ -24,17 +24,15 @@ class EffectShown(NamedTuple):
     """Shows changes of totals in the units and time zones of their metrics."""
 
     units: Units
-    totals: Units  # of the metrics whose totals have units
+    totals: dict[str, int]  # by metric the decimals of its totals
     zones: dict[str, ZoneTable]
 
     @classmethod
     async def of(cls, client: AsyncClient) -> EffectShown:
         """Read the units and zones of all metrics."""
         schemas = await client.metrics.list()
-        with_units = [schema for schema in schemas if schema.aggregation.has_units]
-        return cls(
-            Units(schemas, scaled=False), Units(with_units, scaled=False), await clocks(client, schemas)
-        )
+        totals = {schema.code: schema.total_decimals for schema in schemas}
+        return cls(Units(schemas, scaled=False), totals, await clocks(client, schemas))
 
     def preview(self, effect: CorrectionEffect) -> None:
         """Print which events a correction would cover, and which totals would change."""
@@ -126,7 +124,7 @@ class EffectShown(NamedTuple):
 
         code = change.metric_code
         before, after, difference = (
-            output.number(total, self.totals.of(code))
+            output.number(total, self.totals.get(code, 0))
             for total in (change.before, change.after, change.difference)
         )
         period = output.span(change.period.start_ns, change.period.end_ns, self.zones.get(code))
@@ -167,7 +165,7 @@ class EffectShown(NamedTuple):
         from tallymark_node import output
 
         totals = {"before": change.before, "after": change.after, "difference": change.difference}
-        decimals = self.totals.of(change.metric_code)
+        decimals = self.totals.get(change.metric_code, 0)
         return {
             "account": change.account,
             **output.exact(account_id=change.account_id),

@@ -35,9 +35,7 @@ def show_plan(name: str, table: Table, plan: Plan, look: Look, zone: str | None)
         codes = [measure.metric] if measure.metric else sorted(look.metrics)[:_METRICS_MAX]
         for code in codes:
             schema = plan.schemas.get(code)
-            counted = (
-                f"the {_aggregation(schema)} of {measure.value}" if measure.value else "the number of rows"
-            )
+            counted = _counted_as(schema, measure.value) if measure.value else "the number of rows"
             places = "" if schema is None or not schema.places else f", with up to {schema.places} decimals"
             facts.append(
                 ("metric", f"{code}: {counted}" + (f", to be created{places}" if code in new else ""))
@@ -95,8 +93,10 @@ def _show_months(plan: Plan, look: Look) -> None:
 
 
 def _total(schema: MetricSchema, total: int) -> str:
-
-    return output.number(total, schema.places or 0) if schema.aggregation.adds_up else ""
+    shown = output.number(total, schema.places or 0)
+    if schema.aggregation.is_over_time:
+        return f"a change of {shown}"
+    return shown if schema.aggregation.adds_up else ""
 
 
 def _first(plan: Plan, event: FirstEvent) -> tuple[str, str, str, str, str]:
@@ -106,8 +106,10 @@ def _first(plan: Plan, event: FirstEvent) -> tuple[str, str, str, str, str]:
     return event.metric, str(event.account), output.moment(event.time_ns), shown, properties
 
 
-def _aggregation(schema: MetricSchema | None) -> str:
-    return "sum" if schema is None else schema.aggregation.name.replace("_", " ")
+def _counted_as(schema: MetricSchema | None, column: str) -> str:
+    if schema is not None and schema.aggregation.is_over_time:
+        return f"each value of {column} is a change that adds to the amount, and no level"
+    return f"the {'sum' if schema is None else schema.aggregation.name.replace('_', ' ')} of {column}"
 
 
 def _counted(number: int, what: str) -> str:

@@ -14,10 +14,12 @@ from tallymark_node.cli.common import (
     client_command,
     confirm,
     connected,
+    counts_what,
     metric,
 )
 from tallymark_protocol.aggregations import AGGREGATION_NAMES
 from tallymark_protocol.limits import DECIMALS_MAX
+from tallymark_protocol.model import TIME_UNITS, TimeUnit
 
 if TYPE_CHECKING:
     from tallymark import Backfilled, DimensionFilter, MetricSchema
@@ -66,7 +68,17 @@ _threshold_help = (
     type=click.Choice(AGGREGATION_NAMES, case_sensitive=False),
     default="count",
     show_default=True,
-    help="How a period's events become one number.",
+    help="How a period's events become one number. For time_sum and time_average, events are changes of an amount that holds.",
+)
+@click.option(
+    "--time-unit",
+    type=click.Choice(TIME_UNITS),
+    help="With --agg time_sum: hour makes gigabyte-hours of gigabytes. A day has 24 hours; calendar days and months are those of --zone.",
+)
+@click.option(
+    "--ends-with-period",
+    is_flag=True,
+    help="With --agg time_sum or time_average: amounts end with their billing period. [default: they go on]",
 )
 @click.option(
     "--period",
@@ -111,6 +123,8 @@ async def create(
     options: Options,
     code: str,
     agg: str,
+    time_unit: TimeUnit | None,
+    ends_with_period: bool,
     period: str,
     cycle_day: int | None,
     zone: str,
@@ -151,6 +165,8 @@ async def create(
         retain_raw_days=retain_raw_days,
         decimals=decimals,
         source=None if source is None else EventSource(metric=source),
+        time_unit=time_unit,
+        ends_with_period=ends_with_period,
     )
     # Events of sealed periods are refused, so the periods of a metric are sealed once it has its earlier events.
     first = schema if counted is None else msgspec.structs.replace(schema, grace_seconds=None)
@@ -381,6 +397,11 @@ def schema_json(schema: MetricSchema) -> dict[str, Any]:
         "retain_raw_days": schema.retain_raw_days,
         "decimals": schema.decimals,
         "source": None if schema.source is None else msgspec.to_builtins(schema.source),
+        **(
+            {"time_unit": schema.time_unit, "ends_with_period": schema.ends_with_period}
+            if schema.aggregation.is_over_time
+            else {}
+        ),
     }
 
 
@@ -394,8 +415,7 @@ def _report(options: Options, schema: MetricSchema, text: str) -> None:
 
 
 def _counts(schema: MetricSchema) -> str:
-
-    text = schema.aggregation.name.replace("_", " ")
+    text = counts_what(schema)
     if schema.aggregation.counts_distinct:
         text += f" ({schema.unique_type.name.lower()})"
     if schema.places is not None:

@@ -69,9 +69,9 @@ def choose_period(
 
     if start_ns is None and end_ns is None and period != "all":
         if period is not None and _MONTH.fullmatch(period):
-            from tallymark_api.asking import period_of
+            from tallymark_api.periods import RangeParams, period_of
 
-            found = period_of(period, None, None)
+            found = period_of(RangeParams(period=period))
             assert not isinstance(found, tuple)  # as only a caller gives them
             return found
         if period == "last":

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
 from tallymark_node.cli import parse
 from tallymark_node.cli.common import (
@@ -19,11 +21,22 @@ from tallymark_node.cli.common import (
 )
 from tallymark_node.cli.period import PERIODS_SHOWN, PeriodName, choose_period
 from tallymark_protocol.aggregations import Aggregation
+from tallymark_protocol.quotients import NOTHING_HELD
+from tallymark_protocol.timelines import (
+    ALWAYS,
+    NO_CHANGES,
+    NO_TOTAL,
+    Changes,
+    Timeline,
+    Total,
+    plus,
+    with_change,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
-    from tallymark import Refused
+    from tallymark import AsyncClient, MetricSchema, Refused, Usage
 
 PAGE = 10_000
 
@@ -42,6 +55,7 @@ class Recount:
         self._ordered = ordered
         self._is_unique = aggregation.counts_distinct
         self._is_count = not aggregation.has_values
+        self.held = None  # `output.total` reads the field; only `AmountRecount` has an amount
         self.count = 0
         self.sum = 0
         self.min: int | None = None
@@ -98,6 +112,71 @@ class Recount:
         }
 
 
+class AmountRecount:
+    """Computes the total of a metric over time from single changes, which may be timed before the timeline's only range.
+
+    Args:
+        timeline: of the range.
+        spans: in which the amount counts.
+    """
+
+    def __init__(self, timeline: Timeline, spans: Sequence[int] = ALWAYS) -> None:
+        self._timeline = timeline
+        self._spans = spans
+        self._changes: dict[int, Changes] = {}
+        self.stored = NO_TOTAL  # of parts that aren't counted again
+
+    def take(self, event: Any) -> None:
+        """Count a change."""
+        piece = self._timeline.piece_of(event.timestamp_ns)
+        if piece >= 0:
+            self._changes[piece] = with_change(
+                self._changes.get(piece, NO_CHANGES), event.value, event.timestamp_ns
+            )
+
+    @property
+    def total(self) -> Total:
+        """What the changes come to."""
+        totals = self._timeline.totals(self._changes, self._spans)
+        return plus(self.stored, next((total for _, total in totals), NO_TOTAL))
+
+
+def _facts_over_time(aggregation: Aggregation, total: Total) -> dict[str, Any]:
+    whole = aggregation.total(0, 0, None, None, None, held=total.held)
+    return {"count": total.events, "sum": total.sum, "amount": total.held.amount, "total": whole}
+
+
+async def _timeline_of(client: AsyncClient, schema: MetricSchema, answer: Usage) -> Timeline:
+    """Return the timeline of an answer, as of the moment at which the store has worked it out."""
+    zone, held, period = (
+        (await client.metrics.zones([schema.code]))[schema.code],
+        answer.value.held,
+        answer.period,
+    )
+    now_ns = client._server_ns() if held is None or held == NOTHING_HELD else period.start_ns + held.length_ns
+    return Timeline(schema, zone, [(period.start_ns, period.end_ns)], now_ns)
+
+
+async def _with_cut_loads(
+    client: AsyncClient, account: int | str, code: str, answer: Usage
+) -> tuple[Usage, dict[str, Total]]:
+    """Return an amount's total anew, and by name the totals of the loads that a seal has cut.
+
+    Such a load's amount counts at other times than its changes do, and lists of events lack some of the changes.
+    """
+    from tallymark.answers.results import totals_of, usage_of
+    from tallymark.history.explanations import by_part, total_of
+
+    ever = await by_part(client, account, code, (0, answer.period.end_ns), timeout=None)
+    cut = {row.load: NO_TOTAL for row in ever.rows if row.load and row.spans and tuple(row.spans) != ALWAYS}
+    result = await by_part(client, account, code, answer.period, timeout=None)
+    for row in result.rows:
+        if row.load in cut:
+            value = totals_of(row.stats, result)
+            cut[row.load] = plus(cut[row.load], Total(value.count, value.sum, value.held or NOTHING_HELD))
+    return msgspec.structs.replace(usage_of(result), value=total_of(result)), cut
+
+
 _COUNTS = frozenset({"count", "unique"})  # fields without a unit
 
 
@@ -138,22 +217,25 @@ async def recount(
         answer = await client.query(account, code, bounds, alone=True)
         number = await client.account_number(account)
         units = Units([schema], scaled=scaled)
-        counted = Recount(schema.aggregation, answer.ordered)
+        counted: Recount | AmountRecount = Recount(schema.aggregation, answer.ordered)
+        first_ns = answer.period.start_ns
+        cut: dict[str, Total] = {}
+        if schema.aggregation.is_over_time:
+            answer, cut = await _with_cut_loads(client, account, code, answer)
+            timeline = await _timeline_of(client, schema, answer)
+            counted, first_ns = AmountRecount(timeline), timeline.pieces[0][0]
+            counted.stored = functools.reduce(plus, cut.values(), NO_TOTAL)
         rows: list[tuple[str, ...]] = []
         listed = output.LongList("events")
-        stored = client.list_events(
-            account, answer.period.start_ns, answer.period.end_ns, metric_code=code, page_size=PAGE
-        )
+        stored = client.list_events(account, first_ns, answer.period.end_ns, metric_code=code, page_size=PAGE)
         voided = {
             (one.event.partition, one.event.offset)
-            async for one in client.list_voided(
-                account, code, start=answer.period.start_ns, end=answer.period.end_ns
-            )
+            async for one in client.list_voided(account, code, start=first_ns, end=answer.period.end_ns)
         }
         async for event in stored:
             if event.offset >= answer.as_of.get(event.partition, 0):
                 continue  # the event came after the total
-            if (event.partition, event.offset) in voided:
+            if (event.partition, event.offset) in voided or event.load in cut:
                 continue
             counted.take(event)
             if with_events and options.as_json:
@@ -161,14 +243,9 @@ async def recount(
             elif with_events:
                 rows.append(event_row(event, units))
         refused = await client.refused(account, code, answer.period.start_ns, answer.period.end_ns)
-    recounted = counted.facts()
-    if voided:  # a total from which something is subtracted has no greatest, smallest or last value
-        recounted |= {name: None for name in recounted if getattr(answer.value, name) is None}
-    running = {name: getattr(answer.value, name) for name in recounted}
-    if not recounted["count"]:
-        running = {
-            name: running[name] or recounted[name] for name in running
-        }  # without events a field may be 0 or None
+    running, recounted = _both_facts(schema.aggregation, answer.value, counted, has_voids=bool(voided))
+    decimals = {name: 0 if name in _COUNTS else units.of(code) for name in recounted}
+    decimals["total"] = output.total_decimals(schema.aggregation, units.of(code))
     differs = [name for name in recounted if running[name] != recounted[name]]
     if options.as_json:
         document = {
@@ -178,9 +255,10 @@ async def recount(
             "start": output.iso(answer.period.start_ns),
             "end": output.iso(answer.period.end_ns),
             "as_of": {str(number): offset for number, offset in answer.as_of.items()},
-            "running": _plain(running, units.of(code)),
-            "recounted": _plain(recounted, units.of(code)),
+            "running": _plain(running, decimals),
+            "recounted": _plain(recounted, decimals),
             "differs": differs,
+            **({"loads_not_recounted": sorted(cut)} if cut else {}),
             "refused": {
                 "duplicates": refused.duplicates,
                 "rejected": {reason.name: count for reason, count in refused.rejected.items()},
@@ -197,18 +275,36 @@ async def recount(
         compared = [
             (
                 name,
-                *(
-                    output.number(found[name], 0 if name in _COUNTS else units.of(code))
-                    for found in (running, recounted)
-                ),
+                *(output.number(found[name], decimals[name]) for found in (running, recounted)),
                 "differs" if name in differs else "",
             )
             for name in recounted
         ]
         output.table(("", "running", "recounted", ""), compared, numbers={1, 2})
         output.line("they differ" if differs else "they are the same")
+        for name in sorted(cut):
+            output.line(
+                f"the load {output.printable(name)} counts in some periods only: its stored total was taken"
+            )
         output.line(_told(refused))
     return STATUS_REFUSED if differs else None
+
+
+def _both_facts(
+    aggregation: Aggregation, value: Any, counted: Recount | AmountRecount, *, has_voids: bool
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the fields of a running total, and the same fields of its recount."""
+    if isinstance(counted, AmountRecount):
+        running = Total(value.count, value.sum, value.held)
+        return _facts_over_time(aggregation, running), _facts_over_time(aggregation, counted.total)
+    recounted = counted.facts()
+    if has_voids:  # a total from which something is subtracted has no greatest, smallest or last value
+        recounted |= {name: None for name in recounted if getattr(value, name) is None}
+    # Without events a field may be 0 or None.
+    found = {name: getattr(value, name) for name in recounted}
+    return found if recounted["count"] else {
+        name: found[name] or recounted[name] for name in found
+    }, recounted
 
 
 def _told(refused: Refused) -> str:
@@ -225,9 +321,7 @@ def _told(refused: Refused) -> str:
     return f"not stored, and not counted, since {since} UTC: {', '.join(parts)}; the earlier log is gone"
 
 
-def _plain(facts: dict[str, int | None], decimals: int) -> dict[str, Any]:
+def _plain(facts: dict[str, int | None], decimals: Mapping[str, int]) -> dict[str, Any]:
     from tallymark_node import output
 
-    return output.exact(
-        **{name: output.plain(value, 0 if name in _COUNTS else decimals) for name, value in facts.items()}
-    )
+    return output.exact(**{name: output.plain(value, decimals[name]) for name, value in facts.items()})

@@ -48,16 +48,21 @@ if TYPE_CHECKING:
     help="The number of partitions, fixed at the first start. [default: 4]",
 )
 @click.option(
+    "--processes",
+    metavar="N|auto",
+    help="Use so many processes, or one for each core. [default: 1, or as many as the data has had]",
+)
+@click.option(
     "--config", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help="Settings, as TOML."
 )
 def dev(config: Path | None, **given: Any) -> None:
-    """Run a server: every role in one process.
+    """Run a server with every role, on this machine.
 
     Prints a line starting with `ready` when it serves. SIGTERM and Ctrl-C stop it. The data stays in its folder, and
     the next start goes on from there.
     """
     settings = _settings(config, given)
-    _serve(settings, lambda stop: _dev(settings, Path(settings.data_dir).resolve(), stop))
+    run_server(settings, lambda stop: _dev(settings, Path(settings.data_dir).resolve(), stop))
 
 
 @click.command()
@@ -77,7 +82,11 @@ def run(role: str, config: Path | None) -> None:
     TALLYMARK_PORT. Prints a line starting with `ready` when it serves.
     """
     settings = _settings(config, {})
-    _serve(settings, lambda stop: _role(role, settings, stop), role=role)
+    if settings.processes not in {"", "1"}:
+        raise click.UsageError(
+            "the setting processes is for `tallymark dev`: start a role once for each core"
+        )
+    run_server(settings, lambda stop: _role(role, settings, stop), role=role)
 
 
 @click.command(short_help="Meter a git repository's history, and show example queries.")
@@ -124,7 +133,7 @@ def demo(
         stay=sys.stdin.isatty() and sys.stdout.isatty(),
         timeout=options.timeout,
     )
-    _serve(None, lambda stop: body.run(plan, stop, _report))
+    run_server(None, lambda stop: body.run(plan, stop, _report))
 
 
 @click.command(context_settings={"ignore_unknown_options": True, "help_option_names": []})
@@ -162,7 +171,7 @@ def _settings(config: Path | None, overrides: dict[str, Any]) -> Settings:
     return settings
 
 
-def _serve(
+def run_server(
     settings: Settings | None,
     main: Callable[[asyncio.Event], Coroutine[Any, Any, int]],
     *,
@@ -255,16 +264,19 @@ def _start_problem(error: Exception, settings: Settings | None, role: str | None
 
 async def _dev(settings: Settings, data_dir: Path, stop: asyncio.Event) -> int:
     from tallymark_node import dev as node_module
+    from tallymark_node.data_folder import store_count
     from tallymark_runtime.process import settle
 
+    if settings.processes or store_count(data_dir) > 1:
+        from tallymark_node import processes
+
+        if (count := processes.process_count(settings)) > 1:
+            async with processes.running(settings, count, _report) as server:
+                click.echo(f"ready {server.addresses} data={data_dir}")
+                return await until(stop, server.failed)
     async with node_module.running(settings, _report) as node:
         settle()
-        scheme = "https" if settings.tls_cert else "http"
-        click.echo(
-            f"ready gateway={node.address} query={node.query_address} store={node.store_address} "
-            f"alerts={node.alerts_address} api={scheme}://{node.api_address} "
-            f"{_telemetry(node.monitor.address)}data={data_dir}"
-        )
+        click.echo(f"ready {node.addresses(settings)} data={data_dir}")
         return await until(stop, node.failed)
 
 

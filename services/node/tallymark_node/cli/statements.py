@@ -13,7 +13,6 @@ import click
 from tallymark_node.cli.common import ACCOUNT, STATUS_REFUSED, Options, client_command, connected, metric
 from tallymark_node.cli.corrections import period_options
 from tallymark_node.cli.effects import EffectShown
-from tallymark_node.cli.export import countable
 from tallymark_node.cli.period import choose_period
 
 
@@ -40,6 +39,7 @@ def statement() -> None:
 @client_command
 async def difference(options: Options, account: int | str | None, code: str | None, settled: bool) -> None:
     """List the open adjustments: each is a line for a credit note, or for the next invoice."""
+    from tallymark_api.invoice_lines import countable
     from tallymark_node import output
 
     async with connected(options) as client:

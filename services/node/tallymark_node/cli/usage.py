@@ -17,6 +17,7 @@ from tallymark_node.cli.common import (
     client_command,
     clocks,
     connected,
+    counts_what,
     metric,
 )
 from tallymark_node.cli.period import PERIODS_SHOWN, PeriodName, choose_period
@@ -108,7 +109,7 @@ async def usage(
     alone: bool,
     scaled: bool,
 ) -> int | None:
-    """Show ACCOUNT's usage of METRIC: exactly the events timed in the period."""
+    """Show ACCOUNT's usage of METRIC: exactly the events timed in the period, or the amount that has held in it."""
     from tallymark import InvalidRequestError
 
     wanted = parse.filters(where)
@@ -218,7 +219,7 @@ async def top(
     if not rows:
         output.line("no account has any usage in this period")
         return None
-    units = decimals if schema.aggregation.has_units else 0
+    units = output.total_decimals(schema.aggregation, decimals)
     output.table(
         ("", "account", code, "events"),
         [
@@ -264,7 +265,7 @@ class _Shown:
         self._aggregation = schema.aggregation
         self._account, self._number_of_account = account
         self._decimals = decimals
-        self._units = decimals if schema.aggregation.has_units else 0
+        self._units = output.total_decimals(schema.aggregation, decimals)
         self._zone = zone  # the zone in which times are shown; None: UTC
 
     def total(self, answer: Any) -> None:
@@ -284,13 +285,21 @@ class _Shown:
             return
         facts = [
             ("account", self._account),
-            ("metric", f"{self._schema.code} ({self._schema.aggregation.name.replace('_', ' ')})"),
+            ("metric", f"{self._schema.code} ({counts_what(self._schema)})"),
             ("period", output.span(bounds.start_ns, bounds.end_ns, self._zone)),
             ("total", self._number(self._value(stats))),
             ("events", output.number(stats.count)),
         ]
-        if self._aggregation.has_units and stats.count:
-            facts += [("smallest", self._number(stats.min)), ("largest", self._number(stats.max))]
+        if self._aggregation.is_over_time:
+            facts += [
+                ("amount", output.number(stats.held.amount, self._decimals)),
+                ("average", self._number(stats.held.average)),
+            ]
+        elif self._aggregation.has_units and stats.count:
+            facts += [
+                ("smallest", output.number(stats.min, self._decimals)),
+                ("largest", output.number(stats.max, self._decimals)),
+            ]
         if behind := sum(answer.lag.values()):
             facts.append(
                 ("behind", f"{output.number(behind)} events are stored that this copy has not counted yet")
@@ -361,7 +370,7 @@ class _Shown:
         output = self._output
         age, silence_ms = _age_json(series), series.silence_ms
         if trim:
-            used = [number for number, (_, stats) in enumerate(series) if stats.count]
+            used = [number for number, (_, stats) in enumerate(series) if stats.has_usage]
             series = series[used[0] : used[-1] + 1] if used else []
         if self._as_json:
             buckets = [

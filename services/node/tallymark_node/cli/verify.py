@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import tempfile
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from tallymark_node.cli.common import STATUS_REFUSED, STATUS_USAGE, Failure, current_options, global_options
+from tallymark_node.data_folder import store_count, store_folder
 
 if TYPE_CHECKING:
     from tallymark_runtime.cluster_records import Cluster
@@ -88,7 +90,7 @@ class Progress:
 
 
 def verify_directory(data_dir: Path, dedup_window_seconds: int | None, progress: Progress) -> Report:
-    """Verify the coordinator's state, if it is embedded, and the store's folder.
+    """Verify the coordinator's state, if it is embedded, and the stores' folders.
 
     Raises:
         Failure: the folder is not a store's data directory.
@@ -102,44 +104,48 @@ def verify_directory(data_dir: Path, dedup_window_seconds: int | None, progress:
     from tallymark_store import memory_budget
     from tallymark_store.verify import Report, Scratch, StoreDirectory, advice
 
-    store, prefix = data_dir / "store", "store/"
-    if not store.is_dir():
-        store, prefix = data_dir, ""
-    if not (store / "wal").is_dir():
-        raise Failure(f"{data_dir} is not a store's data directory", STATUS_USAGE)
-    disk = ReadOnlyDisk(store)
-    try:
-        disk.lock("LOCK")
-    except DiskError as error:
-        raise UnavailableError(
-            "a running server uses this directory; stop the server first", retriable=False
-        ) from error
-    try:
+    stores = [store_folder(data_dir, number) for number in range(1, store_count(data_dir) + 1)]
+    if not stores[0].is_dir() and len(stores) == 1:
+        stores = [data_dir]
+    for store in stores:
+        if not (store / "wal").is_dir():
+            raise Failure(
+                f"{data_dir if len(stores) == 1 else store} is not a store's data directory", STATUS_USAGE
+            )
+    with contextlib.ExitStack() as stack:
+        stack.callback(progress.end)
+        disks = [ReadOnlyDisk(store) for store in stores]
+        for disk in disks:
+            try:
+                disk.lock("LOCK")
+            except DiskError as error:
+                raise UnavailableError(
+                    "a running server uses this directory; stop the server first", retriable=False
+                ) from error
+            stack.callback(disk.unlock)
         report = Report(progress)
         cluster = _coordinator(data_dir / "coordinator", report)
         if cluster is None:
             window_ns = DEDUP_WINDOW_NS if dedup_window_seconds is None else dedup_window_seconds * 10**9
         else:
             window_ns = cluster.dedup_window_ns
-        with tempfile.TemporaryDirectory(prefix="tallymark-verify-") as folder:
-            directory = StoreDirectory(
-                disk,
-                report,
-                cluster=cluster,
-                prefix=prefix,
-                dedup_window_ns=window_ns,
-                scratch=Scratch(
-                    RealDisk(Path(folder)),
-                    cell_bytes=memory_budget.cells_of(_HALF) or 0,
-                    alert_bytes=memory_budget.alerts_of(_HALF) or 0,
-                ),
-            )
-            directory.verify()
+        for store, disk in zip(stores, disks, strict=True):
+            with tempfile.TemporaryDirectory(prefix="tallymark-verify-") as folder:
+                directory = StoreDirectory(
+                    disk,
+                    report,
+                    cluster=cluster,
+                    prefix="" if store == data_dir else f"{store.name}/",
+                    dedup_window_ns=window_ns,
+                    scratch=Scratch(
+                        RealDisk(Path(folder)),
+                        cell_bytes=memory_budget.cells_of(_HALF) or 0,
+                        alert_bytes=memory_budget.alerts_of(_HALF) or 0,
+                    ),
+                )
+                directory.verify()
         if report.count and not report.advice:
             report.advise(advice.OTHER)
-    finally:
-        disk.unlock()
-        progress.end()
     return report
 
 

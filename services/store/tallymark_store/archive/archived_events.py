@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import collections
 import uuid
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
@@ -13,34 +12,21 @@ from tallymark_core.library import core
 from tallymark_protocol.identifiers import decode_event_id, encode_event_id, text_of_event_id
 from tallymark_protocol.messages import EventRecord
 from tallymark_protocol.payload import parse_properties
-from tallymark_store.archive.decoded_columns import (
-    numbers_of,
-    property_sets,
-    read_columns,
-    tagged_texts,
-    text_of,
-    whole_column,
-    words_of,
-)
-from tallymark_store.archive.event_columns import ID_KINDS, OPERATIONS, VALUE_KINDS
-from tallymark_store.archive.lazy_arrow import pa, pq
-from tallymark_store.queries.scan.archived_rows import (
-    IntArray,
-)
+from tallymark_store.queries.scan.archived_rows import IntArray
 from tallymark_store.queries.scan.equal_bytes import are_equal_to
 from tallymark_store.queries.scan.event_pages import text_value
 
 if TYPE_CHECKING:
-    from tallymark_store.archive.reading import ArchiveReader, FileIndex, MappedFile, OpenedFiles, Wanted
+    from tallymark_store.archive.reading import OpenedFiles, RowGroups, Wanted
 
-DECODED_MAX_BYTES: Final = 32 * 1024 * 1024  # of decoded row groups that a page of events keeps
 HITS: Final = 1_024  # events made in one step
 
 _NO_OFFSETS: Final = np.empty(0, np.int64)
-_EVENT_COLUMNS: Final = (
-    "metric", "account", "time_ns", "append_time_ns", "value", "value_text", "value_kind", "operation", "id", "id_kind",
-    "dimensions", "properties", "offset",
+_NO_HITS: Final = np.empty((0, 3), np.int64)
+_NUMBERS: Final = (
+    "metric", "time_ns", "append_time_ns", "value", "value_kind", "operation", "id_kind", "dimensions", "properties", "offset",
 )  # fmt: skip
+_EVENT_COLUMNS: Final = (*_NUMBERS, "account", "value_text", "id")
 
 
 class EventsCursor:
@@ -51,67 +37,11 @@ class EventsCursor:
     events of these rows, in order.
     """
 
-    def __init__(
-        self,
-        reader: ArchiveReader,
-        files: OpenedFiles,
-        wanted: Wanted,
-        count: int,
-        event_ids: Sequence[bytes],
-    ) -> None:
+    def __init__(self, files: OpenedFiles, wanted: Wanted, count: int, event_ids: Sequence[bytes]) -> None:
         self.found: list[tuple[int, EventRecord]] = []
-        self._reader = reader
         self._files = files
         self._wanted = wanted
-        self._left = count
-        self._event_ids = event_ids
-        self._next_file = 0
-        self._file: MappedFile | None = None
-        self._opened: pq.ParquetFile | None = None
-        self._index: FileIndex | None = None
-        self._groups: list[int] = []  # still to select from, the group with the lowest offset last
-        self._hits: IntArray = np.empty((0, 3), np.int64)  # offset, row, group; by offset
-        self._made = 0  # so many of the hits are events by now
-        self._is_selecting = False
-        self._decoded: collections.OrderedDict[int, pa.Table] = collections.OrderedDict()
-        self._decoded_bytes = 0
-
-    def advance(self) -> bool:
-        """Do a bounded piece of work; return False when everything is done."""
-        self.found = []
-        if self._is_selecting:
-            self._select()
-            return True
-        if self._made < len(self._hits):
-            self._make()
-            return True
-        if self._next_file == len(self._files) or self._left <= 0:
-            self._opened = self._file = None
-            self._decoded.clear()
-            return False
-        file = self._file = self._files[self._next_file]
-        self._next_file += 1
-        index = self._index = self._reader.index(file)
-        groups = index.groups(*self._wanted)
-        self._groups = groups[np.argsort(-index.offset_low[groups], kind="stable")].tolist()
-        self._hits, self._made = self._hits[:0], 0
-        self._decoded.clear()
-        self._decoded_bytes = 0
-        if self._groups:
-            self._opened = self._reader.open(file)
-            self._is_selecting = True
-        return True
-
-    def _select(self) -> None:
-        """Select rows of the next row group."""
-        assert self._file is not None, "a file is being looked at"
-        assert self._opened is not None, "it is open"
-        assert self._index is not None, "its index is known"
-        group = self._groups.pop()
-        wanted = self._wanted
-        columns = read_columns(self._reader, self._file, self._opened, group, self._index, (), uid=wanted.uid)
-        found = np.empty((columns.rows, 2), np.int64)
-        choice = core.structures["event_choice"](
+        self._choice = core.structures["event_choice"](
             account=wanted.account or 0,
             all_accounts=int(wanted.account is None),
             uid=wanted.uid or 0,
@@ -120,124 +50,116 @@ class EventsCursor:
             end=int(wanted.ends[0]),
             first_offset=wanted.first,
         )
-        count = core.select_archived(columns.native(_NO_OFFSETS), choice, wanted.last, found)
-        found = self._with_id(group, found[:count]) if self._event_ids and count else found[:count]
-        hits = np.column_stack((found, np.full(len(found), group, np.int64)))
-        hits = np.concatenate((self._hits, hits))
-        hits = hits[hits[:, 0].argsort(kind="stable")][: self._left]
-        self._hits = hits
-        if self._groups and len(hits) == self._left:
-            next_low = int(self._index.offset_low[self._groups[-1]])
-            if next_low > int(hits[-1, 0]):
-                self._groups = []
-        if not self._groups:
-            self._is_selecting = False
-            self._left -= len(hits)
+        self._left = count
+        self._event_ids = event_ids
+        self._next_file = 0
+        self._file: RowGroups | None = None
+        self._groups: list[int] = []  # still to select from, the group with the lowest offset last
+        self._hits: IntArray = _NO_HITS  # offset, row, group; by offset; a hit leaves when its event is made
 
-    def _with_id(self, group: int, found: IntArray) -> IntArray:
+    def advance(self) -> bool:
+        """Do a bounded piece of work; return False when everything is done."""
+        self.found = []
+        if self._file is not None and self._groups:
+            self._select(self._file)
+        elif self._file is not None and len(self._hits):
+            self._make(self._file)
+        elif self._next_file < len(self._files) and self._left > 0:
+            self._file = self._files.open(self._next_file)
+            self._next_file += 1
+            lows = self._file.index.offset_low
+            self._groups = sorted(self._file.index.groups(*self._wanted), key=lambda group: -lows[group])
+        else:
+            self._file = None
+        return self._file is not None
+
+    def _select(self, file: RowGroups) -> None:
+        """Select rows of the next row group."""
+        group = self._groups.pop()
+        columns = file.columns(group, (), has_uids=self._wanted.uid is not None)
+        found = np.empty((columns.rows, 2), np.int64)
+        count = core.select_archived(columns.native(_NO_OFFSETS), self._choice, self._wanted.last, found)
+        found = self._with_id(file, group, found[:count]) if self._event_ids and count else found[:count]
+        if len(found):
+            earlier = len(self._hits)
+            hits = np.empty((earlier + len(found), 3), np.int64)
+            hits[:earlier], hits[earlier:, :2], hits[earlier:, 2] = self._hits, found, group
+            self._hits = hits[hits[:, 0].argsort()[: self._left]]
+        is_full = len(self._hits) == self._left
+        if self._groups and is_full and file.index.offset_low[self._groups[-1]] > self._hits[-1, 0]:
+            self._groups = []
+        if not self._groups:
+            self._left -= len(self._hits)
+
+    def _with_id(self, file: RowGroups, group: int, found: IntArray) -> IntArray:
         """Return the selected rows of a row group whose ids are wanted."""
-        assert self._file is not None, "a file is being looked at"
-        assert self._opened is not None, "it is open"
-        table, rows = self._reader.read(self._file, self._opened, group, ("id", "id_kind")), found[:, 1]
-        kinds = np.broadcast_to(
-            words_of(self._reader, self._file, table, "id_kind", ID_KINDS, 1), table.num_rows
-        )
-        data, bounds = text_of(whole_column(table, "id"))
+        decoded, rows = file.decoded(group, ("id", "id_kind")), found[:, 1]
+        kinds, ids = decoded.of_rows("id_kind", rows), decoded.texts["id"]
+        starts, ends = ids.bounds.take(rows, axis=0, mode="clip").T
         is_wanted = np.zeros(len(rows), np.bool_)
         for event_id in self._event_ids:
             text = text_of_event_id(decode_event_id(event_id)).encode()
-            is_wanted |= (kinds[rows] == event_id[0]) & are_equal_to(
-                text, data, bounds[rows], bounds[rows + 1]
-            )
+            is_wanted |= (kinds == event_id[0]) & are_equal_to(text, ids.data, starts, ends)
         return found[is_wanted]
 
-    def _make(self) -> None:
+    def _make(self, file: RowGroups) -> None:
         """Make the events of the next hits."""
-        hits = self._hits[self._made : self._made + HITS]
-        self._made += len(hits)
-        made: list[tuple[int, EventRecord] | None] = [None] * len(hits)
-        for group in np.unique(hits[:, 2]).tolist():
-            places = np.flatnonzero(hits[:, 2] == group)
-            table = self._table(group).take(pa.array(hits[places, 1]))
-            assert self._file is not None, "hits are of a file"
-            events = _events(self._reader, self._file, table)
-            for place, event in zip(places.tolist(), events, strict=True):
-                made[place] = event
-        self.found = [event for event in made if event is not None]
-        assert len(self.found) == len(hits), "each hit is a row"
-
-    def _table(self, group: int) -> pa.Table:
-        found = self._decoded.get(group)
-        if found is not None:
-            self._decoded.move_to_end(group)
-            return found
-        assert self._file is not None, "hits are of a file"
-        assert self._opened is not None, "it is open"
-        found = self._decoded[group] = self._reader.read(self._file, self._opened, group, _EVENT_COLUMNS)
-        self._decoded_bytes += found.nbytes
-        while self._decoded_bytes > DECODED_MAX_BYTES and len(self._decoded) > 1:
-            self._decoded_bytes -= self._decoded.popitem(last=False)[1].nbytes
-        return found
+        hits, self._hits = self._hits[:HITS], self._hits[HITS:]
+        groups = hits[:, 2]
+        for group in set(groups.tolist()):
+            self.found += _events(file, group, hits[groups == group, 1])
+        self.found.sort(key=lambda found: found[1].offset)
 
 
-def _events(reader: ArchiveReader, file: MappedFile, table: pa.Table) -> list[tuple[int, EventRecord]]:
-    """Return the events of rows, each with the bytes of its properties, id and text."""
-    rows = table.num_rows
-    kinds = words_of(reader, file, table, "value_kind", VALUE_KINDS, 1)
-    texts, text_bounds = tagged_texts(reader, file, table, kinds)
-    sets = [property_sets(reader, file, table, name) for name in ("dimensions", "properties")]
-    operations = np.broadcast_to(words_of(reader, file, table, "operation", OPERATIONS, 0), rows).tolist()
-    id_kinds = np.broadcast_to(words_of(reader, file, table, "id_kind", ID_KINDS, 1), rows).tolist()
-    id_data, id_ends = text_of(whole_column(table, "id"))
-    codes = whole_column(table, "metric").to_pylist()
-    values, times, appends, offsets = (
-        numbers_of(table, name).tolist() for name in ("value", "time_ns", "append_time_ns", "offset")
-    )
-    accounts = numbers_of(table, "account").view(np.uint64).tolist()
-    of_sets = [np.broadcast_to(places, rows).tolist() for places, _, _ in sets]
-    known: dict[tuple[int, int], tuple[int, dict[str, str]]] = {}
+def _events(file: RowGroups, group: int, rows: IntArray) -> list[tuple[int, EventRecord]]:
+    """Return the events of some rows of a row group, each with the bytes of its properties, id and text."""
+    decoded = file.decoded(
+        group, _EVENT_COLUMNS, keeps=True
+    )  # further hits, and the next page, may be of this group
+    texts = decoded.texts
+    accounts = decoded.of_rows("account", rows).view(np.uint64).tolist()
+    numbers = [decoded.of_rows(name, rows).tolist() for name in _NUMBERS]
+    codes: dict[int, str] = {}
+    sets: dict[tuple[int, int], tuple[int, dict[str, str]]] = {}
     events = []
-    for row in range(rows):
-        pair = (of_sets[0][row], of_sets[1][row])
-        found = known.get(pair)
-        if found is None:
-            parts = [
-                data[bounds[place, 0] : bounds[place, 1]].tobytes()
-                for place, (_, data, bounds) in zip(pair, sets, strict=True)
-            ]
-            encoded = parts[0] or parts[1] if not (parts[0] and parts[1]) else _joined(*parts)
-            found = known[pair] = (len(encoded), parse_properties(encoded))
-        size, properties = found
+    for row, account, *fields in zip(rows.tolist(), accounts, *numbers, strict=True):
+        metric, time_ns, append_ns, value, value_kind, operation, id_kind, declared, other, offset = fields
+        if metric not in codes:
+            codes[metric] = texts["metric"].at(metric).decode()
+        if (declared, other) not in sets:
+            encoded = _joined(texts["dimensions"].at(declared), texts["properties"].at(other))
+            sets[declared, other] = len(encoded), parse_properties(encoded)
+        size, properties = sets[declared, other]
         event_id = None
-        if id_kinds[row]:
-            text = id_data[id_ends[row] : id_ends[row + 1]].tobytes()
+        if id_kind:
             try:
-                event_id = _ID_OF[id_kinds[row] - 1](text)
-            except ValueError as error:
-                raise reader.damaged(file.listed, f"an id is malformed: {error}") from error
-        start, end = text_bounds[row].tolist()
-        events.append(
-            (
-                size + (len(event_id) if event_id else 0) + end - start,
-                EventRecord(
-                    account_id=accounts[row],
-                    metric_code=codes[row],
-                    value=text_value(texts[start:end].tobytes()) if start < end else values[row],
-                    event_time_ns=times[row],
-                    append_time_ns=appends[row],
-                    operation=operations[row],
-                    properties=dict(properties),
-                    event_id=event_id,
-                    partition=reader.partition,
-                    offset=offsets[row],
-                ),
-            )
+                event_id = _ID_OF[id_kind - 1](texts["id"].at(row))
+            except (ValueError, IndexError) as error:
+                raise file.damaged(f"an id is malformed: {error}") from error
+            size += len(event_id)
+        if value_kind:
+            text = texts["value_text"].at(row)
+            value, size = text_value(text), size + len(text)
+        event = EventRecord(
+            account_id=account,
+            metric_code=codes[metric],
+            value=value,
+            event_time_ns=time_ns,
+            append_time_ns=append_ns,
+            operation=operation,
+            properties=dict(properties),
+            event_id=event_id,
+            partition=file.partition,
+            offset=offset,
         )
+        events.append((size, event))
     return events
 
 
 def _joined(declared: bytes, other: bytes) -> bytes:
     """Return the property set that was split into two. Keys are in the order of their bytes."""
+    if not declared or not other:
+        return declared or other
     entries = [*_entries(declared), *_entries(other)]
     entries.sort()
     return b"".join(entry for _, entry in entries)

@@ -32,6 +32,7 @@ from tallymark_store.archive.reading import ReaderMemory
 from tallymark_store.archive.snapshot_archives import SnapshotArchives
 from tallymark_store.archive.threads import StoreClosingError, Threads
 from tallymark_store.engine.disk_room import DiskReserve
+from tallymark_store.engine.pacing import Pace
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 
@@ -115,10 +116,10 @@ class Archiver:
 
     async def run(self) -> None:
         """Archive for ever, whenever something is due."""
-        counters = self.counters
+        counters, pace = self.counters, Pace(self._store)
         rested = REST_POLLS  # looks in a row at which nothing was due
         while True:
-            await asyncio.sleep(POLL_S)
+            await pace.pause(POLL_S, counters.took_ns.count)
             before = counters.events_archived, counters.merges
             try:
                 await self.take_due()

@@ -224,7 +224,7 @@ def merge(
     repeated = _Repeated()
     inputs = [_Input(disk, file.name, repeated) for file in files]
     output = _Output(disk, name, metadata, repeated, accounts)
-    sorter = _Sorter(len(files), repeated)
+    sorter = _Sorter(min(len(files) * ROW_GROUP_ROWS, sum(file.rows for file in files)), repeated)
     try:
         while True:
             for held in inputs:
@@ -367,9 +367,10 @@ class _Sorter:
     are used again and again, because new memory costs more than the sorting.
     """
 
-    def __init__(self, files: int, repeated: _Repeated) -> None:
+    def __init__(self, rows: int, repeated: _Repeated) -> None:
+        """Make room for the keys of so many rows at a time."""
         self._repeated = repeated
-        self._keys = np.empty((len(SORT_KEY) - 1, files * ROW_GROUP_ROWS), np.uint64)
+        self._keys = np.empty((len(SORT_KEY) - 1, rows), np.uint64)
         self._order: npt.NDArray[np.int32] = np.empty(ROW_GROUP_ROWS, np.int32)
 
     def sorted(self, parts: list[Piece], output: _Output) -> Iterator[Piece]:

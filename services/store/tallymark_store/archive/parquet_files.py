@@ -98,9 +98,8 @@ class _Sink(io.RawIOBase):
     def __init__(self, file: File) -> None:
         super().__init__()
         self._file = file
-        self._waiting: list[bytes] = []
-        self._waiting_bytes = 0
-        self.position = 0  # of all bytes so far
+        self._waiting = bytearray()
+        self.position = 0  # of the waiting bytes; the checksums cover the bytes below
         self.crc32c = 0
         self.tail_start = 0
         self.tail_crc32c = 0  # of the bytes since `begin_tail`
@@ -109,30 +108,29 @@ class _Sink(io.RawIOBase):
         return True
 
     def write(self, data: Any) -> int:
-        content = bytes(data)  # pyarrow uses its buffer again
-        self.crc32c = google_crc32c.extend(self.crc32c, content)
-        self.tail_crc32c = google_crc32c.extend(self.tail_crc32c, content)
-        self._waiting.append(content)
-        self._waiting_bytes += len(content)
-        self.position += len(content)
-        if self._waiting_bytes >= PIECE_BYTES:
+        self._waiting += data
+        if len(self._waiting) >= PIECE_BYTES:
             self.flush_piece()
-        return len(content)
+        return len(data)
 
     def tell(self) -> int:
-        return self.position
+        return self.position + len(self._waiting)
 
     def begin_tail(self) -> None:
         """Begin the part of the file that has no page checksums."""
-        self.tail_start = self.position
-        self.tail_crc32c = 0
+        self.tail_start = self.tell()
 
     def flush_piece(self) -> None:
         """Write and sync the waiting bytes."""
-        self._file.write(self.position - self._waiting_bytes, self._waiting)
+        piece, self._waiting = np.frombuffer(self._waiting, np.uint8), bytearray()
+        self.crc32c = google_crc32c.extend(self.crc32c, piece)
+        if self.tail_start:
+            self.tail_crc32c = google_crc32c.extend(
+                self.tail_crc32c, piece[max(self.tail_start - self.position, 0) :]
+            )
+        self._file.write(self.position, [piece])
+        self.position += len(piece)
         self._file.sync()
-        self._waiting = []
-        self._waiting_bytes = 0
 
 
 class _Source(io.RawIOBase):
@@ -288,13 +286,14 @@ def checksum(disk: Disk, name: str) -> tuple[int, int]:
 
 
 def _repeats(column: pa.ChunkedArray) -> bool:
-    values = column.to_numpy()
-    return len(np.unique(values)) * _REPEATS <= len(values)
+    values = np.sort(column.to_numpy())
+    return (1 + int(np.count_nonzero(values[1:] != values[:-1]))) * _REPEATS <= len(values)
 
 
 def _fitting(table: pa.Table) -> int:
     """Return how many of a table's first rows fit into a row group. Texts of dictionaries count once."""
-    if table.nbytes <= ROW_GROUP_BYTES:
+    # The buffers' size is known at once, but a slice has the buffers of the whole table.
+    if table.get_total_buffer_size() <= ROW_GROUP_BYTES or table.nbytes <= ROW_GROUP_BYTES:
         return int(table.num_rows)
     sizes: npt.NDArray[np.int64] = np.zeros(table.num_rows, np.int64)
     for name in _TEXTS:
@@ -311,7 +310,7 @@ def _fitting(table: pa.Table) -> int:
 
 def _in_one(column: pa.ChunkedArray) -> pa.DictionaryArray:
     """Return a dictionary column as one array."""
-    whole = column.combine_chunks()
+    whole = column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
     if isinstance(whole, pa.ChunkedArray):  # no chunk, or several that have no dictionary in common
         whole = column.unify_dictionaries().combine_chunks()
     return whole
@@ -319,8 +318,8 @@ def _in_one(column: pa.ChunkedArray) -> pa.DictionaryArray:
 
 def compacted(table: pa.Table) -> pa.Table:
     """Return the same rows with dictionaries of only the words they use: a slice of a table has the whole ones."""
-    for place, field in enumerate(table.schema):
-        if field.name not in _LONG_DICTIONARIES:
+    for place, name in enumerate(table.column_names):
+        if name not in _LONG_DICTIONARIES:
             continue
         column = _in_one(table.column(place))
         words = len(column.dictionary)
@@ -337,5 +336,5 @@ def compacted(table: pa.Table) -> pa.Table:
         fresh = pa.DictionaryArray.from_arrays(
             pa.array(renumbered, mask=mask), column.dictionary.take(pa.array(np.flatnonzero(is_used)))
         )
-        table = table.set_column(place, field, fresh)
+        table = table.set_column(place, table.field(place), fresh)
     return table

@@ -6,7 +6,8 @@ as a view from before exists (`Generation`).
 
 A query decodes little: the manifest's offsets and times tell the files, statistics in their footers the row groups, and only
 the needed columns of these are decoded. The reader parses each footer once. It keeps the statistics as small arrays
-(`FileIndex`), and the parsed footers of the files that were used last. All readers of a store share one budget (`ReaderMemory`).
+(`FileIndex`), and the parsed footers and small decoded row groups that were used last. All readers of a store share one
+budget (`ReaderMemory`).
 
 Every byte is verified when it is read: a footer by its checksum in the manifest, and each page of a column by its own. So rot
 raises `ArchiveDamagedError`, and never changes an answer.
@@ -25,10 +26,10 @@ import numpy.typing as npt
 from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_runtime.disk import Disk, DiskError, File, FileMissingError
 from tallymark_store.archive.archived_events import EventsCursor
-from tallymark_store.archive.decoded_columns import read_columns
+from tallymark_store.archive.decoded_columns import DecodedGroup, read_only
 from tallymark_store.archive.lazy_arrow import pa, pq
 from tallymark_store.archive.manifest import Manifest
-from tallymark_store.archive.shared_cache import CacheBudget, SharedCache
+from tallymark_store.archive.shared_cache import CacheBudget, SharedCache, part_name
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.queries.scan.archived_rows import (
     ArchiveDamagedError,
@@ -36,14 +37,17 @@ from tallymark_store.queries.scan.archived_rows import (
     FileAwayError,
     IntArray,
 )
+from tallymark_store.queries.scan.bucket_plan import are_timed_in
 
 # The budget of all readers of a store together:
 FILES_MAX: Final = 32  # mapped, each with a file handle; mapping one again takes 0.1 ms
 INDEXES_MAX_BYTES: Final = 32 * 1024 * 1024  # of statistics: some 10 KB a file at most
 # Parsed: 1.7 MB for 8 million events; parsing one again takes 1 to 3 ms.
 FOOTERS_MAX_BYTES: Final = 256 * 1024 * 1024
+# Scans keep row groups of this size decoded: most of their time goes to Parquet's set-up of each column.
+_DECODED_GROUP_BYTES_MAX: Final = 256 * 1024
 USES_MAX: Final = 4_096  # of files at the archive's home, until the keeper asks for them
-_CHUNK_BYTES: Final = 850  # of memory, that a parsed footer takes for a column of a row group
+_CHUNK_BYTES: Final = 850  # of memory that a parsed footer takes for a column of a row group
 _KEYS: Final = ("metric_uid", "account", "time_ns", "offset")
 
 
@@ -73,23 +77,21 @@ class FileIndex(NamedTuple):
         ends: IntArray,
         first: int,
         last: int,
-    ) -> IntArray:
-        """Return the row groups that may hold wanted rows; see `ArchiveView.rows`."""
+    ) -> list[int]:
+        """Return the row groups that may hold wanted rows, of a file that the manifest has chosen; see `ArchiveView.rows`."""
+        if len(self.rows) == 1:  # the group has the file's times
+            has_metric = uid is None or self.uid_low.item() <= uid <= self.uid_high.item()
+            has_account = account is None or self.account_low.item() <= account <= self.account_high.item()
+            has_offsets = self.offset_low.item() < last and self.offset_high.item() >= first
+            return [0] if has_metric and has_account and has_offsets else []
         wanted = (self.offset_low < last) & (self.offset_high >= first)
         if uid is not None:
             wanted &= (self.uid_low <= np.uint64(uid)) & (self.uid_high >= np.uint64(uid))
         if account is not None:
             wanted &= (self.account_low <= np.uint64(account)) & (self.account_high >= np.uint64(account))
         wanted &= are_timed_in(self.time_low, self.time_high, starts, ends)
-        return np.flatnonzero(wanted).astype(np.int64)
-
-
-def are_timed_in(low: IntArray, high: IntArray, starts: IntArray, ends: IntArray) -> npt.NDArray[np.bool_]:
-    """Return which of the inclusive ranges [low, high] meet one of the sorted, disjoint intervals [start, end)."""
-    first = ends.searchsorted(low, side="right")
-    met = first < len(ends)
-    met[met] = starts[first[met]] <= high[met]
-    return met
+        groups: list[int] = np.flatnonzero(wanted).tolist()
+        return groups
 
 
 class MappedFile:
@@ -104,7 +106,7 @@ class ReaderMemory:
     """What the readers of a store may keep in memory together.
 
     Args:
-        footers_bytes: for parsed footers; None, or more than `FOOTERS_MAX_BYTES`: that many.
+        footers_bytes: for parsed footers; None, or more than `FOOTERS_MAX_BYTES`: that many. Decoded row groups get an eighth of it.
     """
 
     def __init__(self, footers_bytes: int | None = None) -> None:
@@ -113,6 +115,7 @@ class ReaderMemory:
         self.footers = CacheBudget(
             FOOTERS_MAX_BYTES if footers_bytes is None else min(footers_bytes, FOOTERS_MAX_BYTES)
         )
+        self.decoded = CacheBudget(self.footers.size_max // 8)
 
 
 class Generation:
@@ -149,6 +152,7 @@ class ArchiveReader:
         self._mapped: SharedCache[MappedFile] = SharedCache(memory.files)
         self._indexes: SharedCache[FileIndex] = SharedCache(memory.indexes)
         self._footers: SharedCache[pq.FileMetaData] = SharedCache(memory.footers)
+        self._decoded: SharedCache[DecodedGroup] = SharedCache(memory.decoded)
 
     def view(self, manifest: Manifest) -> ArchiveView:
         """Return a view of the present manifest. Call it on the loop."""
@@ -176,8 +180,8 @@ class ArchiveReader:
         self._generation = self._generation.next
         self._at_home = {listed.name: listed for listed in manifest.files if listed.at_home}
         kept = {listed.name for listed in manifest.files}
-        for shelf in (self._mapped, self._indexes, self._footers):
-            shelf.drop_others(kept)
+        for shelf in (self._mapped, self._indexes, self._footers, self._decoded):
+            shelf.drop_others(kept)  # erased events leave memory with their files
 
     def take_used(self) -> list[str]:
         """Return the local names of the files at home that were read since the last call, in this order."""
@@ -298,7 +302,7 @@ class ArchiveReader:
             raise self.damaged(listed, "its checksum doesn't match")
 
     def open(self, file: MappedFile) -> pq.ParquetFile:
-        """Open a file to read row groups from it, in one thread at a time. Raises ArchiveDamagedError."""
+        """Open a file for reading row groups, in one thread at a time. Raises ArchiveDamagedError."""
         footer = self.footer(file)
         try:
             return pq.ParquetFile(
@@ -307,15 +311,66 @@ class ArchiveReader:
         except (pa.ArrowException, OSError, ValueError) as error:
             raise self._failed(file.listed, error, str(error)) from error
 
-    def read(self, file: MappedFile, opened: pq.ParquetFile, group: int, columns: Sequence[str]) -> pa.Table:
-        """Return columns of a row group. Raises ArchiveDamagedError."""
+    def read(self, groups: RowGroups, group: int, names: Sequence[str], *, keeps: bool) -> DecodedGroup:
+        """Return a row group with at least the named columns; `keeps` it decoded, whatever its size. Raises ArchiveDamagedError."""
+        listed = groups.file.listed
+        key = part_name(listed.name, group)
+        decoded = self._decoded.get(key) or DecodedGroup(int(groups.index.rows[group]))
+        lacking = [name for name in names if name not in decoded.numbers]
+        if not lacking:
+            return decoded
         try:
-            table = opened.read_row_group(group, columns=list(columns), use_threads=False)
+            table = groups.opened().read_row_group(group, columns=lacking, use_threads=False)
+            if table.num_rows != decoded.rows or table.num_columns != len(lacking):
+                raise ValueError(
+                    f"it has {table.num_rows} rows in {table.num_columns} of {len(lacking)} columns"
+                )
+            decoded.add(table)
         except (pa.ArrowException, OSError, ValueError, KeyError) as error:
-            raise self._failed(file.listed, error, f"row group {group}: {error}") from error
-        if table.num_rows != opened.metadata.row_group(group).num_rows:
-            raise self.damaged(file.listed, f"row group {group} has {table.num_rows} rows")
-        return table
+            raise self._failed(listed, error, f"row group {group}: {error}") from error
+        size = decoded.bytes
+        if keeps or size <= _DECODED_GROUP_BYTES_MAX or key in self._decoded:
+            self._decoded.put(key, decoded, size)
+        return decoded
+
+
+class RowGroups:
+    """The row groups of a file, for one query. Its methods raise ArchiveDamagedError."""
+
+    def __init__(self, reader: ArchiveReader, file: MappedFile) -> None:
+        self.file = file
+        self.index = reader.index(file)
+        self.partition = reader.partition
+        self._reader = reader
+        self._opened: pq.ParquetFile | None = None
+
+    def opened(self) -> pq.ParquetFile:
+        """Return the file, which is opened for the first column that isn't decoded yet."""
+        if self._opened is None:
+            self._opened = self._reader.open(self.file)
+        return self._opened
+
+    def decoded(self, group: int, names: Sequence[str], *, keeps: bool = False) -> DecodedGroup:
+        """See `ArchiveReader.read`."""
+        return self._reader.read(self, group, names, keeps=keeps)
+
+    def columns(self, group: int, names: Sequence[str], *, has_uids: bool) -> Columns:
+        """Return a row group as arrays for the core. A uid or an account that all rows have isn't decoded."""
+        index, wanted = self.index, ["time_ns", "offset", *names]
+        uid = account = None
+        if index.uid_low[group] == index.uid_high[group]:
+            uid = index.uid_low[group : group + 1].view(np.int64)
+        elif has_uids:
+            wanted.append("metric_uid")
+        if index.account_low[group] == index.account_high[group]:
+            account = index.account_low[group : group + 1].view(np.int64)
+        else:
+            wanted.append("account")
+        return self.decoded(group, wanted).columns(wanted, uid, account)
+
+    def damaged(self, why: str) -> ArchiveDamagedError:
+        """Return the error for damage of the file."""
+        return self._reader.damaged(self.file.listed, why)
 
 
 def _index_of(footer: pq.FileMetaData) -> FileIndex:
@@ -332,7 +387,7 @@ def _index_of(footer: pq.FileMetaData) -> FileIndex:
             found += (statistics.min, statistics.max)
         bounds.append(found)
     columns = [[row[at] for row in bounds] for at in range(2 * len(_KEYS))]
-    ids = [np.array(values, np.uint64) for values in columns[:4]]
+    ids = [read_only(np.array(values, np.uint64)) for values in columns[:4]]
     numbers = [np.array(values, np.int64) for values in columns[4:]]
     return FileIndex(np.array(rows, np.int64), ids[0], ids[1], ids[2], ids[3], *numbers)
 
@@ -394,7 +449,7 @@ class ArchiveView:
         if has_sets:
             names.append("dimensions")
         files = self._timed(starts, ends, first, last)
-        return RowsCursor(self._reader, files, wanted, names, appends_from)
+        return RowsCursor(files, wanted, names, appends_from)
 
     def events(
         self,
@@ -411,7 +466,7 @@ class ArchiveView:
         """See `Archived.events`."""
         starts, ends = np.array([start_ns], np.int64), np.array([end_ns], np.int64)
         wanted = Wanted(uid, account, starts, ends, first, last)
-        return EventsCursor(self._reader, self._timed(starts, ends, first, last), wanted, count, event_ids)
+        return EventsCursor(self._timed(starts, ends, first, last), wanted, count, event_ids)
 
 
 class Wanted(NamedTuple):
@@ -436,32 +491,23 @@ class OpenedFiles:
     def __len__(self) -> int:
         return len(self._files)
 
-    def __getitem__(self, place: int) -> MappedFile:
-        return self._reader.map(self._files[place], self._generation)
+    def open(self, place: int) -> RowGroups:
+        """Return the row groups of a file. Raises as `ArchiveReader.map` and `ArchiveReader.index`."""
+        return RowGroups(self._reader, self._reader.map(self._files[place], self._generation))
 
 
 class RowsCursor:
     """Reads one row group after the other (`scan.archived_rows.ArchivedRows`)."""
 
-    def __init__(
-        self,
-        reader: ArchiveReader,
-        files: OpenedFiles,
-        wanted: Wanted,
-        names: Sequence[str],
-        appends_from: int,
-    ) -> None:
+    def __init__(self, files: OpenedFiles, wanted: Wanted, names: Sequence[str], appends_from: int) -> None:
         self.columns: Columns | None = None
-        self._reader = reader
         self._files = files
         self._wanted = wanted
-        self._names = list(names)
+        self._names = names
         self._appends_from = appends_from
         self._next_file = 0
-        self._file: MappedFile | None = None  # that was opened last
+        self._file: RowGroups | None = None  # that was opened last
         self._groups: list[int] = []  # of this file, still to be read
-        self._opened: pq.ParquetFile | None = None
-        self._index: FileIndex | None = None
 
     def rewind(self) -> None:
         """Begin again with the first file."""
@@ -472,24 +518,15 @@ class RowsCursor:
     def advance(self) -> bool:
         """Open the next file, or read the next row group of this one; return False when all were read."""
         self.columns = None
-        if not self._groups:
-            if self._next_file == len(self._files):
-                self._opened = self._file = None
-                return False
-            file = self._file = self._files[self._next_file]
+        if self._file is not None and self._groups:
+            group, names = self._groups.pop(), self._names
+            if self._file.index.offset_high[group] >= self._appends_from:
+                names = [*names, "append_time_ns"]
+            self.columns = self._file.columns(group, names, has_uids=self._wanted.uid is not None)
+        elif self._next_file < len(self._files):
+            self._file = self._files.open(self._next_file)
             self._next_file += 1
-            self._index = self._reader.index(file)
-            self._groups = self._index.groups(*self._wanted).tolist()[::-1]
-            self._opened = self._reader.open(file) if self._groups else None
-            return True
-        assert self._index is not None, "groups are of a file"
-        assert self._file is not None, "they are of this one"
-        assert self._opened is not None, "it is open"
-        group = self._groups.pop()
-        names = self._names
-        if self._index.offset_high[group] >= self._appends_from:
-            names = [*names, "append_time_ns"]
-        self.columns = read_columns(
-            self._reader, self._file, self._opened, group, self._index, names, uid=self._wanted.uid
-        )
-        return True
+            self._groups = self._file.index.groups(*self._wanted)[::-1]
+        else:
+            self._file = None
+        return self._file is not None

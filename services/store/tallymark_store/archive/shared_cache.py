@@ -1,6 +1,6 @@
 """Caches that share one budget, so that memory is bounded however many archives a store reads.
 
-Each reader has a `SharedCache` of its own, whose entries are named after files. Where the budget of all caches of a kind is
+Each reader has a `SharedCache` of its own, whose entries are named after files or their parts. Where the budget of all caches of a kind is
 used up, the least recently used entry goes, whichever cache it is in. Code that works with an entry still has it; a later
 reader makes the entry anew.
 
@@ -16,6 +16,11 @@ from collections.abc import Collection
 from typing import Any, Generic, TypeVar
 
 V = TypeVar("V")
+
+
+def part_name(file: str, number: int) -> str:
+    """Return the name of the entry for a part of a file."""
+    return f"{file} {number}"
 
 
 class CacheBudget:
@@ -88,8 +93,8 @@ class SharedCache(Generic[V]):
         del removed
 
     def drop_others(self, names: Collection[str]) -> None:
-        """Remove the entries of all files but these."""
-        self.drop([name for name in list(self._entries) if name not in names])
+        """Remove the entries of all files but these, and the entries of their parts."""
+        self.drop([name for name in list(self._entries) if name.partition(" ")[0] not in names])
 
     def _remove(self, name: str) -> V | None:
         found = self._entries.pop(name, None)

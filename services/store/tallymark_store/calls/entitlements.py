@@ -155,7 +155,7 @@ class EntitlementCalls:
             raise InvalidRequestError(
                 f"the months of accounts are listed for up to {_MONTHS_MAX} calendar months at a time"
             )
-        return billed_months(partition.judged.ledger, naming, call.cursor)
+        return billed_months(partition.judged.ledger, naming, call.cursor, call.account_id)
 
     # ------------------------------------------------------------ features
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from functools import partial
 from typing import Final, TypeVar
 
 import msgspec
@@ -39,13 +38,12 @@ from tallymark_store.fold import Fold
 from tallymark_store.fold.parts import counting
 from tallymark_store.partition.named_records import with_names
 from tallymark_store.partition.partition import Partition
-from tallymark_store.queries.all_accounts import NO_DAYS
-from tallymark_store.queries.answers import Reads
+from tallymark_store.queries.all_accounts import NO_DAYS, AllAccountsRead, IntArray
+from tallymark_store.queries.answers import Reads, looked
 from tallymark_store.queries.scan.archived_rows import Archived, ArchiveDamagedError, FileAwayError
 from tallymark_store.queries.scan.record_source import WalSource
 from tallymark_store.queries.stepped_reads import STEP_EVENTS, SteppedRead, empty_stats
 
-Plan = TypeVar("Plan")
 Answer = TypeVar("Answer")
 Read = StoreTotals | StoreRealtime | StoreEvents | StoreAlerts
 READS: Final = (StoreTotals, StoreRealtime, StoreEvents, StoreAlerts)
@@ -98,6 +96,10 @@ class PartitionReads:
     def _archive(self, number: int) -> Archived | None:
         return None if self._archiving.archiver is None else self._archiving.archiver.archives.view(number)
 
+    def now_ns(self, partition: Partition) -> int:
+        """Return the present by the log's time, which events without a time get: their period may not have begun by this clock."""
+        return partition.judged.stamp(self._clock.now_ns())
+
     def knows(self, partition: Partition, code: str) -> bool:
         """Return whether the partition has events of the metric that has this code now, not of an older one."""
         slot = partition.fold.schemas.slot_of(code)
@@ -131,6 +133,8 @@ class PartitionReads:
             own = await self._in_own_month(partition, call)
             if own is not None:
                 return own
+        if isinstance(call, StoreEvents) and call.latest:  # also those of metrics that don't exist
+            return await self._in_steps(partition, self.of(partition).plan_latest(call))
         if call.metric_code is not None and not self.knows(partition, call.metric_code):
             nothing = await self._read_nothing(partition, call, call.metric_code)
             if not (isinstance(call, StoreEvents) and call.refused):
@@ -138,8 +142,7 @@ class PartitionReads:
         reads = self.of(partition)
         match call:
             case StoreRealtime():
-                # By the log's time, which events without a time get: their period may not have begun by this clock.
-                now_ns = partition.judged.stamp(self._clock.now_ns())
+                now_ns = self.now_ns(partition)
                 answer = reads.realtime_now(call, now_ns)
                 if answer is not None:
                     return answer
@@ -147,7 +150,7 @@ class PartitionReads:
             case StoreTotals() if call.account_id is None:
                 return await self._of_all_accounts(partition, reads, call)
             case StoreTotals():
-                return await self.run(partition, lambda: reads.plan_totals(call))
+                return await self.run(partition, lambda: reads.plan_totals(call, self.now_ns(partition)))
             case StoreEvents() if call.refused:
                 since_ns = partition.index.start_append_ns
                 return await self._in_steps(partition, reads.plan_refused(call, since_ns))
@@ -173,7 +176,7 @@ class PartitionReads:
         base = None if record is None else base_of(record.schema, record.zone)
         if record is None or base is None:
             return None
-        (month,) = months.named(spec, partition.judged.stamp(self._clock.now_ns()), record.zone, base)
+        (month,) = months.named(spec, self.now_ns(partition), record.zone, base)
         if isinstance(call, StoreTotals):
             billing = months.billing_at(month.start_ns)
             own = month.start_ns, month.end_ns, "" if billing is None else billing.zone.name
@@ -201,29 +204,34 @@ class PartitionReads:
         return msgspec.structs.replace(answer, log_ns=log_ns)
 
     async def _of_all_accounts(self, partition: Partition, reads: Reads, call: StoreTotals) -> Message:
-        """Answer a question about all accounts. A thread looks at their cells, while the fold waits."""
         fold_s = STALE_FOLD_S if call.consistency == Consistency.STALE else None
         counted = 0
 
-        def begin(plan: Callable[[StoreTotals], Plan]) -> Plan:
+        def begin(lacking: IntArray) -> AllAccountsRead[TotalsResult]:
             # The loads that count are those of the moment at which the read is planned.
             nonlocal counted
             schemas = partition.fold.schemas
             slot = schemas.slot_of(call.metric_code)
             counted = counting(schemas.record(slot).parts) if slot >= 0 else 0
-            return plan(call)
+            return reads.begin_all_accounts(call, lacking, self.now_ns(partition))
 
+        found = await self.run_on_all_accounts(partition, begin, fold_s)
+        return msgspec.structs.replace(found, counting=counted)
+
+    async def run_on_all_accounts(
+        self, partition: Partition, begin: Callable[[IntArray], AllAccountsRead[Answer]], fold_s: float | None
+    ) -> Answer:
+        """Run a read of all accounts. A thread looks at their cells, while the fold waits; `fold_s` is that of `Folding.held`."""
         lacking = NO_DAYS
         async with self._store.folding.held(partition, fold_s=fold_s) as run:
             while True:
-                # What is planned is of the offset at which the thread looks, as nothing comes in between.
-                read = begin(partial(reads.begin_all_accounts, lacking=lacking))
+                # The plan is of the offset at which the thread looks, as nothing comes in between.
+                read = begin(lacking)
                 more = await run(read.look)
                 if not len(more):
                     break
                 lacking = np.union1d(lacking, more)
-        found = await self.run(partition, lambda: begin(reads.plan_totals), read)
-        return msgspec.structs.replace(found, counting=counted)
+        return await self.run(partition, lambda: looked(begin), read)
 
     async def run(
         self,

@@ -22,6 +22,7 @@ from tallymark_store.checkpoints.partition_checkpoint import PartitionCheckpoint
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.recycling import Recycler
 from tallymark_store.checkpoints.turns import Standing, due
+from tallymark_store.engine.pacing import Pace
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
@@ -101,8 +102,9 @@ class Checkpointer:
 
     async def run(self) -> None:
         """Take checkpoints for ever, whenever one is due."""
+        pace = Pace(self._store)
         while True:
-            await asyncio.sleep(POLL_S)
+            await pace.pause(POLL_S, self.count)
             standings = self._standings()
             numbers: list[int] | None = self._due(standings)
             is_idle = not any(standing.events for standing in standings.values())

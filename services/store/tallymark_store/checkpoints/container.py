@@ -15,6 +15,7 @@ place at once.
 
 from __future__ import annotations
 
+import functools
 import math
 import struct
 from collections.abc import Callable, Collection
@@ -32,6 +33,7 @@ Read = Callable[[int, int], npt.NDArray[np.uint8]]
 _MAGIC = b"TMKFILE1"
 _HEAD = struct.Struct("<8sII")
 _PIECE_BYTES = 1024 * 1024
+_SMALL_BYTES = 16 * 1024  # a copy of so many bytes costs less than a write of their own
 
 
 class ContainerError(Exception):
@@ -80,7 +82,7 @@ def _raw(part: Part) -> npt.NDArray[np.uint8]:
     return np.ascontiguousarray(part).reshape(-1).view(np.uint8)
 
 
-def _checksum_of(raw: npt.NDArray[np.uint8]) -> int:
+def _checksum_of(raw: bytes | npt.NDArray[np.uint8]) -> int:
     """Return the CRC-32C of bytes. It takes them in pieces, as the interpreter's lock is held for each call."""
     crc = 0
     for start in range(0, len(raw), _PIECE_BYTES):
@@ -89,20 +91,31 @@ def _checksum_of(raw: npt.NDArray[np.uint8]) -> int:
 
 
 def encode(parts: dict[str, Part]) -> list[bytes | npt.NDArray[np.uint8]]:
-    """Return the file's content as buffers to be written in order. Contiguous arrays are not copied."""
+    """Return the file's content as buffers to be written in order. Small parts are joined; large contiguous arrays are not copied."""
     entries = []
     buffers: list[bytes | npt.NDArray[np.uint8]] = []
     for name, part in parts.items():
-        raw = _raw(part)
-        described = None if isinstance(part, bytes) else _described(part.dtype)
-        shape = [] if isinstance(part, bytes) else list(part.shape)
-        checksum = _checksum_of(raw)
-        entries.append(_Entry(name, described, shape, len(raw), checksum))
+        if isinstance(part, bytes):
+            described, shape, raw = None, [], part if len(part) <= _SMALL_BYTES else _raw(part)
+        else:
+            described, shape = _described(part.dtype), list(part.shape)
+            raw = part.tobytes() if part.nbytes <= _SMALL_BYTES else _raw(part)
+        entries.append(_Entry(name, described, shape, len(raw), _checksum_of(raw)))
         buffers.append(raw)
     header = msgspec.msgpack.encode(entries)
-    return [_HEAD.pack(_MAGIC, len(header), google_crc32c.value(header)), header, *buffers]
+    head = _HEAD.pack(_MAGIC, len(header), google_crc32c.value(header))
+    joined: list[bytes | npt.NDArray[np.uint8]] = []
+    small = [head, header]
+    for raw in buffers:
+        if isinstance(raw, bytes):
+            small.append(raw)
+        else:
+            joined += [b"".join(small), raw]
+            small = []
+    return [*joined, b"".join(small)]
 
 
+@functools.lru_cache(maxsize=256)
 def _described(dtype: np.dtype[Any]) -> Any:
     assert not any(dtype[name].names for name in dtype.names or ()), "`_dtype` reads no nested fields"
     return np.lib.format.dtype_to_descr(dtype)

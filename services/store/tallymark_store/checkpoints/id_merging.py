@@ -62,6 +62,13 @@ def plan_merge(counts: Sequence[int]) -> int:
     return best
 
 
+def _may_publish(partition: Partition, manifest: Manifest) -> bool:
+    """Return whether a manifest may be written anew: no snapshot is about to take its place, and its checkpoint wasn't withdrawn."""
+    return (
+        manifest.offset >= partition.index.log_start and partition.error is None and not partition.needs_log
+    )
+
+
 class _Plan(NamedTuple):
     """A merge that is to be done."""
 
@@ -167,6 +174,8 @@ class IdMerger:
         manifest, partition = self._manifests.get(number), self._store.partitions.get(number)
         if manifest is None or partition is None or self._failed.get(number) is manifest:
             return None
+        if not _may_publish(partition, manifest):
+            return None  # the same files would be merged again and again
         try:
             counts = await self._offload(id_counts, disk, manifest.id_files)
         except (CheckpointError, DiskError) as error:
@@ -198,10 +207,8 @@ class IdMerger:
         manifest = self._manifests.get(partition.partition)
         if not self._is_here(partition) or manifest is None:
             return
-        if manifest.offset < partition.index.log_start:
-            return  # a snapshot is about to take its place
-        if partition.error is not None or partition.needs_log:
-            return  # the checkpoint was withdrawn, and must not come back
+        if not _may_publish(partition, manifest):
+            return
         listed = manifest.id_files
         place = listed.index(inputs[0]) if inputs[0] in listed else -1
         if place < 0 or listed[place : place + len(inputs)] != inputs:

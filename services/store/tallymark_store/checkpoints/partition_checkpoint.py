@@ -143,10 +143,9 @@ class PartitionCheckpoints:
         parts = []
         dedup = partition.judged.dedup
         at_once = dedup.shards_a_turn()
-        for shard in range(SHARD_COUNT):
-            parts.append(dedup.entries(shard, since, offset).view(np.uint64))
-            if shard % at_once == at_once - 1:
-                await asyncio.sleep(0)
+        for shard in range(0, SHARD_COUNT, at_once):
+            parts.append(dedup.entries(shard, since, offset, shards=at_once).view(np.uint64))
+            await asyncio.sleep(0)
         # Joined as plain numbers: numpy compares the fields of structs, array by array.
         return np.concatenate(parts).view(ENTRY_DTYPE)
 

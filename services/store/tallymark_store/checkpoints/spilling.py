@@ -27,6 +27,7 @@ from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.spill_merging import SpillMerger
 from tallymark_store.checkpoints.spill_writing import SpillWriter
+from tallymark_store.engine.pacing import Pace
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold import cold_units
 from tallymark_store.fold.alert_files import in_pieces
@@ -102,10 +103,10 @@ class Spilling:
         self._waits = 0  # turns that have left them where they are
         self._is_short = False  # whether a partition has too many files for more
 
-    async def run(self) -> None:
+    async def run(self, pace: Pace) -> None:
         """Keep within the budget for ever."""
         while True:
-            await asyncio.sleep(POLL_S)
+            await pace.pause(POLL_S, self.spilled_units + self.spilled_alerts + self.merger.count)
             self.check_resident()
             has_failed = False
             for step in (self.relieve, self.relieve_alerts, self._merge):  # a failure stops no other step

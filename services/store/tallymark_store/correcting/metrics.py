@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from tallymark_protocol.aggregations import Aggregation
+from tallymark_protocol.correction_terms import sealed_change_error
 from tallymark_protocol.join_spans import open_since
 from tallymark_protocol.messages import EventRecord
 from tallymark_protocol.schema import Part
@@ -73,6 +74,12 @@ class Concerned:
     def load(self, slot: int) -> str:
         """Return the name of the load that a slot has; "" for a metric's own events."""
         return self._parts[slot][1].name if slot in self._parts else ""
+
+    def check_adjustable(self, slot: int, time_ns: int) -> None:
+        """Refuse to correct a change of some time whose amount has gone on from a sealed period. Raises InvalidRequestError."""
+        schema = self.schemas.record(slot).schema
+        if schema.carries_over and self.is_sealed(slot, time_ns):
+            raise sealed_change_error()
 
     def is_sealed(self, slot: int, time_ns: int) -> bool:
         """Return whether a slot's period of some time is sealed."""

@@ -122,6 +122,7 @@ class Planner:
         """Note that an event is covered; `original` is the event itself, or the one that it copies. Return the event that is due."""
         amendment, event = self._terms.amendment, held.event
         time_ns = event.event_time_ns if amendment is None or amendment.time_ns is None else amendment.time_ns
+        self._metrics.check_adjustable(held.slot, min(time_ns, event.event_time_ns))
         if not self._terms.may_adjust and self._metrics.is_sealed(
             held.slot, min(time_ns, event.event_time_ns)
         ):
@@ -202,6 +203,7 @@ class Planner:
         own_values = {row[0]: row for row in correction.sealed_values.tolist()}
         for held, is_covered in zip(events, _are_among(events, correction.covered), strict=True):
             change, offset = changes[held.event.account_id], held.event.offset
+            self._metrics.check_adjustable(held.slot, held.event.event_time_ns)
             change.chosen = correction.accounts.get(held.event.account_id, 0)
             if is_covered:
                 change.covered.append(offset)

@@ -6,11 +6,16 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Protocol, TypeVar
 
-from tallymark_protocol.messages import EventRecord
+import numpy as np
+
+from tallymark_core.layouts import ScanRow
+from tallymark_protocol import limits
+from tallymark_protocol.messages import EventRecord, StoreTotals, TotalsResult
 from tallymark_protocol.voids import voided_place
 from tallymark_store.correcting.choosing import check_count, copies_in_second, storing_of
 from tallymark_store.correcting.metrics import Concerned, Held
 from tallymark_store.engine.ports import Offload
+from tallymark_store.fold.correction_steps import Ints
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.answers import Reads
 from tallymark_store.queries.raw_reads import RawReads, Window
@@ -26,6 +31,9 @@ class StoreReads(Protocol):
     def of(self, partition: Partition) -> Reads:
         """Return the reads of a partition's present fold."""
 
+    def now_ns(self, partition: Partition) -> int:
+        """Return the present by a partition's log."""
+
     def run(self, partition: Partition, plan: Callable[[], SteppedRead[Answer]]) -> Awaitable[Answer]:
         """Plan a read, and run it in steps."""
 
@@ -40,6 +48,16 @@ def account_of(events: Iterable[Held]) -> int | None:
     """Return the account of some events; None where they are of several."""
     accounts = {held.event.account_id for held in events}
     return accounts.pop() if len(accounts) == 1 else None
+
+
+def rows_of(rows: Ints, accounts: list[int], only: int | None) -> list[list[int]]:
+    """Return the rows of a scan that are of some accounts, with their numbers; `only` is the account of a scan over one."""
+    if only is None:
+        rows = rows[np.isin(rows[:, ScanRow.ACCOUNT].view(np.uint64), np.array(accounts, np.uint64))]
+    found: list[list[int]] = rows.tolist()
+    for row in found:
+        row[ScanRow.ACCOUNT] = row[ScanRow.ACCOUNT] & limits.ACCOUNT_ID_MAX if only is None else only
+    return found
 
 
 class Reader:
@@ -64,6 +82,15 @@ class Reader:
     def raw(self) -> RawReads:
         """The partition's reads."""
         return self._reads.of(self.partition).raw
+
+    @property
+    def now_ns(self) -> int:
+        """The present by the partition's log."""
+        return self._reads.now_ns(self.partition)
+
+    async def totals(self, request: StoreTotals, now_ns: int) -> TotalsResult:
+        """Return totals as a caller would get them."""
+        return await self.run(lambda: self._reads.of(self.partition).plan_totals(request, now_ns))
 
     async def run(self, plan: Callable[[], SteppedRead[Answer]]) -> Answer:
         """Plan a read, and run it in steps."""

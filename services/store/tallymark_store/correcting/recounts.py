@@ -20,8 +20,8 @@ from tallymark_protocol.chunk_sections import property_set
 from tallymark_protocol.identifiers import encode_text
 from tallymark_protocol.messages import EventRecord
 from tallymark_store.correcting.metrics import Concerned, Held
-from tallymark_store.correcting.reading import Reader
-from tallymark_store.correcting.totals import Bounds, rows_of
+from tallymark_store.correcting.reading import Reader, rows_of
+from tallymark_store.correcting.totals import Bounds
 from tallymark_store.fold import Fold
 from tallymark_store.fold.cells import NO_COMBO, PERIOD, signed
 from tallymark_store.fold.correction_steps import Ints

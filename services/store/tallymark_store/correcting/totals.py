@@ -6,22 +6,21 @@ from collections import defaultdict
 from collections.abc import Iterable
 from functools import partial
 
-import numpy as np
-
 from tallymark_core.layouts import ScanRow
 from tallymark_protocol import int128, limits
 from tallymark_protocol.join_spans import clipped
 from tallymark_protocol.messages import Stats, TotalChange
+from tallymark_store.correcting.amounts import amounts_of
 from tallymark_store.correcting.metrics import Concerned
 from tallymark_store.correcting.plans import Plan, Standing
-from tallymark_store.correcting.reading import Reader
-from tallymark_store.fold.correction_steps import Ints, SealedValue
+from tallymark_store.correcting.reading import Reader, rows_of
+from tallymark_store.fold.correction_steps import SealedValue
 from tallymark_store.fold.rules import LogRules
 from tallymark_store.queries.counted_parts import CountedTotals
 from tallymark_store.queries.stepped_reads import row_stats
 
 Bounds = tuple[int, int]
-Totals = dict[tuple[int, Bounds], CountedTotals]  # by account and period
+Totals = dict[tuple[int, Bounds], Stats]  # by account and period
 
 
 async def changes_of(reader: Reader, plan: Plan) -> list[tuple[int, TotalChange]]:
@@ -29,8 +28,11 @@ async def changes_of(reader: Reader, plan: Plan) -> list[tuple[int, TotalChange]
     found = []
     metrics, rules = reader.metrics, reader.partition.fold.rules
     for slot, keys in (await reader.offload(_periods_of, metrics, plan)).items():
-        before = await _totals(reader, slot, keys, plan.before, rules)
-        after = await _totals(reader, slot, keys, plan.after, rules)
+        if metrics.aggregation(slot).is_over_time:
+            before, after = await amounts_of(reader, slot, keys, plan)
+        else:
+            before = await _totals(reader, slot, keys, plan.before, rules)
+            after = await _totals(reader, slot, keys, plan.after, rules)
         found += await reader.offload(_differences, metrics, slot, before, after)
     return found
 
@@ -96,20 +98,13 @@ async def _totals(
 
             await reader.offload(take)
     await reader.offload(_add_values, metrics, slot, standing, totals)
-    return totals
-
-
-def rows_of(rows: Ints, accounts: list[int], only: int | None) -> list[list[int]]:
-    """Return the rows of a scan that are of some accounts, with their numbers; `only` is the account of a scan over one."""
-    if only is None:
-        rows = rows[np.isin(rows[:, ScanRow.ACCOUNT].view(np.uint64), np.array(accounts, np.uint64))]
-    found: list[list[int]] = rows.tolist()
-    for row in found:
-        row[ScanRow.ACCOUNT] = row[ScanRow.ACCOUNT] & limits.ACCOUNT_ID_MAX if only is None else only
+    found: Totals = await reader.offload(lambda: {key: total.stats() for key, total in totals.items()})
     return found
 
 
-def _add_values(metrics: Concerned, slot: int, standing: Standing, totals: Totals) -> None:
+def _add_values(
+    metrics: Concerned, slot: int, standing: Standing, totals: dict[tuple[int, Bounds], CountedTotals]
+) -> None:
     """Add the events that count in place of stored ones."""
     periods = _Periods(metrics, slot)
     for offset, own, account, time_ns, order_ns, value in standing.values:
@@ -127,13 +122,11 @@ def _differences(
     record, found = metrics.schemas.record(slot), []
 
     def total_of(stats: Stats) -> bytes | None:
-        total = record.schema.aggregation.total(
-            stats.count, int128.from_bytes(stats.sum), stats.max, stats.last_value, stats.unique
-        )
+        total = stats.total(record.schema.aggregation)
         return None if total is None else int128.to_bytes(total)
 
-    for (account, period), totals in before.items():
-        old, new = totals.stats(), after[account, period].stats()
+    for (account, period), old in before.items():
+        new = after[account, period]
         is_sealed = metrics.is_sealed(slot, period[0])
         if total_of(old) != total_of(new) or (old.count != new.count and not is_sealed):
             change = TotalChange(

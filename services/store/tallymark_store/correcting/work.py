@@ -114,6 +114,9 @@ class Work:
         if isinstance(self._call, CorrectionApply) and known is not None:
             if known.reverted_ns:
                 raise reverted_error(self._terms.name)
+            # The first answer with this error may have been lost. Nothing has to take the place of an erased account's events.
+            if known.refused and all(reader.erased.offset_of(account) < 0 for account in known.accounts):
+                raise _refused_error(known.refused, "in an earlier call", known.terms.name)
             if known.is_finished:
                 return CorrectionEffect(events=sum(known.accounts.values()), is_new=False)
             self._terms = known.terms
@@ -424,9 +427,13 @@ class Work:
             why = ", ".join(
                 sorted(reason.name.lower().replace("_", " ") for reason in refusals if reason.rejected)
             )
-            raise InvalidRequestError(
-                f"{len(events) - len(stored):,} amended events were refused ({why}): revert the correction {name!r}"
-            )
+            raise _refused_error(len(events) - len(stored), why, name)
+
+
+def _refused_error(count: int, why: str, name: str) -> InvalidRequestError:
+    return InvalidRequestError(
+        f"{count:,} amended events were refused ({why}): revert the correction {name!r}"
+    )
 
 
 def _with_loads(metrics: Concerned, slots: Sequence[int]) -> list[str]:

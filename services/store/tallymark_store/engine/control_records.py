@@ -1,7 +1,7 @@
 """Control records: what a leader writes into a partition's log besides events.
 
-These are epoch starts, memberships, metric schemas, features, names of accounts, corrections, and changes of the ledger and of the log's rules. A change of a
-metric or a feature that finds no room is marked at the partition (`schemas_stale`), and is written before the next event.
+These are epoch starts, memberships, metric schemas, features, names of accounts, corrections, reached thresholds, and changes of the ledger
+and of the log's rules. A change of a metric or a feature that finds no room is marked at the partition (`schemas_stale`), and is written before the next event.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import msgspec
 import numpy as np
 
 from tallymark_protocol import limits
+from tallymark_protocol.aggregations import FIRST_AGGREGATIONS
 from tallymark_protocol.codec import encode
 from tallymark_protocol.errors import (
     BackpressureError,
@@ -28,6 +29,7 @@ from tallymark_protocol.schema import MetricRecord, encode_record
 from tallymark_store.fold import rules
 from tallymark_store.fold.correction_steps import CorrectionChange, encode_correction
 from tallymark_store.fold.parts import switched
+from tallymark_store.fold.reached_totals import ReachedTotals, encode_reached
 from tallymark_store.partition.account_names import NamesChange, encode_names
 from tallymark_store.partition.ledger_changes import LedgerChange, encode_ledger_change
 from tallymark_store.partition.partition import Partition
@@ -67,7 +69,7 @@ class ControlRecords:
         self._store.wal.append(meta, [payload])
         item = FoldItem(offset + 1, offset, append_ns, _NO_EVENTS, _NO_COLUMNS, None, change)
         partition.judged.take_control(item)
-        self._store.folding.add(partition, item)
+        self._store.folding.add(partition, item, may_alert=kind is RecordKind.THRESHOLDS)
         self._store.appends.written(number)
 
     def append_schema(self, partition: Partition, record: MetricRecord) -> None:
@@ -76,6 +78,8 @@ class ControlRecords:
             fitness = self._store.replicating.fitness
             self.raise_rules(partition, fitness.rules_version(partition.partition, has_events=False))
         if record.schema.has_retired_thresholds and partition.judged.rules.version < rules.PLANS:
+            raise UnavailableError(_OLDER_STORE)
+        if record.schema.agg_type >= FIRST_AGGREGATIONS and partition.judged.rules.version < rules.AMOUNTS:
             raise UnavailableError(_OLDER_STORE)
         if _has_other_clocks(partition, record):
             # No event before this record is timed later than this.
@@ -164,6 +168,12 @@ class ControlRecords:
             )
         self._store.wal.check_room(len(payload))
         self._write(partition, RecordKind.CORRECTION, partition.epoch, payload, change)
+
+    def append_reached(self, partition: Partition, reached: ReachedTotals) -> None:
+        """Write totals that have reached thresholds. The alerts belong to this record."""
+        payload = encode_reached(reached)
+        self._store.wal.check_room(len(payload))
+        self._write(partition, RecordKind.THRESHOLDS, partition.epoch, payload, reached)
 
     def raise_rules(self, partition: Partition, version: int) -> None:
         """Have a partition follow the rules of a version, if it doesn't yet. Where there is no room, a later call does it."""

@@ -11,7 +11,8 @@ import numpy.typing as npt
 from tallymark_core.layouts import Cell, Merged
 from tallymark_core.library import core
 from tallymark_protocol.messages import GroupValue, Stats
-from tallymark_store.fold.cell_stats import aggregation, cell_stats, group_table, stats_of
+from tallymark_protocol.timelines import Changes
+from tallymark_store.fold.cell_stats import aggregation, cell_stats, group_table, moment_of, stats_of
 from tallymark_store.fold.cells import fired_thresholds, signed
 from tallymark_store.fold.day_cells import NO_SELECTION, scan_days
 from tallymark_store.fold.fold import Fold
@@ -19,6 +20,8 @@ from tallymark_store.fold.spilled_copies import copies_of
 from tallymark_store.fold.state_arrays import StateArrays
 
 Ints = npt.NDArray[np.int64]
+
+_WORD: Final = 2**64 - 1
 
 
 class DayRow(NamedTuple):
@@ -53,8 +56,34 @@ def period_stats(fold: Fold, account: int, slot: int, time_ns: int) -> tuple[Sta
     if has_cell:
         fired = words[-1] and fired_thresholds(words[-1])
         return stats_of(aggregation(fold.schemas, slot), words[:-1], fired), start, end
-    copy = copies_of(fold, 2 * slot + 1, signed(account), [start], 16, is_whole=False)
+    copy = copies_of(fold, 2 * slot + 1, signed(account), np.array([start]), 16, is_whole=False)
     return (None if copy is None else cell_stats(fold.schemas, slot, copy.cells[0])), start, end
+
+
+class RunningAmount(NamedTuple):
+    """What cells have of an account's amount in a billing period."""
+
+    start_ns: int
+    end_ns: int
+    opening: int  # the amount at the period's start
+    changes: Changes  # that are timed in the period
+    last_ns: int  # the time of the latest change
+    alert_flags: int
+
+
+_AmountWords: Final = ctypes.c_int64 * (4 + Cell.LINKS + 1 - Cell.COUNT)
+
+
+def running_amount(fold: Fold, account: int, slot: int, time_ns: int, *, carries_over: bool) -> RunningAmount:
+    """Return an account's amount in the billing period that contains `time_ns`. Raises DamagedError."""
+    found = _AmountWords()
+    state, schemas = fold.state.arrays.native.address, fold.schemas.arrays.native.address
+    if not core.running_amount(state, schemas, slot, account, time_ns, carries_over, found):
+        raise fold.state.spilled.damaged(-1)
+    start, end, opening_lo, opening_hi, count, lo, hi, first, second, third, last_ns, _, links = found[:]
+    changes = Changes(count, hi << 64 | lo & _WORD, moment_of(first, second, third))
+    opening = opening_hi << 64 | opening_lo & _WORD
+    return RunningAmount(start, end, opening, changes, last_ns, links and fired_thresholds(links))
 
 
 def day_rows(
@@ -103,7 +132,17 @@ def day_rows(
     merged = np.empty((n, Merged.WORDS), dtype=np.int64)
     groups = group_table(n)
     count = core.merge_days(
-        state.native, combos, found, n, dimensions, len(dimensions), per_day, groups, len(groups), merged
+        state.native,
+        combos,
+        found,
+        n,
+        dimensions,
+        len(dimensions),
+        per_day,
+        counted.is_over_time,
+        groups,
+        len(groups),
+        merged,
     )
     rows = []
     for row in merged[:count].tolist():
@@ -124,12 +163,7 @@ def _with_spilled_days(
     overflowed: list[int],
 ) -> tuple[StateArrays, Ints, list[int]]:
     """Return in one array the cells that `collect_days` found in memory and the same days' cells from files."""
-    starts = []
-    day = first
-    while day < end:
-        starts.append(day)
-        day = fold.schemas.day_of(slot, day)[1]
-    copy = copies_of(fold, 2 * slot, account, starts, 1_024)
+    copy = copies_of(fold, 2 * slot, account, fold.schemas.day_starts(slot, first, end), 128)
     if copy is None:
         return fold.state.arrays, found, overflowed
     rows = scan_days(fold, copy, slot, first, end, selection)

@@ -15,7 +15,14 @@ from tallymark_store.fold.schemas import SchemaTable
 
 Ints = npt.NDArray[np.int64]
 
+_WORD = 2**64 - 1
 _AGGREGATIONS = {int(agg): aggregation_of(agg) for agg in AggType}
+
+
+class ChangeStats(Stats, frozen=True, gc=False):
+    """The statistics of changes of an amount. They stay within a store, which makes totals of them (`queries.held_amounts`)."""
+
+    moment: int = 0  # the sum of value times event time
 
 
 def aggregation(schemas: SchemaTable, slot: int) -> Aggregation:
@@ -38,9 +45,17 @@ def stats_of(counted: Aggregation, words: list[int], alert_flags: int = 0) -> St
         return Stats(count=count, unique=lo, alert_flags=alert_flags)
     if not count:  # corrections have taken out all events
         return Stats(alert_flags=alert_flags)
+    if counted.is_over_time:
+        total, moment = int128.join_words(lo, hi), moment_of(low, high, last)
+        return ChangeStats(count, total, last_event_at=time, last_offset=offset, moment=moment)
     if not counted.has_values:
         return Stats(count=count, last_event_at=time, last_offset=offset, alert_flags=alert_flags)
     return Stats(count, int128.join_words(lo, hi), low, high, last, time, offset, alert_flags=alert_flags)
+
+
+def moment_of(lo: int, mid: int, hi: int) -> int:
+    """Join the three signed words of the core's `tm_moment_sum`."""
+    return hi << 128 | (mid & _WORD) << 64 | lo & _WORD
 
 
 def group_table(cells: int) -> Ints:

@@ -25,6 +25,9 @@ can read a day without knowing its combinations.
 
 A cell whose events were all taken out by corrections stays, with the count 0.
 
+A metric over time has its **moment** in words 6 to 8: the sum of value times event time, 192 bits. Word 9 is an event time. Such a
+period cell may have no event, and only the state of its thresholds.
+
 COUNT ignores the value: only words 0 to 3, 9, 10 and 11 of its cells have a meaning.
 
 A cell that has moved to a file (see `units`) leaves its row **freed**: word 2 is FREE, word 0 is one plus the next

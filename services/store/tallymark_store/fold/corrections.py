@@ -50,6 +50,11 @@ class Correction(msgspec.Struct, frozen=True):
         found: Ints = pairs[pairs[:, 1] >= 0]
         return found
 
+    @property
+    def refused(self) -> int:
+        """The number of covered events whose replacement was refused."""
+        return int(np.count_nonzero(self.replaced[1::2] < 0))
+
     def after(self, step: Step, append_ns: int) -> Correction:
         """Return the correction after a step."""
         covered, values = unpacked(step.covered), unpacked(step.values, SealedValue.WORDS)

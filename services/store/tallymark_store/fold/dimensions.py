@@ -131,11 +131,13 @@ class Dimensions:
 
     def ensure(self, combos: int, values: int, pool_bytes: int) -> None:
         """Make room for `combos`, `values` and `pool_bytes` more."""
-        self._combos.ensure(int(self.counters[DimensionCounters.COMBINATIONS]) + combos)
-        self._values.ensure(int(self.counters[DimensionCounters.VALUES]) + values)
-        self._pool.ensure(int(self.counters[DimensionCounters.POOL_BYTES]) + pool_bytes + 8)
+        counters = self.counters.tolist()
+        has_moved = self._combos.ensure(counters[DimensionCounters.COMBINATIONS] + combos)
+        has_moved |= self._values.ensure(counters[DimensionCounters.VALUES] + values)
+        has_moved |= self._pool.ensure(counters[DimensionCounters.POOL_BYTES] + pool_bytes + 8)
+        if has_moved:
+            self.arrays = self._arrays()
         self.make_room()
-        self.arrays = self._arrays()
 
     def make_room(self) -> None:
         """Enlarge the indexes that the core has marked as full."""
@@ -150,6 +152,7 @@ class Dimensions:
             grown = np.zeros(((slot + 1) * WIDTH, Dimension.WORDS), dtype=np.int64)
             grown[: len(self._dimensions)] = self._dimensions
             self._dimensions = grown
+            self.arrays = self._arrays()
             self.ensure(0, 0, sum(len(f.key.encode()) for f in filters))
             for d, dimension in enumerate(filters):
                 key = np.frombuffer(dimension.key.encode(), dtype=np.uint8)
@@ -270,9 +273,8 @@ class Dimensions:
         self.counters[:] = (len(combos), len(values), len(pool))
         self._combo_index = Index(len(combos))
         self._value_index = Index(len(values))
-        self.ensure(0, 0, 0)
+        self.arrays = self._arrays()
         self._reindex()
-        self.ensure(0, 0, 0)
         return self
 
     def _reindex(self) -> None:

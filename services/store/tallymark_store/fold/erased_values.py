@@ -17,6 +17,8 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.layouts import Cell, Counters, Dimension, DimensionCounters, DimensionValue
+from tallymark_protocol import limits
+from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.fold import cells
 from tallymark_store.fold.day_cells import everywhere
 from tallymark_store.fold.dimensions import C_CODES, VALUES, Dimensions
@@ -28,7 +30,7 @@ _REPLACED: Final = -1  # as the first offset of a value: its text is a replaceme
 _CELLS_MAX: Final = 1 << 20  # that are looked at in one step
 
 
-def erase(fold: Fold, accounts: Collection[int], offset: int) -> None:
+def erase(fold: Fold, accounts: Collection[int], offset: int, append_ns: int) -> None:
     """Apply the record at `offset`, which erases accounts.
 
     Raises:
@@ -40,6 +42,11 @@ def erase(fold: Fold, accounts: Collection[int], offset: int) -> None:
     if replacements:
         fold.dimensions = _with_texts(fold.dimensions, replacements)
     fold.erased = erased
+    if fold.changes_from_ns < TIME_END_NS:
+        # No change could take an amount away any more. The account's last change may be timed ahead.
+        fold.amounts_end = dict.fromkeys(accounts, append_ns + limits.TIME_FUTURE_NS_MAX + 1) | {
+            **fold.amounts_end
+        }
     fold.corrections.erase(set(accounts))
 
 

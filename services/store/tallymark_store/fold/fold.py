@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_core.layouts import Batch, Cell, CountedMember, Counters
+from tallymark_core.layouts import Batch, Cell, CountedMember, Counters, Reached
 from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.errors import RemoteProtocolError
@@ -21,6 +22,7 @@ from tallymark_protocol.payload import (
     C_PROPERTY_SETS,
 )
 from tallymark_protocol.schema import MetricRecord, encode_record
+from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.fold.alert_files import AlertFiles
 from tallymark_store.fold.alert_positions import AlertPositions
 from tallymark_store.fold.alert_records import AlertRecords
@@ -28,6 +30,7 @@ from tallymark_store.fold.correction_steps import CorrectionChange, Settle, unpa
 from tallymark_store.fold.corrections import Corrections
 from tallymark_store.fold.dimensions import Dimensions
 from tallymark_store.fold.erased import NOBODY, Erased
+from tallymark_store.fold.reached_totals import ReachedTotals
 from tallymark_store.fold.rules import FIRST, BeginHistory, Change, LogRules
 from tallymark_store.fold.schemas import SchemaTable
 from tallymark_store.fold.state import HELD, FoldState
@@ -53,13 +56,15 @@ class FoldContent(NamedTuple):
     alerts: AlertRecords
     corrections: Corrections
     erased: Erased = NOBODY
+    amounts_end: Mapping[int, int] = {}
+    changes_from_ns: int = TIME_END_NS
 
 
 class Fold:
     """The totals of one partition, and how records of its log change them.
 
-    Totals change only by `put_schema`, `put_rules`, `put_correction`, `apply`, `apply_run` and `advance`, called in log order, once per
-    record; they are a pure function of these calls. `apply` releases the GIL while it works, and nothing else may touch the
+    Totals change only by `put_schema`, `put_rules`, `put_correction`, `put_reached`, `apply`, `apply_run` and `advance`, called in log
+    order, once per record; they are a pure function of these calls. `apply` releases the GIL while it works, and nothing else may touch the
     same fold then. Other modules of this package read the totals, and move cold ones to files.
 
     Attributes:
@@ -71,6 +76,7 @@ class Fold:
         alerts: the alert records.
         corrections: and the events that they have taken out.
         erased: the erased accounts; `erased_values.erase` adds to them.
+        amounts_end: by erased account the instant at which its amounts over time end. It is replaced, and never changed.
     """
 
     def __init__(self, partition: int, *, hash_seed: int = 0, content: FoldContent | None = None) -> None:
@@ -86,6 +92,8 @@ class Fold:
         self.alerts = content.alerts
         self.corrections = content.corrections
         self.erased = content.erased
+        self.amounts_end = content.amounts_end
+        self.state.counters[Counters.CHANGES_FROM] = content.changes_from_ns
         self.rules = content.rules
         # The combinations of a payload's property sets: the core's `tm_memo`.
         self._memo: Ints = np.full((_MEMO_MIN, 2), -1, dtype=np.int64)
@@ -102,6 +110,11 @@ class Fold:
             rules.ordered_from,
             rules.ordered_since,
         )
+
+    @property
+    def changes_from_ns(self) -> int:
+        """The time of the earliest change of any amount over time; TIME_END_NS: there is none."""
+        return int(self.state.counters[Counters.CHANGES_FROM])
 
     def put_schema(self, record: MetricRecord, offset: int) -> None:
         """Apply the schema record at `offset`."""
@@ -150,6 +163,28 @@ class Fold:
                 self.state.bring_back(self.dimensions.combo_count)
         if len(members):
             core.replace_members(members, len(members), self.state.arrays.native)
+
+    def put_reached(self, reached: ReachedTotals, offset: int, append_ns: int) -> None:
+        """Apply the THRESHOLDS record at `offset`. Raises RemoteProtocolError where it makes no sense."""
+        assert not self.state.held, HELD
+        assert offset >= self.applied, "records are applied in log order, once"
+        slot, totals = self.schemas.slot_of_uid(reached.uid), unpacked(reached.totals, Reached.WORDS)
+        thresholds = 0 if slot < 0 else len(self.schemas.record(slot).schema.thresholds)
+        if not thresholds or not self.schemas.record(slot).schema.aggregation.is_over_time:
+            raise RemoteProtocolError(
+                f"the record at offset {offset} names no metric over time with thresholds"
+            )
+        done = 0
+        while done < len(totals):
+            self.state.make_room(len(totals) - done, thresholds)
+            done = core.take_reached(
+                totals, done, len(totals), slot, reached.time_ns, offset, append_ns, self.schemas.arrays.native,
+                self.dimensions.arrays.native, self.state.arrays.native,
+            )  # fmt: skip
+            self.state.enlarge_indexes()
+            if self.state.counters[Counters.NEED]:
+                self.state.bring_back(self.dimensions.combo_count)
+        self.applied = offset + 1
 
     def advance(self, offset: int) -> None:
         """Note that every record below `offset` has been applied or concerns no totals."""

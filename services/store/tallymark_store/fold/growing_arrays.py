@@ -57,7 +57,7 @@ class Arena:
         self._map: mmap.mmap | None = None
         self._advised = _HUGE_FROM  # bytes below this offset have their page size decided
         self.array: npt.NDArray[Any]
-        if not self._reserve(reserve_rows):
+        if not (reserve_rows and self._reserve(reserve_rows)):
             self.array = self._allocate(initial_rows)
 
     @property
@@ -65,19 +65,16 @@ class Arena:
         """Whether growing costs nothing."""
         return self._map is not None
 
-    @property
-    def rows(self) -> int:
-        """The number of rows of `array`."""
-        return len(self.array)
-
-    def ensure(self, rows: int) -> None:
-        """Make `array` at least `rows` long, and its pages huge where it is large."""
-        if rows > len(self.array):
+    def ensure(self, rows: int) -> bool:
+        """Make `array` at least `rows` long, and its pages huge where it is large. Return whether `array` is another one."""
+        moves = rows > len(self.array)
+        if moves:
             larger = self._allocate(max(rows, 2 * len(self.array)))
             larger[: len(self.array)] = self.array
             self.array = larger
             self._map = None
         self.advise(0, rows)
+        return moves
 
     def fill(self, table: npt.NDArray[Any] | StoredTable) -> None:
         """Fill the first rows from a table. A stored one is read directly into them: it may be most of the memory."""
@@ -110,9 +107,8 @@ class Arena:
         try:
             self._map.madvise(mmap.MADV_HUGEPAGE, start, end - start)
         except OSError:
-            self._advised = len(
-                self._map
-            )  # the operating system has no huge pages, and they are only an optimisation
+            # The operating system has no huge pages, and they are only an optimisation.
+            self._advised = len(self._map)
 
     def _reserve(self, rows: int) -> bool:
         length = math.ceil(rows * self.row_bytes / _HUGE_PAGE) * _HUGE_PAGE

@@ -7,7 +7,7 @@ The table is 64 shards, chosen by the hash's top 6 bits. The next 32 bits are th
 position within a shard (`tag * capacity >> 32`). So a shard grows without reading rows, nearly in sequence, by a
 quarter at a time. Loads stay between 0.4 and 0.5, so that most look-ups end at their first entry (a search of
 unforeseeable length costs more than the memory), and no step moves more than a 64th of the entries. Shards lie
-`stride` entries apart in one reserved range, so they grow in place. The core grows
+`stride` entries apart. At some thousand entries the table moves to a reserved range, where they grow in place. The core grows
 nothing: it marks the index FULL and stops between two events, or between two rows while it fills an index; the caller
 makes room and goes on. A deleted entry leaves no mark: entries behind it move up.
 
@@ -35,7 +35,8 @@ _CAPACITY_LARGE = 1 << 16
 # shards, nearly every look-up would have to translate its address anew. This distance moves each shard on by two
 # small pages and two huge ones.
 _STRIDE_RESERVED = (1 << 25) + (1 << 19) + (1 << 10)
-_STRIDE_FIRST = 1_024
+# The shards of a small index lie close together. In the reserved range each would take a page, and a page of page tables.
+_STRIDE_SMALL = 128
 _HUGE_CAPACITY = 1 << 20  # entries of a shard (8 MiB) from which huge pages pay
 
 # Columns of an index's `shards` array. Row SHARDS has the figures of the whole index.
@@ -53,20 +54,20 @@ class Index:
     `expected` is a guess of the number of entries, evenly spread, which spares growing.
     """
 
-    def __init__(self, expected: int = 0, *, reserve: bool = True) -> None:
+    def __init__(self, expected: int = 0) -> None:
         # Leave room for shards that get more than the even share.
         capacity = max(_CAPACITY_FIRST, int(expected / SHARDS / 0.45) + _CAPACITY_FIRST if expected else 0)
-        self._arena = Arena(
-            np.uint64, reserve_rows=_STRIDE_RESERVED * SHARDS if reserve else 0, initial_rows=1
-        )
-        stride = _STRIDE_RESERVED
-        if not self._arena.reserved:
-            stride = max(_STRIDE_FIRST, 2 * capacity)
-            self._arena.ensure(stride * SHARDS)
         self.shards: npt.NDArray[np.int64] = np.zeros((SHARDS + 1, 2), dtype=np.int64)
         self.shards[:SHARDS, CAPACITY] = capacity
-        self.shards[SHARDS, STRIDE] = stride
+        self._make_table(capacity)
         self._advised = 0
+
+    def _make_table(self, capacity: int) -> None:
+        """Make an empty table in which each shard has room for at least so many entries."""
+        stride = _STRIDE_SMALL if capacity <= _STRIDE_SMALL else 2 * capacity
+        reserved = _STRIDE_RESERVED if _STRIDE_SMALL < capacity <= _STRIDE_RESERVED else 0
+        self._arena = Arena(np.uint64, reserve_rows=reserved * SHARDS, initial_rows=stride * SHARDS)
+        self.shards[SHARDS, STRIDE] = reserved if self._arena.reserved else stride
 
     @property
     def table(self) -> npt.NDArray[np.uint64]:
@@ -102,7 +103,7 @@ class Index:
                 continue
             larger = capacity + capacity // 4
             if larger > self.shards[SHARDS, STRIDE]:
-                self._widen()
+                self._widen(larger)
                 moved = True
             base = shard * int(self.shards[SHARDS, STRIDE])
             entries = self.table[base : base + capacity].copy()
@@ -114,14 +115,13 @@ class Index:
         """Stop if the core has missed an entry: the state can't be trusted any more."""
         assert self.shards[SHARDS, FULL] != _BROKEN, "each row has an entry, and each shard has room"
 
-    def _widen(self) -> None:
-        """Move all shards apart, to twice the stride."""
-        old_table, old_stride = self.table, int(self.shards[SHARDS, STRIDE])
-        self._arena = Arena(np.uint64, reserve_rows=0, initial_rows=2 * old_stride * SHARDS)
-        self.shards[SHARDS, STRIDE] = 2 * old_stride
-        for shard, capacity in enumerate(self.shards[:SHARDS, CAPACITY].tolist()):
-            old = old_table[shard * old_stride : shard * old_stride + capacity]
-            self.table[2 * shard * old_stride : 2 * shard * old_stride + capacity] = old
+    def _widen(self, capacity: int) -> None:
+        """Move all shards apart, so that each has room for so many entries."""
+        old = self.table.reshape(SHARDS, -1)
+        self._make_table(capacity)
+        new = self.table.reshape(SHARDS, -1)
+        for shard, used in enumerate(self.shards[:SHARDS, CAPACITY].tolist()):
+            new[shard, :used] = old[shard, :used]
 
     def advise(self) -> None:
         """Ask for huge pages if shards are large. The call is cheap; repeat it now and then."""

@@ -9,7 +9,6 @@ import numpy.typing as npt
 
 from tallymark_core.layouts import Cell
 from tallymark_core.library import core
-from tallymark_protocol import int128
 from tallymark_protocol.messages import Stats
 from tallymark_store.fold.cell_stats import aggregation, cell_stats
 from tallymark_store.fold.day_cells import everywhere
@@ -23,7 +22,7 @@ def top_period(fold: Fold, slot: int, period_start: int, n: int) -> list[tuple[i
 
     The largest comes first, and equal totals are in the order of the account ids.
     """
-    total = aggregation(fold.schemas, slot).total
+    counted = aggregation(fold.schemas, slot)
     heap: Ints = np.empty(max(n, 0), dtype=np.int64)
     ranked = []
     for state in everywhere(fold, 2 * slot + 1, period_start, period_start + 1):
@@ -31,9 +30,7 @@ def top_period(fold: Fold, slot: int, period_start: int, n: int) -> list[tuple[i
         count = core.rank_period(state.native, slot, period_start, agg_type, heap, len(heap))
         for cell in state.cells[heap[:count]]:
             stats = cell_stats(fold.schemas, slot, cell)
-            value = total(
-                stats.count, int128.from_bytes(stats.sum), stats.max, stats.last_value, stats.unique
-            )
+            value = stats.total(counted)
             assert value is not None, "a cell has events"
             ranked.append((-value, int(cell[Cell.ACCOUNT]) & (2**64 - 1), stats))
     ranked.sort(key=operator.itemgetter(0, 1))

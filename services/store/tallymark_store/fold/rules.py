@@ -17,7 +17,8 @@ feature's default allowance. From that of version 7 on, overage that a grant has
 are, and a grant ends no earlier than the change that says so. From that of version 8 on, a FEATURE record may have rates that
 depend on a dimension. From that of version 9 on, a SCHEMA record may have retired thresholds, a FEATURE record may have books
 (`partition.ledger`), and the log may have LEDGER records. From that of version 10 on it may have CORRECTION records
-(`fold.correction_steps`), and a NAMES record may erase accounts (`fold.erased`).
+(`fold.correction_steps`), and a NAMES record may erase accounts (`fold.erased`). From that of version 11 on a metric may have the
+aggregations from MIN on, and the log may have THRESHOLDS records (`fold.reached_totals`).
 
 When an earlier state of a log was restored, the log begins a new **history** (`engine.histories`): its alerts get
 names and positions that no alert of the lost part had. After the restore of a backup, the periods that were open at
@@ -48,7 +49,8 @@ PRICES: Final = 8  # the first version that knows rates by a dimension
 PLANS: Final = 9  # the first version that knows books, billing days and retired thresholds
 CORRECTIONS: Final = 10  # the first version that knows corrections
 ERASURES: Final = 10  # the first version that knows erasures
-VERSION: Final = 10  # the newest rules that this software knows
+AMOUNTS: Final = 11  # the first version that knows minima, averages and amounts over time
+VERSION: Final = 11  # the newest rules that this software knows
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
 
 

@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import copy
 import functools
-import hashlib
 from typing import Any, NamedTuple
 
 import msgspec
@@ -124,17 +123,17 @@ def _are_intervals(boundaries: Ints, starts: Ints, ends: Ints) -> npt.NDArray[np
     return found
 
 
+def _lengthened(array: npt.NDArray[Any], rows: int) -> npt.NDArray[Any]:
+    """Return a copy of an array with further rows of zeros."""
+    longer = np.zeros((len(array) + rows, *array.shape[1:]), array.dtype)
+    longer[: len(array)] = array
+    return longer
+
+
 def _role_of(code: str) -> int:
     if code.startswith(ALERTS_PREFIX):
         return ROLE_ALERTS
     return ROLE_OVERAGE if code.startswith(OVERAGE_PREFIX) else ROLE_USAGE
-
-
-def _alerts_each(metrics: Ints) -> int:
-    """Return the most alert records that one event makes, of metrics that are given as rows of `slots`."""
-    return int(
-        np.maximum(metrics[:, Metric.THRESHOLDS], metrics[:, Metric.ROLE] == ROLE_ALERTS).max(initial=0)
-    )
 
 
 class SlotPart(NamedTuple):
@@ -162,25 +161,25 @@ class SchemaTable:
         self.count = 0  # slots
         self.changes = 0  # how often `put` was called
         self.has_grace = False  # whether any metric seals its periods
+        self.may_alert = False  # whether an event of some metric may make an alert record
+        self._alerts_each: dict[int, int] = {}  # by slot, the most alert records that one event makes
         self._voids_uids: frozenset[int] = frozenset()  # of the parts that subtract
-        self.agg_types: Ints = np.zeros(0, dtype=np.int64)
-        self.unique_types: Ints = np.zeros(0, dtype=np.int64)
-        self.uids: npt.NDArray[np.uint64] = np.zeros(0, dtype=np.uint64)
+        self._sealed_carrying: set[int] = set()
         self.arrays = SchemaArrays(
             np.zeros((0, Metric.WORDS), dtype=np.int64),
             np.zeros(0, dtype=np.int64),
             np.zeros((0, 4), dtype=np.int64),
-            self.uids,
+            np.zeros(0, dtype=np.uint64),
             np.zeros((0, Threshold.WORDS), dtype=np.int64),
         )
         self._records: list[MetricRecord] = []  # the schemas in force
-        self._declared: list[
-            list[dict[str, int]]
-        ] = []  # per slot and dimension: value -> the offset from which it counts as declared
+        # Per slot and dimension: value -> the offset from which it counts as declared.
+        self._declared: list[list[dict[str, int]]] = []
         self._first_offsets: list[int] = []  # per slot: the offset of the record that made it
         self._slot_of_uid: dict[int, int] = {}
         self._slot_of_code: dict[str, int] = {}  # live metrics only
-        self._tables: dict[tuple[Any, ...], tuple[int, int, int]] = {}  # the places of tables in `bounds`
+        self._places: list[tuple[int, int, int]] = []  # of the tables in `bounds`; see `_place`
+        self._tables: dict[tuple[Any, ...], tuple[int, int, int]] = {}  # the same places, by period and zone
         # By slot the columns from S_PERIOD on by the zone's calendar, if the cells have other boundaries.
         self._calendars: dict[int, Ints] = {}
         self._calendar: SchemaArrays | None = None  # `arrays` with these columns, made at the first use
@@ -211,7 +210,13 @@ class SchemaTable:
             self._update(slot, record, offset)
         else:
             return slot
+        self._alerts_each[slot] = len(self._records[slot].schema.thresholds) or int(
+            self.role_of(slot) == ROLE_ALERTS
+        )
+        self.may_alert |= self._alerts_each[slot] > 0
         self._voids_uids |= {part.uid for part in record.parts if part.subtracts}
+        if record.schema.carries_over and record.schema.grace_seconds is not None:
+            self._sealed_carrying.add(slot)
         code = record.schema.code
         if not record.deleted:
             # Uids are create revisions, so the higher of two uids with one code is the live one.
@@ -225,24 +230,22 @@ class SchemaTable:
     def _add(self, record: MetricRecord, offset: int) -> int:
         schema = record.schema
         slot = self.count
-        row = np.zeros(Metric.WORDS, dtype=np.int64)
+        calendar, old = self._place_calendar(schema, record.zone), self.arrays
+        self.arrays = SchemaArrays(
+            _lengthened(old.slots, 1),
+            old.bounds,
+            _lengthened(old.cache, 1),
+            _lengthened(old.uids, 1),
+            _lengthened(old.thresholds, limits.THRESHOLD_POSITIONS_MAX),
+        )
+        self.arrays.uids[slot] = record.uid
+        row = self.arrays.slots[slot]
         row[Metric.AGGREGATION] = int(schema.agg_type)
         row[Metric.UNIQUE_TYPE] = int(schema.unique_type)
         row[Metric.DIMENSIONS] = len(schema.filters)
         row[Metric.GRACE_NS] = -1 if schema.grace_seconds is None else schema.grace_seconds * 10**9
         row[Metric.ROLE] = _role_of(schema.code)
-        row[Metric.PERIOD_KIND :] = self._place_calendar(schema, record.zone)
-        arrays = self.arrays
-        self.uids = np.append(self.uids, np.uint64(record.uid))
-        self.agg_types = np.append(self.agg_types, row[Metric.AGGREGATION])
-        self.unique_types = np.append(self.unique_types, row[Metric.UNIQUE_TYPE])
-        no_thresholds = np.zeros((limits.THRESHOLD_POSITIONS_MAX, Threshold.WORDS), dtype=np.int64)
-        self.arrays = arrays.replace(
-            slots=np.vstack((arrays.slots, row)),
-            cache=np.vstack((arrays.cache, np.zeros((1, 4), dtype=np.int64))),
-            uids=self.uids,
-            thresholds=np.vstack((arrays.thresholds, no_thresholds)),
-        )
+        row[Metric.PERIOD_KIND :] = calendar
         self.count += 1
         self.has_grace = self.has_grace or schema.grace_seconds is not None
         self._slot_of_uid[record.uid] = slot
@@ -264,6 +267,8 @@ class SchemaTable:
             old.period_type,
             old.billing_cycle_day,
             old.unique_type,
+            old.time_unit,
+            old.ends_with_period,
         )
         kept = (
             new.code,
@@ -271,6 +276,8 @@ class SchemaTable:
             new.period_type,
             new.billing_cycle_day,
             new.unique_type,
+            new.time_unit,
+            new.ends_with_period,
         )
         is_sealed_otherwise = old.grace_seconds not in {None, new.grace_seconds}
         if (
@@ -374,23 +381,33 @@ class SchemaTable:
 
     def _place(self, table: Ints) -> tuple[int, int, int]:
         """Put a table of boundaries into `bounds` once. Return its place, its number of starts, and their distance."""
-        key = (hashlib.blake2b(table.tobytes()).digest(),)
-        if key not in self._tables:
-            count = len(table) - 1
-            # The end of time cuts the last period off, so its length doesn't count.
-            step = (int(table[-2]) - int(table[0])) // max(count - 1, 1)
-            self._tables[key] = (len(self.arrays.bounds), count, max(step, 1))
-            self.arrays = self.arrays.replace(bounds=np.concatenate((self.arrays.bounds, table)))
-        return self._tables[key]
+        count, bounds = len(table) - 1, self.arrays.bounds
+        for place in self._places:
+            if place[1] == count and np.array_equal(bounds[place[0] : place[0] + len(table)], table):
+                return place
+        # The end of time cuts the last period off, so its length doesn't count.
+        step = (int(table[-2]) - int(table[0])) // max(count - 1, 1)
+        self._places.append((len(bounds), count, max(step, 1)))
+        self.arrays = self.arrays.replace(bounds=np.concatenate((bounds, table)) if len(bounds) else table)
+        return self._places[-1]
 
     def copy(self) -> SchemaTable:
         """Return a copy with arrays of its own."""
-        known, self.known_metrics = self.known_metrics, {}
-        copied = copy.deepcopy(self)
-        self.known_metrics = known
-        return copied
+        # Records and boundaries never change, and the cache of payloads' metrics refers to this table's arrays.
+        kept: dict[int, Any] = {id(one): one for one in (*self._records, self.arrays.bounds)}
+        return copy.deepcopy(self, kept | {id(self.known_metrics): {}})
 
     # ------------------------------------------------------------ reading
+
+    @property
+    def uids(self) -> npt.NDArray[np.uint64]:
+        """By slot, the metric's uid."""
+        return self.arrays.uids
+
+    @property
+    def agg_types(self) -> Ints:
+        """By slot, the metric's `AggType`."""
+        return self.arrays.slots[:, Metric.AGGREGATION]
 
     def slot_of(self, code: str) -> int:
         """Return the slot of the live metric with this code, -1 if there is none."""
@@ -419,16 +436,16 @@ class SchemaTable:
         return found
 
     def _look_up(self, slots: Ints) -> PayloadMetrics:
-        used = self.arrays.slots[slots[slots >= 0]]
+        known = [slot for slot in slots.tolist() if slot >= 0]
         return PayloadMetrics(
             slots,
             core.structures["payload_metrics"](
                 slots=slots, schemas=self.arrays.native, calendar=self.calendar.native
             ),
-            _alerts_each(used),
-            int(used[:, Metric.DIMENSIONS].max(initial=0)),
-            bool(slots.min() < 0),
-            not self.voids_slots.isdisjoint(slots.tolist()),
+            max([self._alerts_each[slot] for slot in known], default=0),
+            max([len(self._declared[slot]) for slot in known], default=0),
+            len(known) < len(slots),
+            bool(self._voids_uids) and not self.voids_slots.isdisjoint(known),
         )
 
     def record(self, slot: int) -> MetricRecord:
@@ -438,11 +455,6 @@ class SchemaTable:
     def role_of(self, slot: int) -> int:
         """Return whose events a metric has: a ROLE_ value."""
         return int(self.arrays.slots[slot, Metric.ROLE])
-
-    @property
-    def may_alert(self) -> bool:
-        """Whether an event of some metric may make an alert record."""
-        return _alerts_each(self.arrays.slots) > 0
 
     def parts_of(self, slot: int) -> tuple[SlotPart, ...]:
         """Return the parts that count for a slot, in some range of time, and that the partition has events of."""
@@ -456,6 +468,11 @@ class SchemaTable:
     def voids_slots(self) -> set[int]:
         """The slots that have the copies of voided events."""
         return {self._slot_of_uid[uid] for uid in self._voids_uids if uid in self._slot_of_uid}
+
+    @property
+    def sealed_carrying_slots(self) -> set[int]:
+        """The slots whose periods are sealed, and whose amounts carry over. Copies of voided events keep their time, and aren't among them."""
+        return self._sealed_carrying and self._sealed_carrying - self.voids_slots
 
     def has_cells_of_parts(self, slot: int) -> bool:
         """Return whether the cells of a slot's parts have the slot's own days and periods.
@@ -526,3 +543,11 @@ class SchemaTable:
     def day_of(self, slot: int, time_ns: int) -> tuple[int, int]:
         """Return the day [start, end) that contains an instant, by the boundaries of cells."""
         return day_bounds(self.arrays, slot, time_ns)
+
+    def day_starts(self, slot: int, first: int, end: int) -> Ints:
+        """Return the starts of a slot's days, by the boundaries of cells, from the start `first` up to `end`."""
+        columns = self.arrays.slots[slot, Metric.DAY_KIND : Metric.DAY_STEP + 1]
+        if columns[0] != K_TABLE:
+            return first + DAY_NS * np.arange(-((first - end) // DAY_NS))
+        starts = self._boundaries(columns)[:-1]
+        return starts[starts.searchsorted(first) : starts.searchsorted(end)]

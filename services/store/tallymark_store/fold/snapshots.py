@@ -11,7 +11,8 @@ import numpy.typing as npt
 
 from tallymark_core.layouts import Alert, Cell, Counters, Member
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.schema import decode_record
+from tallymark_protocol.schema import shared_record
+from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.fold.alert_files import AlertFile, AlertFiles
 from tallymark_store.fold.alert_positions import AlertPositions
 from tallymark_store.fold.alert_records import AlertRecords
@@ -22,6 +23,7 @@ from tallymark_store.fold.file_headers import SpilledFileError
 from tallymark_store.fold.fold import Fold, FoldContent
 from tallymark_store.fold.growing_arrays import StoredTable
 from tallymark_store.fold.rules import (
+    AMOUNTS,
     CORRECTIONS,
     FEATURES,
     FIRST,
@@ -42,7 +44,7 @@ SPILLED_VERSION = 2  # of a snapshot that needs files besides
 RULES_VERSIONS = 2  # added to either if the log has RULES records, so that older releases refuse it
 # Added to that for each of these versions of the log's rules that it follows, for the same reason.
 LATER_VERSIONS = 2
-_LATER = (NAMES, FEATURES, PARTS, CORRECTIONS)
+_LATER = (NAMES, FEATURES, PARTS, CORRECTIONS, AMOUNTS)
 
 
 def _versions_of(rules: LogRules) -> int:
@@ -67,6 +69,8 @@ def snapshot_of(fold: Fold) -> dict[str, npt.NDArray[Any] | bytes]:
         rules["corrections"] = corrections
     if fold.erased.end:
         rules["erased"] = fold.erased.table()
+    if fold.changes_from_ns < TIME_END_NS:
+        rules["amounts"] = msgspec.msgpack.encode((sorted(fold.amounts_end.items()), fold.changes_from_ns))
     return {
         **rules,
         "fold_meta": np.array(
@@ -138,8 +142,9 @@ def restore_fold(
         corrections = Corrections.decoded(bytes(parts.get("corrections", b"")))
         schemas = SchemaTable()
         for offset, encoded in schema_records:
-            schemas.put(decode_record(encoded), offset)
+            schemas.put(shared_record(encoded), offset)
         erased = Erased.of_table(parts["erased"]) if "erased" in parts else NOBODY
+        amounts_end, changes_from_ns = _amounts_in(parts)
         dimensions = Dimensions.restore(parts, seed=hash_seed)
         if not dimensions.sound:
             raise ValueError("a combination refers to a missing value")
@@ -157,9 +162,29 @@ def restore_fold(
     state = FoldState(SpilledFiles(partition, spilled), seed=hash_seed, saved=saved)
     alerts = AlertRecords(state, schemas, filed, positions)
     content = FoldContent(
-        meta[2], rules, schemas, schema_records, dimensions, state, alerts, corrections, erased
+        meta[2],
+        rules,
+        schemas,
+        schema_records,
+        dimensions,
+        state,
+        alerts,
+        corrections,
+        erased,
+        amounts_end,
+        changes_from_ns,
     )
     return Fold(partition, content=content)
+
+
+def _amounts_in(parts: dict[str, Any]) -> tuple[dict[int, int], int]:
+    """Return `Fold.amounts_end`, and the time of the earliest change of an amount. Raises ValueError."""
+    if "amounts" not in parts:
+        return {}, TIME_END_NS
+    ends, from_ns = msgspec.msgpack.decode(bytes(parts["amounts"]), type=tuple[list[tuple[int, int]], int])
+    if not 0 <= from_ns < TIME_END_NS:
+        raise ValueError("the earliest change of an amount is outside of time")
+    return dict(ends), from_ns
 
 
 def _table_of(part: Any, width: int) -> Ints | StoredTable:

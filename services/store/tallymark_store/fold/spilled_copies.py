@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 import numpy as np
 
@@ -11,7 +11,7 @@ from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_store.fold import units
 from tallymark_store.fold.fold import Fold
-from tallymark_store.fold.state_arrays import StateArrays
+from tallymark_store.fold.state_arrays import Ints, StateArrays
 from tallymark_store.fold.unit_files import UNIT_RECORDS_MAX
 
 _COPIED_RECORDS = 2 * UNIT_RECORDS_MAX  # records of files that a scan copies at once
@@ -28,12 +28,13 @@ def spilled_copies(
     Raises:
         DamagedError: a file is damaged.
     """
-    if not fold.state.spilled.files:
+    ranges = [(0, file.records) if kind < 0 else file.records_of(kind) for file in fold.state.spilled.files]
+    longest = max([stop - start for start, stop in ranges], default=0)
+    if not longest:
         return
-    copy = _copy_state(fold, _COPIED_RECORDS)
-    for number, file in enumerate(fold.state.spilled.files):
-        record, stop = (0, file.records) if kind < 0 else file.records_of(kind)
-        record = _first_unit(fold, number, record, stop)
+    copy = _copy_state(fold, min(longest, _COPIED_RECORDS))
+    for number, (start, stop) in enumerate(ranges):
+        record = _first_unit(fold, number, start, stop)
         while record < stop:
             # Clear only the used part: the memory has room for the largest unit, and most units are small.
             copy.cells[: copy.counters[Counters.CELLS], Cell.LINKS] = 0
@@ -59,7 +60,7 @@ def _first_unit(fold: Fold, number: int, record: int, end: int) -> int:
 
 
 def copies_of(
-    fold: Fold, kind: int, account: int, starts: Iterable[int], cells: int, *, is_whole: bool = True
+    fold: Fold, kind: int, account: int, starts: Ints, cells: int, *, is_whole: bool = True
 ) -> StateArrays | None:
     """Return copies of an account's units of a kind that only files have, or None.
 
@@ -68,28 +69,27 @@ def copies_of(
     if not fold.state.spilled.files:
         return None
     copy = _copy_state(fold, cells)
-    for start in starts:
-        while True:
-            needed = core.copy_unit(
-                fold.state.arrays.native, fold.schemas.arrays.native, kind, account, start, fold.dimensions.combo_count,
-                is_whole, copy.native,
-            )  # fmt: skip
-            if needed < 0:
-                raise fold.state.spilled.damaged(-1)
-            if needed == 0:
-                break
-            larger = _copy_state(fold, 2 * (int(copy.counters[Counters.CELLS]) + needed))
-            larger.cells[: len(copy.cells)] = copy.cells
-            larger.rows[: len(copy.rows)] = copy.rows
-            larger.members[: len(copy.members)] = copy.members
-            larger.counters[:] = copy.counters
-            copy = larger
+    done = 0
+    while True:
+        done = core.copy_account_units(
+            fold.state.arrays.native, fold.schemas.arrays.native, kind, account, starts, done, len(starts),
+            fold.dimensions.combo_count, is_whole, copy.native,
+        )  # fmt: skip
+        if done < 0:
+            raise fold.state.spilled.damaged(-1)
+        if done == len(starts):
+            break
+        larger = _copy_state(fold, 4 * len(copy.cells))
+        larger.cells[: len(copy.cells)] = copy.cells
+        larger.rows[: len(copy.rows)] = copy.rows
+        larger.members[: len(copy.members)] = copy.members
+        larger.counters[:] = copy.counters
+        copy = larger
     return copy if copy.counters[Counters.CELLS] else None
 
 
 def _copy_state(fold: Fold, cells: int) -> StateArrays:
     """Return a state without an index, with room for the copies of so many records, for scans."""
-    # Memory that nothing touches costs nothing.
     rows = np.empty((limits.THRESHOLD_POSITIONS_MAX * cells, 2), dtype=np.int64)
     return fold.state.arrays.replace(
         cells=np.zeros((cells, Cell.WORDS), dtype=np.int64),

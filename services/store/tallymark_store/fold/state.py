@@ -149,10 +149,8 @@ class FoldState:
         if any(map(gt, needed, self._room)):
             # Reserve ahead, so that most batches find room. Reserving neither touches nor writes memory.
             self._room = tuple(count + _ROOM_AHEAD for count in needed)
-            before = [arena.rows for arena in self._arenas]
-            for arena, count in zip(self._arenas, self._room, strict=True):
-                arena.ensure(count)
-            if before != [arena.rows for arena in self._arenas]:
+            moves = [arena.ensure(count) for arena, count in zip(self._arenas, self._room, strict=True)]
+            if any(moves):
                 self.arrays = self._arrays()
             self.cell_index.advise()
             self.member_index.advise()
@@ -176,10 +174,11 @@ class FoldState:
         self.counters[Counters.NEED] = 0
         if length < 0:
             raise self.spilled.damaged(number)
-        self.cells.ensure(self.cell_rows + length)
-        self.rows.ensure(int(self.counters[Counters.ROWS]) + limits.THRESHOLD_POSITIONS_MAX)
-        self.members.ensure(self.member_rows + units.MEMBERS_A_RECORD * length)
-        self.arrays = self._arrays()
+        has_moved = self.cells.ensure(self.cell_rows + length)
+        has_moved |= self.rows.ensure(int(self.counters[Counters.ROWS]) + limits.THRESHOLD_POSITIONS_MAX)
+        has_moved |= self.members.ensure(self.member_rows + units.MEMBERS_A_RECORD * length)
+        if has_moved:
+            self.arrays = self._arrays()
         done = 0
         while True:
             done = core.load_unit(self.arrays.native, number, record, length, done, combinations)

@@ -2,7 +2,8 @@
 
 `prepare_fresh` judges most payloads, in one call of the core: those with a few events that are simply new. `prepare` judges all
 others. Read it from top to bottom. Chunks come first: one that the log has already is answered as it was (`repeats`). Events of
-erased accounts are refused (`late_events`). Then each event of a new chunk is judged by its own fields and its metric's schema,
+erased accounts are refused (`late_events`), and changes of amounts are moved out of sealed periods (`sealed_changes`).
+Then each event of a new chunk is judged by its own fields and its metric's schema,
 then by its event id, and last by its period's seal, so that a repeat of a stored event is told to be a duplicate even when its
 period has been sealed since.
 The order of the checks is part of the contract: a reason is reported only when every check before it passed.
@@ -36,7 +37,7 @@ from tallymark_protocol.payload import (
     OK,
 )
 from tallymark_store.fold.schemas import PayloadMetrics, SchemaArrays
-from tallymark_store.partition import late_events, repeats, together
+from tallymark_store.partition import late_events, repeats, sealed_changes, together
 from tallymark_store.partition.corrected_voids import refuse_corrected
 from tallymark_store.partition.dedup import LOOK_UP_ONLY, NEW, NOTHING_EXPIRED_NS, chunk_entries
 from tallymark_store.partition.prepared import (
@@ -191,6 +192,10 @@ def prepare(
     base = index.log_end
     append_ns = max(now_ns, partition.judged.last_append_ns)
     ledger = partition.judged.ledger
+    if partition.judged.schemas.sealed_carrying_slots:
+        moved = _with_moved_changes(partition, index, payload, columns, slots, append_ns)
+        if moved is not None:
+            payload, columns, checksum = moved
     if takes and n == 1 and stores and late is None:
         room = lone_room(ledger, payload, columns, partition.judged.schemas, slots, append_ns)
         if room is not None:
@@ -269,6 +274,26 @@ def prepare(
         originals=originals,
         stored=stored,
         may_alert=metrics.thresholds > 0,
+    )
+
+
+def _with_moved_changes(
+    partition: Partition, index: PartitionIndex, payload: Bytes, columns: Ints, slots: Ints, append_ns: int
+) -> sealed_changes.Moved | None:
+    judged = partition.judged
+
+    def are_duplicates(data: Bytes, placed: Ints, chosen: sealed_changes.Mask) -> sealed_changes.Mask:
+        verdicts = np.where(chosen, _ACCEPTED, _PERIOD_SEALED).astype(np.uint8)
+        if placed[C_ID_ENCODING] == PLAIN:
+            ids = ids_of(data, placed, slots, judged.schemas.arrays, verdicts)
+            floor = judged.times.floor(index, append_ns)
+            _look_up(partition, ids, verdicts, base=index.log_end, floor=floor, stores=False)
+        found: sealed_changes.Mask = verdicts == Reason.DUPLICATE
+        return found
+
+    sealing_ns = judged.rules.sealing_ns(append_ns)
+    return sealed_changes.moved(
+        judged.schemas, payload, columns, slots, append_ns, sealing_ns, are_duplicates
     )
 
 

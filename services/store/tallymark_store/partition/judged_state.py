@@ -15,7 +15,7 @@ from tallymark_protocol.errors import Reason, RemoteProtocolError
 from tallymark_protocol.features import FeatureRecord, decode_feature
 from tallymark_protocol.layout import PLAIN
 from tallymark_protocol.payload import C_ID_ENCODING, COLUMNS
-from tallymark_protocol.schema import MetricRecord, decode_record
+from tallymark_protocol.schema import MetricRecord, shared_record
 from tallymark_store.fold import Fold, SchemaTable, rules
 from tallymark_store.fold.correction_steps import Charges, CorrectionChange, Step, decode_correction, unpacked
 from tallymark_store.fold.digests import rules_digest_of
@@ -107,7 +107,7 @@ class JudgedState:
             self.ledger.take_change(item.control, item.base_offset, item.append_ns)
         elif isinstance(item.control, CorrectionChange):
             self._take_correction(item.control, item.base_offset, item.append_ns)
-        elif item.control is not None:
+        elif isinstance(item.control, rules.Change):
             self.rules = self.rules.after(item.control, item.base_offset, item.append_ns)
         self.last_append_ns = item.append_ns
         self.end = item.end_offset
@@ -120,7 +120,7 @@ class JudgedState:
         if view is not None:
             self._take_batch(view, columns, meta, index)
         elif meta.kind == RecordKind.SCHEMA:
-            self.schemas.put(decode_record(body.tobytes()), meta.base_offset)
+            self.schemas.put(shared_record(body.tobytes()), meta.base_offset)
         elif meta.kind == RecordKind.RULES:
             change = rules.decode_change(body.tobytes())
             self.rules = self.rules.after(change, meta.base_offset, meta.append_ns)
@@ -196,12 +196,15 @@ class JudgedState:
             hashed = np.where(repeated, np.uint8(_ACCEPTED), verdicts)
         slots = self.schemas.metrics_of(data, columns).slots
         ids = judge.ids_of(data, columns, slots, self.schemas.arrays, hashed)
+        stored = ids.wants.nonzero()[0]
+        repeats = stored[:0]
+        if hashed is not verdicts:
+            is_stored = verdicts[stored] == _ACCEPTED
+            stored, repeats = stored[is_stored], stored[~is_stored]
         try:
-            stored = np.flatnonzero((ids.wants != 0) & (verdicts == _ACCEPTED))
             if len(stored):
                 offsets = meta.base_offset + stored
                 self.dedup.apply(ids.keys_lo[stored], ids.keys_hi[stored], ids.fingerprints[stored], offsets)
-            repeats = np.flatnonzero((ids.wants != 0) & (verdicts != _ACCEPTED))
             if len(repeats):
                 self._renew_ids(ids, repeats, verdicts, originals, meta, index)
         except IdFileError as error:

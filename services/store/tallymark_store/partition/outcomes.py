@@ -66,7 +66,7 @@ class Outcomes:
         """Keep a record's verdicts; None: all its events are accepted."""
         if verdicts is None:
             return
-        places = np.flatnonzero(verdicts)
+        places = verdicts.nonzero()[0]
         if not len(places):
             return
         held = b"" if originals is None else originals.astype("<i8").tobytes()

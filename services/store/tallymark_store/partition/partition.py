@@ -17,10 +17,11 @@ from collections.abc import Mapping, Sequence
 from tallymark_protocol import limits
 from tallymark_protocol.errors import Reason, RemoteProtocolError, WireError
 from tallymark_protocol.payload import C_EVENTS, OK, explain, place_payload
-from tallymark_protocol.schema import MetricRecord, decode_record
+from tallymark_protocol.schema import MetricRecord, shared_record
 from tallymark_store.fold import Fold, erased_values, rules
 from tallymark_store.fold.correction_steps import CorrectionChange, decode_correction
 from tallymark_store.fold.digests import digest_of
+from tallymark_store.fold.reached_totals import ReachedTotals, decode_reached
 from tallymark_store.partition import record_runs
 from tallymark_store.partition.account_names import NamesChange, decode_names
 from tallymark_store.partition.freezing import TotalsHold
@@ -165,17 +166,19 @@ class Partition:
             self.fold.put_rules(item.control, item.base_offset, item.append_ns)
         elif isinstance(item.control, CorrectionChange):
             self.fold.put_correction(item.control, item.base_offset, item.append_ns)
+        elif isinstance(item.control, ReachedTotals):
+            self.fold.put_reached(item.control, item.base_offset, item.append_ns)
         elif isinstance(item.control, NamesChange):
-            self._fold_names(item.control, item.base_offset)
+            self._fold_names(item.control, item.base_offset, item.append_ns)
         elif len(item.data):
             self.fold.apply(
                 as_array(item.data), as_columns(item.columns), item.verdicts, item.base_offset, item.append_ns
             )
         self._advance(item.end_offset, item.append_ns)
 
-    def _fold_names(self, change: NamesChange, offset: int) -> None:
+    def _fold_names(self, change: NamesChange, offset: int, append_ns: int) -> None:
         if change.erased:
-            erased_values.erase(self.fold, change.erased, offset)
+            erased_values.erase(self.fold, change.erased, offset, append_ns)
 
     def _fold_run(self, run: Run) -> None:
         self.fold.apply_run(run.data, run.columns, run.places)
@@ -205,13 +208,15 @@ class Partition:
             self.fold.apply(view.data, columns, view.verdicts, meta.base_offset, meta.append_ns)
             events, size = meta.count, view.payload_length
         elif meta.kind == RecordKind.SCHEMA:
-            self.fold.put_schema(decode_record(body.tobytes()), meta.base_offset)
+            self.fold.put_schema(shared_record(body.tobytes()), meta.base_offset)
         elif meta.kind == RecordKind.RULES:
             self.fold.put_rules(rules.decode_change(body.tobytes()), meta.base_offset, meta.append_ns)
         elif meta.kind == RecordKind.CORRECTION:
             self.fold.put_correction(decode_correction(body.tobytes()), meta.base_offset, meta.append_ns)
+        elif meta.kind == RecordKind.THRESHOLDS:
+            self.fold.put_reached(decode_reached(body.tobytes()), meta.base_offset, meta.append_ns)
         elif meta.kind == RecordKind.NAMES and self.judged.erased.end > meta.base_offset:
-            self._fold_names(decode_names(body.tobytes()), meta.base_offset)
+            self._fold_names(decode_names(body.tobytes()), meta.base_offset, meta.append_ns)
         self._advance(meta.base_offset + meta.count, meta.append_ns)
         return events, size
 

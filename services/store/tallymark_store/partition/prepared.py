@@ -14,6 +14,7 @@ from tallymark_protocol.features import FeatureRecord
 from tallymark_protocol.messages import Appended
 from tallymark_protocol.schema import MetricRecord
 from tallymark_store.fold.correction_steps import CorrectionChange
+from tallymark_store.fold.reached_totals import ReachedTotals
 from tallymark_store.fold.rules import Change
 from tallymark_store.partition.account_names import NamesChange
 from tallymark_store.partition.dedup import CHUNK_WORDS
@@ -30,7 +31,9 @@ _HAS_ORIGINAL = (int(Reason.DUPLICATE), int(Reason.CONFLICT))
 
 
 # The content of control records that change the state.
-Control = MetricRecord | Change | NamesChange | FeatureRecord | LedgerChange | CorrectionChange
+Control = (
+    MetricRecord | Change | NamesChange | FeatureRecord | LedgerChange | CorrectionChange | ReachedTotals
+)
 
 
 class FoldItem(msgspec.Struct, frozen=True):

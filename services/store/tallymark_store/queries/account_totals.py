@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -20,7 +21,7 @@ from tallymark_store.fold.account_totals import day_rows, period_stats
 from tallymark_store.fold.rules import NEVER
 from tallymark_store.fold.schemas import DAY_NS, SlotPart
 from tallymark_store.queries.counted_parts import CountedPart, joined_rows, rows_by_part
-from tallymark_store.queries.questions import Questions, filters_of_part
+from tallymark_store.queries.questions import Question, Questions, filters_of_part
 from tallymark_store.queries.scan import bucket_plan as p
 from tallymark_store.queries.scan.raw_totals import (
     TotalsScan,
@@ -53,7 +54,7 @@ class AccountTotals:
         """Take from cells what they have of the answer, and prepare the scans for the rest. Raises as `Reads.plan_totals`."""
         fold, questions = self._fold, self._questions
         slot = questions.slot(request.metric_code)
-        own = self._plan_slot(request, account, slot)
+        own = self.plan_slot(questions.make(request, slot), account)
         counted = fold.schemas.parts_of(slot)
         parts = self._plan_parts(request, account, slot, counted)
         sums = [own, *(part.sums for part in parts)]
@@ -108,7 +109,11 @@ class AccountTotals:
             pieces, numbers = clipped(request.buckets, part.spans)
             if pieces:
                 asked = msgspec.structs.replace(asked, buckets=pieces)
-                parts.append(CountedPart(self._plan_slot(asked, account, part_slot), numbers, part))
+                parts.append(
+                    CountedPart(
+                        self.plan_slot(self._questions.make(asked, part_slot), account), numbers, part
+                    )
+                )
         return parts
 
     def _cells_of(
@@ -146,22 +151,15 @@ class AccountTotals:
         plan[:, [BucketPlan.DAYS_START, BucketPlan.DAYS_END]] = days.clip(start, end)
         return plan
 
-    def _plan_slot(self, request: StoreTotals, account: int, slot: int) -> AccountSums:
-        question = self._questions.make(request, slot)
+    def plan_slot(self, question: Question, account: int) -> AccountSums:
+        """Do what `plan` does for the events of one slot, without parts."""
+        request, slot = question.request, question.slot
         metric, plan = question.metric, question.plan
         selection, group_by = question.selection, question.group_by
         cells = TotalsByGroup(self._fold.rules)
-        # A long series of hours needs raw events throughout: then no Python runs for each of its buckets.
-        in_cells = (plan[:, BucketPlan.IS_PERIOD] != 0) | (
-            plan[:, BucketPlan.DAYS_START] != plan[:, BucketPlan.DAYS_END]
-        )
-        raw = np.flatnonzero(~in_cells & (plan[:, BucketPlan.HEAD_START] < plan[:, BucketPlan.HEAD_END]))
-        heads = plan[raw][:, [BucketPlan.HEAD_START, BucketPlan.HEAD_END]]
-        intervals: list[p.Interval] = list(
-            zip(heads[:, 0].tolist(), heads[:, 1].tolist(), raw.tolist(), strict=True)
-        )
+        intervals, in_cells = _without_cells(plan) if len(plan) >= _SERIES_MIN else ([], range(len(plan)))
         series = self._day_series(cells, account, slot, plan, selection, group_by)
-        for bucket in np.flatnonzero(in_cells).tolist():
+        for bucket in in_cells:
             part = plan[bucket].tolist()
             if part[BucketPlan.IS_PERIOD]:
                 exact = request.buckets[bucket]
@@ -173,26 +171,28 @@ class AccountTotals:
                 days = series.get(bucket, [])
             whole = [(day, self._fold.schemas.day_of(slot, max(day, 0))[1]) for day in days]
             intervals += p.raw_intervals(bucket, request.buckets[bucket], part, whole)
-        intervals.sort()
-        scan = TotalsScan(
+        scan = self._scan(question, account, sorted(intervals)) if intervals else None
+        flags = None
+        if self._fold.schemas.has_moved(slot) and not question.filters and not group_by:
+            flags = self._moved_flags(account, slot, question.starts, question.ends)
+        return AccountSums(metric.aggregation, cells, scan, flags, is_single=_is_single(request))
+
+    def _scan(self, question: Question, account: int, intervals: list[p.Interval]) -> TotalsScan:
+        return TotalsScan(
             self._source,
-            metric,
+            question.metric,
             account=account,
             intervals=intervals,
             applied=self._fold.applied,
             rows=question.rows,
             filters=question.filters,
-            group_by=group_by,
+            group_by=question.group_by,
             uniques_max=self._uniques_max,
             archived=question.archived,
             rules=self._fold.rules,
             skipped=self._fold.corrections.out,
             erased=self._fold.erased,
         )
-        flags = None
-        if self._fold.schemas.has_moved(slot) and not question.filters and not group_by:
-            flags = self._moved_flags(account, slot, question.starts, question.ends)
-        return AccountSums(metric.aggregation, cells, scan, flags, is_single=_is_single(request))
 
     def _moved_flags(self, account: int, slot: int, starts: IntArray, ends: IntArray) -> dict[int, int]:
         """Return, by bucket, the thresholds that have fired in billing periods whose cells have other bounds.
@@ -282,6 +282,20 @@ class AccountTotals:
             if len(cells) > limits.QUERY_ROWS_MAX:
                 raise too_many_rows(limits.QUERY_ROWS_MAX)
         return found.overflowed
+
+
+def _without_cells(plan: IntArray) -> tuple[list[p.Interval], Sequence[int]]:
+    """Return the buckets that need raw events throughout, and the numbers of the buckets with cells.
+
+    No Python runs for each bucket of a long series of hours.
+    """
+    in_cells = (plan[:, BucketPlan.IS_PERIOD] != 0) | (
+        plan[:, BucketPlan.DAYS_START] != plan[:, BucketPlan.DAYS_END]
+    )
+    starts, ends = plan[:, BucketPlan.HEAD_START], plan[:, BucketPlan.HEAD_END]
+    raw = np.flatnonzero(~in_cells & (starts < ends))
+    intervals = zip(starts[raw].tolist(), ends[raw].tolist(), raw.tolist(), strict=True)
+    return list(intervals), np.flatnonzero(in_cells).tolist()
 
 
 def _is_single(request: StoreTotals) -> bool:

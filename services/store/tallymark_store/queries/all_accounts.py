@@ -7,6 +7,7 @@ raw events for that day.
 
 from __future__ import annotations
 
+import abc
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -34,7 +35,7 @@ from tallymark_store.queries.scan import bucket_plan as p
 from tallymark_store.queries.scan.raw_totals import TotalsScan, too_many_rows
 from tallymark_store.queries.scan.record_source import RecordSource
 from tallymark_store.queries.scan.scanned_metric import GroupKey
-from tallymark_store.queries.stepped_reads import SteppedRead
+from tallymark_store.queries.stepped_reads import Answer_co, SteppedRead
 
 IntArray = npt.NDArray[np.int64]
 
@@ -52,7 +53,15 @@ class _Slot(NamedTuple):
     sign: int = 1
 
 
-class AccountsRead(SteppedRead[TotalsResult]):
+class AllAccountsRead(SteppedRead[Answer_co], abc.ABC):
+    """A read that begins with a look at the cells of all accounts."""
+
+    @abc.abstractmethod
+    def look(self) -> IntArray:
+        """Take from the cells what they have. Return days whose cells are incomplete; then plan the question again."""
+
+
+class AccountsRead(AllAccountsRead[TotalsResult]):
     """A question about all accounts: call `look`, then `step` until it returns True, then `result`.
 
     Args:

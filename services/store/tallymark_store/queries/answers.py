@@ -12,6 +12,8 @@ A bucket `[start, end)` counts exactly the events timed in it. Its parts come fr
     a day with too many combinations           raw events
     COUNT_UNIQUE, other than a period          raw events: operations netted within the bucket
 
+A metric over time also needs the changes before a bucket: see `held_amounts`.
+
 Raw events come from the archive, if there is one, and from the log behind the archive's end.
 
 Reads know no clock: queries about the present take `now_ns`.
@@ -19,18 +21,22 @@ Reads know no clock: queries about the present take `now_ns`.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
-from typing import Final
+from functools import partial
+from typing import Final, TypeVar
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
 from tallymark_protocol import limits
-from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.errors import InvalidRequestError, Reason
+from tallymark_protocol.identifiers import OWN_PREFIX
 from tallymark_protocol.join_spans import clipped
 from tallymark_protocol.messages import (
     AlertsResult,
+    EventRecord,
     EventsResult,
     RealtimeResult,
     StoreAlerts,
@@ -46,15 +52,23 @@ from tallymark_store.fold.alert_records import AlertChoice
 from tallymark_store.fold.cell_stats import aggregation
 from tallymark_store.fold.schemas import SlotPart
 from tallymark_store.queries.account_totals import AccountTotals
-from tallymark_store.queries.all_accounts import NO_DAYS, AccountsRead
+from tallymark_store.queries.all_accounts import NO_DAYS, AccountsRead, AllAccountsRead
 from tallymark_store.queries.counted_accounts import CountedAccountsRead, Member
 from tallymark_store.queries.counted_events import CountedEvents, as_corrected
 from tallymark_store.queries.counted_parts import CountedTotals
+from tallymark_store.queries.held_accounts import AllChanges, HeldAccountsRead, rows_for
+from tallymark_store.queries.held_amounts import HeldAmounts, members_of
 from tallymark_store.queries.questions import Questions, check_account, filters_of_part
 from tallymark_store.queries.raw_reads import RawReads
 from tallymark_store.queries.scan.archived_rows import Archived
-from tallymark_store.queries.scan.erased_events import as_members, check_listable, without_erased
+from tallymark_store.queries.scan.erased_events import (
+    as_members,
+    check_listable,
+    check_not_erased,
+    without_erased,
+)
 from tallymark_store.queries.scan.event_pages import EventsScan
+from tallymark_store.queries.scan.latest_events import LatestScan
 from tallymark_store.queries.scan.raw_totals import (
     UNIQUES_MAX,
 )
@@ -65,6 +79,19 @@ from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
 IntArray = npt.NDArray[np.int64]
 
 ALERTS_SCANNED_MAX: Final = 1 << 20  # alert records looked at for one page: a slice of the loop's time
+
+
+Answer = TypeVar("Answer")
+
+
+def looked(begin: Callable[[IntArray], AllAccountsRead[Answer]]) -> SteppedRead[Answer]:
+    """Begin a read of all accounts, and take from the cells what they have. `begin` gets the days whose cells are incomplete."""
+    read = begin(NO_DAYS)
+    lacking = read.look()
+    if len(lacking):
+        read = begin(lacking)
+        read.look()
+    return read
 
 
 class Reads:
@@ -95,35 +122,50 @@ class Reads:
         self._questions = Questions(fold, source, archive)
         self.raw = RawReads(self._questions, fold, source, archive)
         self._accounts = AccountTotals(self._questions, fold, source, uniques_max)
+        self._amounts = HeldAmounts(self._questions, fold, self._accounts)
 
     # ------------------------------------------------------------ totals
 
-    def totals(self, request: StoreTotals) -> TotalsResult:
+    def totals(self, request: StoreTotals, now_ns: int = TIME_END_NS) -> TotalsResult:
         """Answer at once. Raises what `plan_totals` and `SteppedRead.step` raise."""
-        return self.plan_totals(request).run()
+        return self.plan_totals(request, now_ns).run()
 
-    def plan_totals(self, request: StoreTotals) -> SteppedRead[TotalsResult]:
-        """Take from cells what they have of the answer, and prepare the scan for the rest.
+    def plan_totals(self, request: StoreTotals, now_ns: int = TIME_END_NS) -> SteppedRead[TotalsResult]:
+        """Take from cells what they have of the answer, and prepare the scan for the rest. Amounts count until `now_ns`.
 
         Raises:
             NotFoundError: no metric has this code here (yet).
             InvalidRequestError: a dimension isn't declared, or the request makes no sense.
         """
         if request.account_id is not None:
+            if self._is_over_time(self._questions.slot(request.metric_code)):
+                return self._amounts.plan(request, request.account_id, now_ns)
             return self._accounts.plan(request, request.account_id)
-        read = self.begin_all_accounts(request)
-        lacking = read.look()
-        if len(lacking):
-            read = self.begin_all_accounts(request, lacking)
-            read.look()
-        return read
+        return looked(partial(self.begin_all_accounts, request, now_ns=now_ns))
+
+    def _is_over_time(self, slot: int) -> bool:
+        return aggregation(self._fold.schemas, slot).is_over_time
 
     def begin_all_accounts(
-        self, request: StoreTotals, lacking: IntArray = NO_DAYS
-    ) -> AccountsRead | CountedAccountsRead:
+        self, request: StoreTotals, lacking: IntArray = NO_DAYS, now_ns: int = TIME_END_NS
+    ) -> AllAccountsRead[TotalsResult]:
         """Prepare the answer to a question about all accounts. See `AccountsRead`. Raises what `plan_totals` raises."""
         slot = self._questions.slot(request.metric_code)
         counted = self._fold.schemas.parts_of(slot)
+        if self._is_over_time(slot):
+            names = sorted(
+                {part.name for _, part in counted if part.name and clipped(request.buckets, part.spans)[0]}
+            )
+            uid, is_listed = self._fold.schemas.record(slot).uid, request.after is not None
+            empty = TotalsResult(
+                [], self._fold.applied, request.partition, uid, is_listed=is_listed, loads=names
+            )
+            return self.begin_all_amounts(
+                request,
+                now_ns,
+                lambda found: msgspec.structs.replace(empty, rows=rows_for(request, found)),
+                lacking,
+            )
         if not counted:
             return self._begin_slot(request, slot, lacking, joins=False)
         if not len(lacking) and self._questions.are_in_cells(request, slot, counted):
@@ -145,6 +187,31 @@ class Reads:
             agg_type=metric.agg_type,
             uid=metric.uid,
             as_of=self._fold.applied,
+        )
+
+    def begin_all_amounts(
+        self,
+        request: StoreTotals,
+        now_ns: int,
+        answer: Callable[[AllChanges], Answer],
+        lacking: IntArray = NO_DAYS,
+    ) -> AllAccountsRead[Answer]:
+        """Prepare to read the changes of all accounts of a metric over time, of which a function makes an answer."""
+        timeline, members = members_of(self._questions, self._fold, request, now_ns)
+        reads = [
+            AccountsRead(
+                self._fold,
+                self._source,
+                member.question,
+                uniques_max=self._uniques_max,
+                lacking=self._days_of(member.question.slot, lacking),
+                joins=True,
+            )
+            for member in members
+        ]
+        ends = self._fold.amounts_end
+        return HeldAccountsRead(
+            reads, len(timeline.pieces), lambda: answer(AllChanges(request, timeline, members, reads, ends))
         )
 
     def _days_of(self, slot: int, days: IntArray) -> IntArray:
@@ -199,6 +266,13 @@ class Reads:
         check_account(request.account_id)
         at_ns = _instant_of(request, now_ns)
         schemas = self._fold.schemas
+        if self._is_over_time(slot):
+            running = self._amounts.running(request.account_id, slot, now_ns) if at_ns == now_ns else None
+            if running is None:
+                return None
+            total, start, end, loads = running
+            uid = schemas.record(slot).uid
+            return RealtimeResult(total, start, end, self._fold.applied, request.partition, 0, 0, uid, loads)
         counted = schemas.parts_of(slot)
         if schemas.has_moved(slot) and schemas.billing_period_of(slot, at_ns) != schemas.period_of(
             slot, at_ns
@@ -211,17 +285,17 @@ class Reads:
             stats = empty_stats(aggregation(schemas, slot))
         names = set()
         if counted:
-            total = CountedTotals(self._fold.rules)
-            total.take(stats, subtracts=False)
+            whole = CountedTotals(self._fold.rules)
+            whole.take(stats, subtracts=False)
             for part_slot, part in counted:
                 pieces, _ = clipped([(start, end)], part.spans)
                 if pieces and pieces != [(start, end)]:
                     return None
                 found, _, _ = period_stats(self._fold, request.account_id, part_slot, at_ns)
                 if pieces and found is not None:
-                    total.take(found, subtracts=part.subtracts)
+                    whole.take(found, subtracts=part.subtracts)
                     names.add(part.name)
-            stats = total.stats()
+            stats = whole.stats()
         return RealtimeResult(
             stats=stats,
             start_ns=start,
@@ -237,7 +311,7 @@ class Reads:
         slot = self._questions.slot(request.metric_code)
         period = self._fold.schemas.billing_period_of(slot, _instant_of(request, now_ns))
         totals = StoreTotals(request.partition, request.metric_code, request.account_id, [period])
-        read = self._accounts.plan(totals, request.account_id)
+        read = self.plan_totals(totals, now_ns)
 
         def answer() -> RealtimeResult:
             found = read.answer()
@@ -308,6 +382,42 @@ class Reads:
 
         return SteppedRead([scan], answer, lambda: len(scan.events))
 
+    def plan_latest(self, request: StoreEvents) -> SteppedRead[EventsResult]:
+        """Prepare to list the newest events, without those that the engine writes for itself. Raises InvalidRequestError."""
+        if not 1 <= request.limit <= limits.LATEST_EVENTS_MAX:
+            raise InvalidRequestError(f"limit must be 1 to {limits.LATEST_EVENTS_MAX}, not {request.limit}")
+        if request.account_id is not None:
+            check_account(request.account_id)
+        erased, as_of = self._fold.erased, self._fold.applied
+        check_not_erased(erased, request.account_id)
+        schemas, code = self._fold.schemas, request.metric_code
+        counted = CountedEvents(schemas, code)
+
+        @functools.cache
+        def first_offset(of_code: str) -> int:
+            """Return where a metric's events begin: earlier ones with its code are a deleted metric's, in other units."""
+            slot = schemas.slot_of(of_code)
+            return as_of if slot < 0 else self._questions.metric(slot).first_offset
+
+        def shown(event: EventRecord) -> EventRecord | None:
+            found = None if erased.offset_of(event.account_id) >= 0 else counted.shown(event)
+            if found is None or found.metric_code.startswith(OWN_PREFIX):
+                return None
+            is_deleted = found.verdict == Reason.ACCEPTED and found.offset < first_offset(event.metric_code)
+            return None if is_deleted else found
+
+        # Events of a metric's parts are found among those of all metrics.
+        if (
+            code is not None
+            and (slot := schemas.slot_of(code)) >= 0
+            and any(not part.subtracts for _, part in schemas.parts_of(slot))
+        ):
+            request = msgspec.structs.replace(request, metric_code=None)
+        scan = LatestScan(self._source, request, as_of, shown)
+        return SteppedRead(
+            [scan], lambda: EventsResult(scan.events, None, as_of, are_latest=True), lambda: len(scan.events)
+        )
+
     def plan_refused(self, request: StoreEvents, since_ns: int) -> SteppedRead[EventsResult]:
         """Prepare to count refused events; `since_ns` is when the last record was appended that has left the log.
 
@@ -369,6 +479,8 @@ class Reads:
         start = positions.number(request.from_position)
         if request.start_ns > 0:
             start = max(start, fold.alerts.at_time(request.start_ns))
+        if request.newest:
+            start = max(start, end - request.limit)
         scanned = min(end, start + ALERTS_SCANNED_MAX)
         found = fold.alerts.find(start, scanned, request.account_id, slot, request.limit, choice=choice)
         number = found[-1] + 1 if len(found) == request.limit else scanned

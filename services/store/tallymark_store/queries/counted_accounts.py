@@ -13,11 +13,10 @@ from tallymark_protocol.messages import Row, StoreTotals, TotalsResult
 from tallymark_protocol.model import AggType
 from tallymark_store.fold.rules import LogRules
 from tallymark_store.queries.account_rows import IntArray, joined, listed, ranked, subtracted, summed, without
-from tallymark_store.queries.all_accounts import AccountsRead, needs_accounts
+from tallymark_store.queries.all_accounts import AccountsRead, AllAccountsRead, needs_accounts
 from tallymark_store.queries.row_sums import Sums
 from tallymark_store.queries.scan.raw_totals import too_many_rows
 from tallymark_store.queries.scan.scanned_metric import GroupKey
-from tallymark_store.queries.stepped_reads import SteppedRead
 
 
 class Member(NamedTuple):
@@ -29,7 +28,7 @@ class Member(NamedTuple):
     name: str = ""
 
 
-class CountedAccountsRead(SteppedRead[TotalsResult]):
+class CountedAccountsRead(AllAccountsRead[TotalsResult]):
     """A question about all accounts: call `look`, then `step` until it returns True, then `result`.
 
     Args:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
@@ -55,6 +57,7 @@ class Questions:
         self._fold = fold
         self._source = source
         self._archive = archive
+        self._metrics: dict[int, tuple[int, ScanMetric]] = {}  # by slot, each with the schemas' `changes`
 
     def slot(self, code: str) -> int:
         """Return the slot of the metric with a code. Raises NotFoundError."""
@@ -70,24 +73,31 @@ class Questions:
     def metric(self, slot: int) -> ScanMetric:
         """Return a slot's metric as scans know it."""
         schemas = self._fold.schemas
+        known = self._metrics.get(slot)
+        if known is not None and known[0] == schemas.changes:
+            return known[1]
         record = schemas.record(slot)
         first, end = schemas.offsets_of(slot)
         dimensions = tuple(
             ScanDimension(dimension.key, not dimension.values, dict(since))
             for dimension, since in zip(record.schema.filters, schemas.declared(slot), strict=True)
         )
-        return ScanMetric(
+        metric = ScanMetric(
             record.schema.code, record.uid, AggType(record.schema.agg_type), first, end, dimensions
         )
+        self._metrics[slot] = schemas.changes, metric
+        return metric
 
-    def make(self, request: StoreTotals, slot: int) -> Question:
+    def make(self, request: StoreTotals, slot: int, pieces: list[tuple[int, int]] | None = None) -> Question:
         """Return a request for a slot's totals with what the fold, the log and the archive have for it now.
+
+        `pieces` take the place of the request's buckets, once these are checked.
 
         Raises:
             InvalidRequestError: a dimension isn't declared, or the request makes no sense.
         """
         metric = self.metric(slot)
-        starts, ends = _check_buckets(request.buckets)
+        starts, ends = check_buckets(request.buckets)
         if request.account_id is None:
             is_ranking = request.top > 0 and request.after is None
             if request.top and (len(request.buckets) != 1 or (request.group_by and is_ranking)):
@@ -100,6 +110,9 @@ class Questions:
                 check_account(account)
         else:
             check_account(request.account_id)
+        if pieces is not None:
+            request = msgspec.structs.replace(request, buckets=pieces, top=0)
+            starts, ends = _bounds_of(pieces)
         # These refuse dimensions that aren't declared, or are named twice.
         selection = self._fold.dimensions.selection(
             self._fold.schemas, slot, [(item.key, item.values) for item in request.filters]
@@ -139,7 +152,7 @@ class Questions:
 
     def whole_plan(self, request: StoreTotals, slot: int) -> IntArray:
         """Return the plan of a question whose metric may have events at any time."""
-        starts, ends = _check_buckets(request.buckets)
+        starts, ends = check_buckets(request.buckets)
         plan = np.zeros((len(starts), BucketPlan.WORDS), np.int64)
         use_period = not request.filters and not request.group_by
         p.plan_buckets(
@@ -209,15 +222,19 @@ def check_account(account: int) -> None:
         raise InvalidRequestError("an account id is a whole number from 0 to 2^64-1")
 
 
-def _check_buckets(buckets: list[tuple[int, int]]) -> tuple[IntArray, IntArray]:
+def check_buckets(buckets: list[tuple[int, int]]) -> tuple[IntArray, IntArray]:
     """Return starts and ends of buckets that are sorted and disjoint."""
     if not 1 <= len(buckets) <= limits.QUERY_BUCKETS_MAX:
         raise InvalidRequestError(f"a query has 1 to {limits.QUERY_BUCKETS_MAX} buckets")
+    return _bounds_of(buckets)
+
+
+def _bounds_of(buckets: list[tuple[int, int]]) -> tuple[IntArray, IntArray]:
     try:
-        table = np.array(buckets, np.int64).reshape(len(buckets), 2)
+        starts, ends = p.columns_of(buckets, 2)
     except OverflowError as error:
         raise InvalidRequestError("a bucket's bound is outside of time") from error
-    starts, ends = np.ascontiguousarray(table[:, 0]), np.ascontiguousarray(table[:, 1])
-    if (starts > ends).any() or (ends[:-1] > starts[1:]).any():
+    bounds = list(itertools.chain.from_iterable(buckets))
+    if bounds != sorted(bounds):
         raise InvalidRequestError("buckets must be sorted and disjoint, each ending after it begins")
     return starts, ends

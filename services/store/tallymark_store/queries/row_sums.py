@@ -96,6 +96,10 @@ class Sums:
                 return _values_at(rows[:, ScanRow.MAX], firsts)
             case AggType.LATEST:
                 return _values_at(rows[:, ScanRow.LAST_VALUE], firsts)
+            case AggType.MIN:
+                return _values_at(rows[:, ScanRow.MIN], firsts)
+            case AggType.AVERAGE | AggType.TIME_SUM | AggType.TIME_AVERAGE:
+                return [0] * len(firsts)  # a quotient of all accounts follows from their statistics
 
 
 def _values_at(values: IntArray, firsts: IntArray) -> list[int]:

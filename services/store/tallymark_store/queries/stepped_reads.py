@@ -20,7 +20,7 @@ from tallymark_protocol.messages import (
     Row,
     Stats,
 )
-from tallymark_store.fold.cell_stats import stats_of
+from tallymark_store.fold.cell_stats import ChangeStats, stats_of
 from tallymark_store.fold.event_order import is_later
 from tallymark_store.fold.rules import LogRules
 from tallymark_store.queries.row_order import in_order
@@ -46,6 +46,7 @@ class GrowingTotals(msgspec.Struct):
     last_offset: int = -1
     unique: int | None = None
     alert_flags: int = 0
+    moment: int | None = None  # of changes of an amount
 
     def add(self, other: Stats) -> None:
         """Add the statistics of further events. Sets can't be merged: only one part of the data may give one."""
@@ -58,6 +59,8 @@ class GrowingTotals(msgspec.Struct):
             return
         self.count += other.count
         self.total += int128.from_bytes(other.sum)
+        if isinstance(other, ChangeStats):
+            self.moment = (self.moment or 0) + other.moment
         if other.min is not None and other.max is not None:
             self.low = other.min if self.low is None else min(self.low, other.min)
             self.high = other.max if self.high is None else max(self.high, other.max)
@@ -72,6 +75,8 @@ class GrowingTotals(msgspec.Struct):
 
     def stats(self) -> Stats:
         """Return the sum of all added statistics."""
+        if self.moment is not None:
+            return ChangeStats(self.count, int128.to_bytes(self.total), moment=self.moment)
         return Stats(
             count=self.count,
             sum=int128.to_bytes(self.total),

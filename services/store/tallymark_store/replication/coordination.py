@@ -334,11 +334,14 @@ class Coordination:
         The marks are set only if the leader key still is that of this epoch, and the assignment still is the one that this
         node's replica knows. So neither another leader nor this one can have made the copy a member since.
         """
+        staying = {member.node_id for member in members.members}
+        if self.registered(partition) <= staying:
+            return
         leader = self._leaders.item(leader_key(partition))
         wish = self._assignments.item(assignment_key(partition))
         if leader is None or epoch_of(leader) != epoch or wish is None:
             return
-        staying = {member.node_id for member in members.members} | set(decode_value(Assignment, wish).nodes)
+        staying |= set(decode_value(Assignment, wish).nodes)
         prefix = COPIES + b"%d/" % partition
         compares = [Compare(leader.key, Target.CREATE_REVISION, "=", leader.create_revision), unchanged(wish)]
         marks: list[Put] = []
@@ -359,6 +362,8 @@ class Coordination:
         """Return the partitions in which this node's registration is marked, as far as this store knows."""
         found = []
         for partition in range(self._partition_count):
+            if self._node_id in self.registered(partition):
+                continue
             item = self._copies.item(copy_key(partition, self._node_id))
             if item is not None and decode_value(Copy, item).is_removed:
                 found.append(partition)

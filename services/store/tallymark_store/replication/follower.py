@@ -99,6 +99,8 @@ def on_append(
     if records and not take(replica, records, message.base, now_ns):
         return
     replica.commit(min(message.high_watermark, replica.verified_end))
+    if replica.verified_end >= message.high_watermark:
+        replica.has_caught_up = True
     if replica.durable_end >= replica.verified_end or not records:
         acknowledge(replica)
 
@@ -209,6 +211,7 @@ def installed(replica: ReplicaState, offset: int, membership: Membership, now_ns
     replica.high_watermark = offset
     replica.verified_epoch = replica.verified_end = 0
     replica.acknowledged_end = -1
+    replica.has_caught_up = False
     founding = replica.history[:1] if replica.history and replica.history[0].offset < 0 else []
     replica.history = [membership] if membership.offset < 0 else [*founding, membership]
     replica.why = f"began with a snapshot of offset {offset}"
@@ -232,5 +235,6 @@ def on_rebuild(replica: ReplicaState, message: Rebuild) -> None:
     replica.role = Role.FOLLOWER
     replica.why = "the damaged copy was discarded"
     replica.high_watermark = replica.durable_end = 0
+    replica.has_caught_up = False
     replica.verified_epoch = replica.verified_end = 0
     replica.history = replica.history[:1] if replica.history and replica.history[0].offset < 0 else []

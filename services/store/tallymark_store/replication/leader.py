@@ -272,6 +272,8 @@ def next_deadline(replica: ReplicaState) -> int:
     pace_ns = replica.config.heartbeat_ns // 2
     if replica.role in _PASSIVE:
         return min(replica.candidacy_ns, replica.ticked_ns + 4 * pace_ns)
+    if replica.role is Role.LEADER and not replica.followers:
+        pace_ns *= replica.config.lone_ticks
     return min(replica.ticked_ns + pace_ns, replica.announce_due_ns, replica.fetch_due_ns)
 
 

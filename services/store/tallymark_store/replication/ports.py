@@ -99,6 +99,8 @@ class ReplicaConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     lease_ns: int = 2_000_000_000
     heartbeat_ns: int = 250_000_000
+    # A leader without followers has no heartbeats to send, and takes one of so many ticks.
+    lone_ticks: int = 1
     resend_ns: int = 300_000_000  # a request that was not answered is repeated after this
     candidacy_step_ns: int = 100_000_000  # a member waits this long for each rank before it
     preference_ns: int = 10_000_000_000  # the preferred leader takes over after it has been ready for so long

@@ -103,6 +103,8 @@ class ReplicaState:
         self.verified_end = 0
         self.acknowledged_end = -1  # the end in the last acknowledgement
         self.leader_end = 0  # the highest known end of a leader's log: tells the own lag
+        # Whether this copy has once had everything that its leader had committed, since its start or its last snapshot.
+        self.has_caught_up = False
         self.candidate_since_ns = self.led_since_ns = 0
         self.ticked_ns = now_ns  # when `tick` was called last
         # When to ask again for the deletion of this node's key, if the replica doesn't lead by it.

@@ -8,6 +8,7 @@ the number of totals, however many events there are. Several passes, each over a
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
@@ -17,9 +18,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from tallymark_core.layouts import Cell, Counters, Metric
+from tallymark_protocol.aggregations import aggregation_of
 from tallymark_protocol.model import AggType
 from tallymark_store.fold import Fold
 from tallymark_store.fold import cells as c
+from tallymark_store.fold.cell_stats import moment_of
 from tallymark_store.fold.corrections import NO_OFFSETS, are_among
 from tallymark_store.fold.erased import Erased
 from tallymark_store.fold.rules import FIRST, LogRules
@@ -86,6 +89,9 @@ class PeriodTotals:
         self._slots = {int(uid): slot for slot, uid in enumerate(schemas.uids[: schemas.count].tolist())}
         self._totals: list[npt.NDArray[Any]] = []
         self._members: list[npt.NDArray[Any]] = []
+        self._moments: Counter[tuple[int, int, int]] = (
+            Counter()
+        )  # of metrics over time, by slot, account and period
         self.unknown: set[int] = set()  # uids of metrics that are not among the schemas
 
     def take(self, table: pa.Table) -> None:
@@ -118,8 +124,10 @@ class PeriodTotals:
         is_first = np.ones(len(times), np.bool_)
         is_first[1:] = (np.diff(starts) != 0) | (accounts[1:] != accounts[:-1])
         first = np.flatnonzero(is_first)
+        agg = AggType(int(self._schemas.agg_types[slot]))
+        are_changes = aggregation_of(agg).is_over_time
         times = np.where(
-            offsets >= self._rules.ordered_from,
+            (offsets >= self._rules.ordered_from) & (not are_changes),
             np.minimum(times, table.column("append_time_ns").to_numpy()),
             times,
         )
@@ -130,7 +138,6 @@ class PeriodTotals:
         totals["start"] = starts[first]
         totals["count"] = np.diff(np.append(first, len(times)))
         totals["time"], totals["offset"] = times[last], offsets[last]
-        agg = AggType(int(self._schemas.agg_types[slot]))
         if agg == AggType.COUNT_UNIQUE:
             members = np.zeros(len(times), MEMBER)
             members["slot"], members["account"], members["start"] = slot, accounts, starts
@@ -147,6 +154,11 @@ class PeriodTotals:
             totals["min"] = np.minimum.reduceat(values, first)
             totals["max"] = np.maximum.reduceat(values, first)
             totals["value"] = values[last]
+            if are_changes:
+                moments = np.add.reduceat(values.astype(object) * times.astype(object), first)
+                keys: list[Any] = totals[["slot", "account", "start"]].tolist()
+                for key, moment in zip(keys, moments, strict=True):
+                    self._moments[key] += moment
         self._totals.append(totals)
         self._settle()
 
@@ -165,6 +177,10 @@ class PeriodTotals:
         # `low` is a sum of numbers below 2^32: its high half is carried.
         totals["low"] = wide.view(np.int64)
         totals["high"] = (high + (low >> 32)) >> 32
+        for row, key in enumerate(totals[["slot", "account", "start"]].tolist() if self._moments else ()):
+            if key in self._moments:  # as a cell has it, in place of three statistics
+                words = np.frombuffer(self._moments[key].to_bytes(24, "little", signed=True), "<i8")
+                totals["min"][row], totals["max"][row], totals["value"][row] = words
         members = self._newest(np.concatenate([np.zeros(0, MEMBER), *self._members]))
         present = members[members["removed"] == 0]
         if len(members):
@@ -375,6 +391,8 @@ def _told(agg: AggType, row: tuple[int, ...]) -> str:
     if agg == AggType.COUNT_UNIQUE:
         return f"{count} operations, {low} members"
     total = (high << 64) + (low & (2**64 - 1))
+    if aggregation_of(agg).is_over_time:
+        return f"count {count}, sum {total}, moment {moment_of(least, most, value)}, last change at {time} ns, offset {offset}"
     return f"count {count}, sum {total}, min {least}, max {most}, last value {value} at {time} ns, offset {offset}"
 
 

@@ -127,6 +127,7 @@ class RecordKind(enum.IntEnum):
     FEATURE = 9  # a feature, or a change of one: the events behind the record use it up
     LEDGER = 10  # a change of the ledger that no event makes, such as an account's billing day
     CORRECTION = 11  # events are taken out of the totals or put back, or adjustments are settled
+    THRESHOLDS = 12  # totals of a metric over time have reached thresholds
 
 
 _NO_OFFSETS: npt.NDArray[np.int64] = np.zeros(0, dtype=np.int64)

@@ -27,7 +27,9 @@ DISK_BYTES_MAX = 16 * 1024 * 1024
 _PARTS = 16  # of a segment
 FILE_ALIGN = 4096  # of segment files
 # Records whose number callers decide.
-OF_CALLERS = frozenset({RecordKind.EVENTS, RecordKind.NAMES, RecordKind.LEDGER, RecordKind.CORRECTION})
+OF_CALLERS = frozenset(
+    {RecordKind.EVENTS, RecordKind.NAMES, RecordKind.LEDGER, RecordKind.CORRECTION, RecordKind.THRESHOLDS}
+)
 
 
 def part_bytes(segment_bytes: int) -> int:

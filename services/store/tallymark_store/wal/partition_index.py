@@ -9,6 +9,8 @@ before the log's start: both are needed to append to the log, and to compare it 
 
 from __future__ import annotations
 
+from bisect import bisect_right
+
 import msgspec
 import numpy as np
 import numpy.typing as npt
@@ -64,12 +66,13 @@ class PartitionIndex:
         self.cut_group = 0
         self._first = 0  # rows [_first, _last) of the columns are in use
         self._last = 0
-        self._use([np.empty(_ROWS_MIN, np.int64) for _ in _COLUMNS])
+        self._use(np.empty((len(_COLUMNS), _ROWS_MIN), np.int64))
 
-    def _use(self, columns: list[IntArray]) -> None:
+    def _use(self, columns: IntArray) -> None:
         self._columns = columns
         self._bases = columns[0]
-        self._cells = [column.data for column in columns]  # to write single numbers by, in half the time
+        # Single numbers are read and written through these views in half the time.
+        self._cells = [column.data for column in columns]
 
     def __len__(self) -> int:
         return self._last - self._first
@@ -98,32 +101,28 @@ class PartitionIndex:
 
     def _grow(self) -> None:
         used = len(self)
-        fresh = [np.empty(max(_ROWS_MIN, used * 2), np.int64) for _ in _COLUMNS]
-        for new, old in zip(fresh, self._columns, strict=True):
-            new[:used] = old[self._first : self._last]
-        self._use(fresh)  # in new arrays: slices handed out earlier keep what they showed
+        fresh = np.empty((len(_COLUMNS), max(_ROWS_MIN, used * 2)), np.int64)
+        fresh[:, :used] = self.columns()
+        self._use(fresh)  # in a new array: slices handed out earlier keep what they showed
         self._first, self._last = 0, used
 
     def find(self, offset: int) -> int:
         """Return the row of the record that takes `offset`; -1 if there is none."""
         if not self.log_start <= offset < self.log_end:
             return -1
-        # Most calls ask for one of the last two records. A thread that counts totals again calls this while records are
+        # Most calls ask for the last record. A thread that counts totals again calls this while records are
         # appended. So `_last` is read before the columns: later columns have at least so many rows.
         last = self._last - 1
-        bases = self._bases
-        if offset >= bases.item(last):
+        bases = self._cells[0]
+        if offset >= bases[last]:
             return last - self._first
-        if last > self._first and offset >= bases.item(last - 1):
-            return last - 1 - self._first
-        rows = bases[self._first : last]
-        return int(rows.searchsorted(offset, side="right")) - 1
+        return bisect_right(bases, offset, self._first, last) - 1 - self._first
 
     def row(self, number: int) -> Row:
         """Return one row, 0 <= number < len."""
-        assert 0 <= number < len(self), "row in range"
         at = self._first + number
-        return Row(*[column.item(at) for column in self._columns])
+        assert self._first <= at < self._last, "row in range"
+        return Row(*self._columns[:, at].tolist())
 
     def meta(self, number: int) -> RecordMeta:
         """Return a record's row as the log's readers know it."""
@@ -139,12 +138,16 @@ class PartitionIndex:
             row.max_time_ns,
         )
 
+    def columns(self, start: int = 0, end: int | None = None) -> IntArray:
+        """Return rows [start, end) of all columns, in the order of `Row`: a view, to be read before anything changes."""
+        last = self._last if end is None else self._first + end
+        assert self._first <= self._first + start <= last <= self._last, "rows in order and in range"
+        return self._columns[:, self._first + start : last]
+
     def column(self, name: str, start: int = 0, end: int | None = None) -> IntArray:
-        """Return rows [start, end) of one column of `Row`: a view, to be read before anything changes."""
-        last = len(self) if end is None else end
-        assert 0 <= start <= last, "rows in order"
-        assert last <= len(self), "rows in range"
-        return self._columns[_COLUMNS.index(name)][self._first + start : self._first + last]
+        """Return one of the `columns`."""
+        column: IntArray = self.columns(start, end)[_COLUMNS.index(name)]
+        return column
 
     def rows_of(self, start: int, end: int) -> tuple[int, int]:
         """Return the half-open range of rows that hold offsets of [start, end)."""
@@ -156,21 +159,21 @@ class PartitionIndex:
 
     def last_epoch(self) -> int:
         """Return the epoch of the record that ends at `log_end`; 0 at offset 0."""
-        return self._columns[7].item(self._last - 1) if self._last > self._first else self.start_epoch
+        return self._cells[7][self._last - 1] if self._last > self._first else self.start_epoch
 
     def first_append_ns(self) -> int:
         """Return the append time of the record that begins at `log_start`; -1 if there is none."""
-        return self._columns[2].item(self._first) if self._last > self._first else -1
+        return self._cells[2][self._first] if self._last > self._first else -1
 
     def last_append_ns(self) -> int:
         """Return the append time of the record that ends at `log_end`; 0 at offset 0."""
-        return int(self._columns[2][self._last - 1]) if len(self) else self.start_append_ns
+        return self._cells[2][self._last - 1] if self._last > self._first else self.start_append_ns
 
     def append_ns_before(self, offset: int) -> int:
         """Return the append time of the last record that begins below `offset`, which is not below `log_start`."""
         assert offset >= self.log_start, "what lies before the log's start is not known"
         row = self.find(offset - 1)
-        return int(self._columns[2][self._first + row]) if row >= 0 else self.start_append_ns
+        return self._cells[2][self._first + row] if row >= 0 else self.start_append_ns
 
     def epoch_before(self, offset: int) -> int:
         """Return the epoch of the record that ends at `offset`; 0 at offset 0; -1 if none is known to end there."""
@@ -182,8 +185,8 @@ class PartitionIndex:
         if row < 0:
             return -1
         at = self._first + row
-        ends_there = int(self._bases[at]) + int(self._columns[1][at]) == offset
-        return int(self._columns[7][at]) if ends_there else -1
+        ends_there = self._cells[0][at] + self._cells[1][at] == offset
+        return self._cells[7][at] if ends_there else -1
 
     def is_boundary(self, offset: int) -> bool:
         """Say whether a record begins or ends at `offset`: whether the log can be cut there."""
@@ -211,8 +214,8 @@ class PartitionIndex:
         gone = int(self.column("segment").searchsorted(segment_floor, side="left"))
         if gone:
             last = self._first + gone - 1
-            self.start_epoch = int(self._columns[7][last])
-            self.start_append_ns = int(self._columns[2][last])
+            self.start_epoch = self._cells[7][last]
+            self.start_append_ns = self._cells[2][last]
             self._first += gone
             self.log_start = int(self._bases[self._first]) if len(self) else self.log_end
 
@@ -225,7 +228,7 @@ class PartitionIndex:
 
     def to_arrays(self) -> dict[str, IntArray]:
         """Return a copy of everything, for a checkpoint."""
-        arrays = {name: self.column(name).copy() for name in _COLUMNS}
+        arrays = dict(zip(_COLUMNS, self.columns().copy(), strict=True))
         state = (
             self.partition,
             self.log_start,
@@ -252,8 +255,8 @@ class PartitionIndex:
         bases, counts = columns[0], columns[1]
         if any(column.shape != bases.shape or column.ndim != 1 for column in columns):
             raise ValueError(f"the index of partition {partition} has columns of different lengths")
-        edges = np.concatenate((bases, [log_end]))
-        if edges[0] != log_start or (counts <= 0).any() or (np.diff(edges) != counts).any():
+        edges = np.concatenate(([log_start], bases + counts))
+        if edges[-1] != log_end or ((counts <= 0) | (edges[:-1] != bases)).any():
             raise ValueError(f"the index of partition {partition} has a gap")
         index.log_end = log_end
         index.next_sequence = next_sequence
@@ -261,5 +264,5 @@ class PartitionIndex:
         index.start_epoch, index.start_append_ns = epoch, append_ns
         index._last = len(bases)
         if len(bases):
-            index._use(columns)
+            index._use(np.array(columns))
         return index

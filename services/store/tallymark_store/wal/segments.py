@@ -32,7 +32,8 @@ ZERO_BYTES = 1024 * 1024  # written at once
 
 
 _ZEROS = bytes(ZERO_BYTES)
-FIRST_BYTES_MAX = 16 * 1024 * 1024  # of the segment that a start waits for
+FIRST_BYTES_MAX = 4 * 1024 * 1024  # of the segment that a start waits for
+GROWTH = 4  # of segments, until they have their usual size: a new log writes few zeros
 
 
 class SegmentStore:
@@ -90,7 +91,7 @@ class SegmentStore:
         """
         with self._preparing:
             while len(self._ready) < SEGMENTS_AHEAD:
-                if not self._prepare_next(self._segment_bytes):
+                if not self._prepare_next(self._next_bytes()):
                     return False
             self.full_reason = ""
             return True
@@ -110,7 +111,7 @@ class SegmentStore:
         if self.full_reason:
             raise LogFullError(self.full_reason)
         with self._preparing:
-            if not self._ready and not self._prepare_next(self._segment_bytes):
+            if not self._ready and not self._prepare_next(self._next_bytes()):
                 raise LogFullError(self.full_reason)
 
     def take(self, bytes_min: int, *, is_control: bool = False) -> tuple[int, int]:
@@ -133,6 +134,10 @@ class SegmentStore:
             elif not self._prepare_next(size) and not (is_control and self._overdraw(bytes_min)):
                 raise LogFullError(self.full_reason)
             return self._pop()
+
+    def _next_bytes(self) -> int:
+        largest = max([FIRST_BYTES_MAX, *self._sizes.values()])
+        return min(self._segment_bytes, GROWTH * largest)
 
     def _prepare_next(self, size: int, *, overdraft: int = 0) -> bool:
         if not self._prepare(self._next, size, overdraft=overdraft):

@@ -24,7 +24,7 @@ from tallymark_store.archive import archived_events, parquet_files, reading, sli
 from tallymark_store.archive.manifest import Manifest
 from tallymark_store.archive.merge import merge_files
 from tallymark_store.archive.reading import ArchiveReader
-from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
+from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError, FileAwayError
 from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.raw_totals import TotalsScan
 from tallymark_store.queries.scan.record_source import MemorySource
@@ -175,13 +175,13 @@ def check_pages(steps: list[Any], choices: random.Random) -> None:
         patch.setattr(slices, "SLICE_EVENTS", choices.randrange(1, 9))
         patch.setattr(parquet_files, "ROW_GROUP_ROWS", choices.choice((2, 5, 100)))
         patch.setattr(archived_events, "HITS", choices.choice((1, 3, 100)))
-        patch.setattr(archived_events, "DECODED_MAX_BYTES", choices.choice((0, 10**6)))
+        memory = reading.ReaderMemory(choices.choice((0, 10**7)))
         ends = [*log.source.rows(0, log.end).base_offset.tolist(), log.end]
         end = choices.choice(ends)
         files = log.archived(disk, 0, end) if end else []
         if len(files) > 1 and choices.random() < 0.5:
             files = [merge_files(disk, archive_helpers.PARTITION, tuple(files))]
-        view = ArchiveReader(disk, archive_helpers.PARTITION).view(
+        view = ArchiveReader(disk, archive_helpers.PARTITION, memory).view(
             Manifest(archive_helpers.PARTITION, "", end, tuple(files))
         )
         metrics = [
@@ -358,9 +358,9 @@ def test_only_files_and_row_groups_with_possible_answers_are_read(monkeypatch: p
     read: list[tuple[str, int]] = []
     original = ArchiveReader.read
 
-    def noted(self: Any, file: Any, opened: Any, group: int, columns: Any) -> Any:
-        read.append((file.listed.name, group))
-        return original(self, file, opened, group, columns)
+    def noted(self: Any, groups: Any, group: int, names: Any, *, keeps: bool) -> Any:
+        read.append((groups.file.listed.name, group))
+        return original(self, groups, group, names, keeps=keeps)
 
     monkeypatch.setattr(ArchiveReader, "read", noted)
     request = StoreTotals(PARTITION, "count", 33, [(BASE + 2 * DAY, BASE + 2 * DAY + 34)])
@@ -389,6 +389,47 @@ def test_the_memory_of_a_reader_is_bounded(monkeypatch: pytest.MonkeyPatch) -> N
     assert log.reads.totals(request) == expected
     reader.switch(Manifest(PARTITION, ""))
     assert not len(reader._mapped) + len(reader._indexes) + len(reader._footers)
+
+
+def test_small_row_groups_are_decoded_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A repeated question opens no file, and the columns leave memory with their file."""
+    log = random_log(4)
+    log.archive(random.Random(3), log.fold.applied)
+    request = StoreTotals(PARTITION, "users", 7, [(BASE + 1, BASE + 9 * DAY)])
+    expected = log.reads.totals(request)
+    assert expected.rows[0].stats.count
+    assert log.reader is not None
+    monkeypatch.setattr(ArchiveReader, "open", None)
+    log.reader.switch(log.manifest)
+    assert log.reads.totals(request) == expected
+    log.reader.switch(Manifest(PARTITION, ""))
+    assert not len(log.reader._decoded)
+
+
+def test_a_step_asks_for_one_file_at_home(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A step reads several files. The caller fetches one file at a time, and the step after a fetch doesn't fail."""
+    log = random_log(4)
+    log.archive(random.Random(3), log.fold.applied)
+    request = StoreTotals(PARTITION, "users", 7, [(BASE + 1, BASE + 9 * DAY)])
+    expected = log.reads.totals(request)
+    fetched: list[str] = []
+    original = ArchiveReader.map
+
+    def map_fetched(self: Any, listed: Any, generation: Any) -> Any:
+        if listed.name not in fetched[-1:]:
+            raise FileAwayError("away", listed)
+        return original(self, listed, generation)
+
+    monkeypatch.setattr(ArchiveReader, "map", map_fetched)
+    read = log.reads.plan_totals(request)
+    while not read.done:
+        try:
+            read.step()
+        except FileAwayError as error:
+            fetched.append(error.file.name)
+            read.step()
+    assert len(fetched) == len(set(fetched)) > 1
+    assert read.result() == expected
 
 
 def test_readers_of_a_store_share_one_budget(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -46,6 +46,17 @@ def test_parts_come_back_as_they_were() -> None:
         assert back.flags.writeable
 
 
+def test_small_parts_are_joined_and_large_ones_are_not_copied() -> None:
+    """A checkpoint of a small partition takes one write."""
+    assert len(container.encode(PARTS)) == 1
+    large = np.arange(100_000)
+    parts = {"before": b"a", "large": large, "long": bytes(100_000), "after": np.arange(3)}
+    assert np.shares_memory(container.encode(parts)[1], large)
+    assert [bytes(part) for part in decode(encoded(parts)).values()] == [
+        bytes(part) for part in parts.values()
+    ]
+
+
 def test_every_flipped_bit_is_found() -> None:
     """A flipped bit in any byte of the file is an error."""
     whole = encoded()

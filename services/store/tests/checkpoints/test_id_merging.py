@@ -271,6 +271,23 @@ async def test_files_are_merged_beside_checkpoints(cluster: Cluster) -> None:
     await check_repeats(cluster, range(24), 3)
 
 
+async def test_no_merge_begins_that_could_not_be_published(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The merger would merge the same files without an end."""
+    await cluster.start()
+    with monkeypatch.context() as patched:
+        patched.setattr("tallymark_store.checkpoints.id_merging.plan_merge", lambda _: -1)
+        await checkpointed(cluster, range(5))
+        node = cluster.nodes["a"]
+        node.store.partitions[0].needs_log = True
+    merger = node.checkpointer.merger  # type: ignore[union-attr]
+    assert not await merger.merge(0)
+    node.store.partitions[0].needs_log = False
+    await merger.merge(0)
+    await cluster.until(lambda: merger.count > 0)
+
+
 async def test_a_merge_is_not_published_over_a_changed_list(cluster: Cluster) -> None:
     """The manifest lists other files by then. The next checkpoint removes the merged one."""
     await cluster.start()

@@ -43,7 +43,10 @@ def random_columns(seed, n):
 
 def held(index, low=0, high=2**62):
     """Return every entry of the index, as a sorted list of tuples."""
-    return sorted(row for shard in range(SHARD_COUNT) for row in index.entries(shard, low, high).tolist())
+    found = sorted(row for shard in range(SHARD_COUNT) for row in index.entries(shard, low, high).tolist())
+    at_once = [index.entries(first, low, high, shards=40).tolist() for first in (0, 40)]
+    assert sorted(at_once[0] + at_once[1]) == found
+    return found
 
 
 def test_new_duplicate_conflict_across_and_within_batches():

@@ -286,8 +286,8 @@ class Run:
         replay(self.driver.wal, partition)
         partition.high_watermark = partition.log_end
 
-    def check(self, end: int | None = None) -> None:
-        """Compare all accounts with the model of the events below an offset."""
+    def check(self, end: int | None = None, accounts: int = 4) -> None:
+        """Compare the first accounts with the model of the events below an offset."""
         model = Model()
         last = BASE
         known = {offset: (append_ns, one) for offset, append_ns, one in self.sent}
@@ -307,7 +307,7 @@ class Run:
                 last = append_ns
         now = max(last, self.now if end is None else last)
         ledger = self.driver.partitions[0].judged.ledger
-        for account in range(4):
+        for account in range(accounts):
             found = ledger.balances(account, 0, now)
             assert sorted(
                 (b.offset, b.amount, b.used, b.beyond, (b.window.start_ns, b.window.end_ns)) for b in found
@@ -335,6 +335,19 @@ def test_any_history_agrees_with_the_model(seed: int) -> None:
             run.driver.check_digests()
         run.check()
         run.now += run.rng.choice((0, 1, HOUR, DAY, 20 * DAY))
+
+
+def test_grants_are_found_after_their_index_has_moved() -> None:
+    """The index moves in the middle of a record, which is taken back and counted again."""
+    run, accounts = Run(1), 5_000
+    ledger = run.driver.partitions[0].judged.ledger
+    small = ledger.tables._index.table
+    run.store([grant_event(account, "api", 100 + account, id="first") for account in range(accounts)])
+    assert ledger.tables._index.table is not small
+    run.store([Event(account, "calls") for account in range(accounts)])
+    run.lose_leadership()
+    run.check(accounts=accounts)
+    run.driver.check_digests()
 
 
 def test_a_grant_is_made_once_for_ever() -> None:

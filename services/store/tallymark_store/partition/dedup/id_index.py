@@ -248,17 +248,15 @@ class DedupIndex:
     def reserve(self, n: int) -> None:
         """Make room for about `n` more ids at once, before a bulk load; `judge` and `apply` grow by themselves."""
         room = n // SHARD_COUNT
-        for shard in range(SHARD_COUNT):
-            used = int(self._arena.used[shard])
-            if used + room > self._arena.limit[shard]:
-                self._rebuild(shard, room=room)
+        for shard in np.flatnonzero(self._arena.used + room > self._arena.limit).tolist():
+            self._rebuild(shard, room=room)
 
     def truncate(self, log_end: int) -> int:
         """Forget the entries with `offset >= log_end`; return how many. Reads the whole table."""
         assert log_end >= self.spilled_end, "entries in files are committed"
         arena = self._arena
         lowest = _mark(max(log_end, 0))
-        return sum(core.truncate_ids(arena.native, shard, lowest) for shard in range(SHARD_COUNT))
+        return sum(core.truncate_ids(arena.native, shard, lowest) for shard in arena.filled())
 
     def sweep(self, floor_offset: int, max_shards: int, settled_end: int = 0) -> int:
         """Drop spent and spilled entries from the next `max_shards` shards and give memory back; return how many.
@@ -287,22 +285,21 @@ class DedupIndex:
                 dropped += used - kept
         return dropped
 
-    def entries(self, shard: int, min_offset: int, max_offset: int) -> npt.NDArray[Any]:
-        """The shard's entries with `min_offset <= offset < max_offset`, as `ENTRY_DTYPE`, in no fixed order.
+    def entries(self, shard: int, min_offset: int, max_offset: int, *, shards: int = 1) -> npt.NDArray[Any]:
+        """Return the entries with `min_offset <= offset < max_offset` of some shards from `shard` on, as `ENTRY_DTYPE`, in no fixed order.
 
         Entries never change, so reading shard by shard while ingest goes on yields exactly the entries as of
         `max_offset`, as long as `keep_offset` does not pass `min_offset` meanwhile. Spilled entries are not returned.
         """
         assert min_offset >= self.spilled_end, "these entries are in files"
         arena = self._arena
-        if not arena.used[shard]:
-            return np.empty(0, dtype=ENTRY_DTYPE)
         low, past = _mark(max(min_offset, self._keep_offset)), _mark(max(max_offset, 0))
-        count = core.count_ids(arena.native, shard, low, past)
-        words = np.empty(count * _SLOT_WORDS, dtype=np.uint64)
-        if count:
-            core.collect_ids(arena.native, shard, low, past, words)
-            words[_OFFSET_WORD::_SLOT_WORDS] -= np.uint64(_MARK_BIAS)
+        filled = arena.filled(shard, shard + shards) if low < past else {}
+        room, end = self._scratch_for(sum(filled.values())), 0
+        for number in filled:
+            end += _SLOT_WORDS * core.collect_ids(arena.native, number, low, past, room[end:])
+        words = room[:end].copy()
+        words[_OFFSET_WORD::_SLOT_WORDS] -= np.uint64(_MARK_BIAS)
         return words.view(ENTRY_DTYPE)
 
     def load(self, entries: npt.NDArray[Any]) -> None:
@@ -340,7 +337,7 @@ class DedupIndex:
             a += sums[0]
             b += sums[1]
         in_table: U64 = np.zeros(2, dtype=np.uint64)
-        for shard in range(SHARD_COUNT):
+        for shard in arena.filled():
             core.digest_ids(arena.native, shard, low, past, self.has_renewals, in_table)
         a += int(in_table[0])
         b += int(in_table[1])
@@ -374,7 +371,7 @@ class DedupIndex:
 
     def __len__(self) -> int:
         """Return how many entries the table holds, spent ones that have not been swept included."""
-        return int(self._arena.used.sum())
+        return sum(self._arena.used.tolist())
 
     def _shard(self, lo: int) -> int:
         return core.id_shard(self._arena.native, lo)

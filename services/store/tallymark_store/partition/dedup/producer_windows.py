@@ -193,7 +193,7 @@ class ProducerWindows:
     def truncate(self, log_end: int) -> None:
         """Forget the chunks of records at or above `log_end`, a record boundary not below the committed end."""
         assert log_end >= self._committed_end, "committed records are never truncated"
-        for shard in range(SHARD_COUNT):
+        for shard in self._arena.filled():
             self._rebuild(shard, log_end=log_end)
 
     def entries(self, max_offset: int, now_ns: int | None = None) -> npt.NDArray[Any]:
@@ -203,10 +203,11 @@ class ProducerWindows:
         table, which give the same verdicts. Entries that were live at `max_offset` and are dead for good at the committed
         end may be missing: the log between the two says why.
         """
-        out = np.empty(int(self._arena.used.sum()), dtype=ENTRY_DTYPE)
+        filled = self._arena.filled()
+        out = np.empty(sum(filled.values()), dtype=ENTRY_DTYPE)
         rows = out.view(np.uint64).reshape(-1, CHUNK_WORDS)
         done = 0
-        for shard in range(SHARD_COUNT):
+        for shard in filled:
             count, _ = self._collect(shard, rows[done:], log_end=max_offset)
             done += count
         out = out[:done]
@@ -230,7 +231,7 @@ class ProducerWindows:
         merged = np.concatenate([held, entries.astype(ENTRY_DTYPE)])
         merged = merged[np.lexsort((merged["first_offset"], merged["record_base"]))]
         # Heads are built in log order, so everything goes in again.
-        for shard in range(SHARD_COUNT):
+        for shard in self._arena.filled():
             self._rebuild(shard, log_end=-1)
         rows = merged.view(np.uint64).reshape(-1, CHUNK_WORDS)
         self.insert_slots(rows)

@@ -82,6 +82,10 @@ class ShardArena:
         """The word at which the shard begins."""
         return shard * self.stride_words
 
+    def filled(self, first: int = 0, end: int | None = None) -> dict[int, int]:
+        """Return the used slots of the shards [first, end) that have any. A look into an empty shard would cost a page fault."""
+        return {shard: used for shard, used in enumerate(self.used[first:end].tolist(), first) if used}
+
     def size_for(self, shard: int, entries: int, room: int) -> int:
         """The smallest step at which the shard holds `entries` with some slack, and `room` more.
 

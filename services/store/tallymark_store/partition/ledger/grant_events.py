@@ -54,10 +54,12 @@ def read_grants(
     chosen = places >= 0
     if verdicts is not None:
         chosen &= verdicts == 0
-    events = np.flatnonzero(chosen)
+    events = chosen.nonzero()[0]
     places = places[events]
     sets = property_numbers(data, columns)[events]
-    kinds, kind_of = np.unique(places << 32 | sets, return_inverse=True)
+    keys = places << 32 | sets
+    # Most payloads have one grant, and sorting it takes longer than all the rest.
+    kinds, kind_of = np.unique(keys, return_inverse=True) if len(keys) > 1 else (keys, np.zeros_like(keys))
     patterns = np.zeros(len(kinds), WHOLE_GRANT)
     makes = np.zeros(len(kinds), np.bool_)
     for number, kind in enumerate(kinds.tolist()):

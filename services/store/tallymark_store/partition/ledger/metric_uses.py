@@ -67,7 +67,7 @@ class MetricUses:
         key = slots.tobytes()
         found = self._of_payloads.get(key)
         if found is None:
-            known = slots[slots >= 0].tolist()
+            known = [slot for slot in slots.tolist() if slot >= 0]
             found = Uses(
                 draws=not self.drawing.keys().isdisjoint(known),
                 gives_back=not self.voids.keys().isdisjoint(known),

@@ -61,13 +61,20 @@ def months_with_usage(ledger: Ledger, place: int, spec: PeriodSpec, now_ns: int,
     return MonthsPage(rows, cursor if cursor < len(ledger.tables.months) else -1)
 
 
-def billed_months(ledger: Ledger, naming: Naming, cursor: int) -> MonthsPage:
+def billed_months(ledger: Ledger, naming: Naming, cursor: int, only: int | None = None) -> MonthsPage:
     """Return a page of the accounts with a billing day, each with some of its months. The cursor is a row's number."""
-    billings, rows = ledger.billings, []
+    billings = ledger.billings
+
+    def rows_of(account: int) -> list[MonthRow]:
+        months = naming(billings.months_of(account)) or [Period(0, 0)]
+        return [MonthRow(account, month.start_ns, month.end_ns) for month in months]
+
+    if only is not None:
+        return MonthsPage(rows_of(only) if billings.months_of(only).billings else [])
+    rows = []
     for row, account in enumerate(billings.rows["account"][cursor : cursor + _PAGE_ROWS].tolist(), cursor):
         if billings.rows_of(account)[0] == row:
-            months = naming(billings.months_of(account)) or [Period(0, 0)]
-            rows += [MonthRow(account, month.start_ns, month.end_ns) for month in months]
+            rows += rows_of(account)
     return MonthsPage(rows, cursor + _PAGE_ROWS if cursor + _PAGE_ROWS < billings.count else -1)
 
 

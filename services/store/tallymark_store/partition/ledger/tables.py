@@ -278,6 +278,8 @@ class Tables:
     def earlier_annexes(self, applied: int) -> Rows:
         """Return the annexes that aren't 0 as of the folded offset, as KEPT_ANNEX."""
         changes = self._used(LedgerCounters.CHANGES)[self._below(LedgerCounters.CHANGES, applied) :]
+        if not len(changes) and not _are_set(self.annexes).any():
+            return np.zeros(0, KEPT_ANNEX)
         count = int((~changes["row"][changes["row"] < 0]).min(initial=len(self.grants)))
         changes = changes[(changes["row"] >= 0) & (changes["row"] < count)]
         changed, firsts = np.unique(changes["row"], return_index=True)

@@ -4,6 +4,7 @@ A bucket that begins before the metric's first event, or ends after its last one
 whole. So "this month until now" needs no raw events.
 """
 
+import itertools
 from collections.abc import Sequence
 
 import numpy as np
@@ -17,6 +18,18 @@ Ints = npt.NDArray[np.int64]
 
 Interval = tuple[int, int, int]
 """Event times [start, end) and the number of the bucket that they count for."""
+
+
+def columns_of(rows: Sequence[tuple[int, ...]], width: int) -> Ints:
+    """Return the columns of rows of numbers, each contiguous. Raises OverflowError."""
+    numbers = np.fromiter(itertools.chain.from_iterable(rows), np.int64, len(rows) * width)
+    return np.ascontiguousarray(numbers.reshape(len(rows), width).T)
+
+
+def are_timed_in(low: Ints, high: Ints, starts: Ints, ends: Ints) -> npt.NDArray[np.bool_]:
+    """Return which of the inclusive ranges [low, high] meet one of the sorted, disjoint intervals [start, end)."""
+    # More intervals begin up to the range's end than have ended before the range.
+    return starts.searchsorted(high, side="right") > ends.searchsorted(low, side="right")
 
 
 def raw_intervals(

@@ -10,6 +10,7 @@ behind the page. The next page begins there, whatever was appended meanwhile.
 from __future__ import annotations
 
 import struct
+import sys
 from collections.abc import Collection, Sequence
 from typing import Final
 
@@ -112,7 +113,12 @@ class EventsScan:
                 event_ids=event_ids,
             )
         rows = rows_between(source, max(first, split), last)
-        self._cursor = RecordCursor(source, rows_of_intervals(rows, [(start_ns, max(start_ns, end_ns), 0)]))
+        self._cursor = RecordCursor(
+            source,
+            rows_of_intervals(
+                rows, np.array([start_ns], np.int64), np.array([max(start_ns, end_ns)], np.int64)
+            ),
+        )
         self._source = source
         self._limit = limit
         self._end_offset = applied
@@ -129,7 +135,6 @@ class EventsScan:
         self._match = np.zeros(METRIC_INDEXES, np.uint8)
         self._hits = np.zeros((_HITS if event_ids else min(_HITS, limit + 1), 2), np.int64)
         self._described = np.zeros((len(self._hits), EventParts.WORDS), np.int64)
-        self._codes: dict[bytes, str] = {}  # metric codes met so far
         self._state = np.zeros(ScanState.WORDS, np.int64)
         self._run: tuple[ByteArray, IntArray] | None = None
         self.events: list[EventRecord] = []
@@ -209,7 +214,7 @@ class EventsScan:
                 self.next_offset = fields[EventParts.OFFSET]
                 return True
             self._bytes_left -= size
-            self.events.append(self._event(data, fields))
+            self.events.append(event_at(data, fields, self._source.partition))
         return not is_below.all()
 
     def _have_id(self, data: ByteArray, described: IntArray) -> npt.NDArray[np.bool_]:
@@ -221,39 +226,39 @@ class EventsScan:
             )
         return found
 
-    def _event(self, data: ByteArray, fields: list[int]) -> EventRecord:
-        (
-            offset,
-            append_ns,
-            account,
-            value,
-            time,
-            operation,
-            code_start,
-            code_end,
-            set_start,
-            set_end,
-            id_start,
-            id_end,
-            text_start,
-            text_end,
-        ) = fields
-        code = data[code_start:code_end].tobytes()
-        name = self._codes.get(code)
-        if name is None:
-            name = self._codes[code] = code.decode("ascii")
-        return EventRecord(
-            account_id=account & (2**64 - 1),
-            metric_code=name,
-            value=text_value(data[text_start:text_end].tobytes()) if text_start < text_end else value,
-            event_time_ns=time,
-            append_time_ns=append_ns,
-            operation=operation,
-            properties=parse_properties(data[set_start:set_end].tobytes()) if set_start < set_end else {},
-            event_id=data[id_start:id_end].tobytes() if id_start < id_end else None,
-            partition=self._source.partition,
-            offset=offset,
-        )
+
+def event_at(data: ByteArray, fields: list[int], partition: int) -> EventRecord:
+    """Return the event whose `EventParts` point into some bytes of the log."""
+    (
+        offset,
+        append_ns,
+        account,
+        value,
+        time,
+        operation,
+        code_start,
+        code_end,
+        set_start,
+        set_end,
+        id_start,
+        id_end,
+        text_start,
+        text_end,
+        verdict,
+    ) = fields
+    return EventRecord(
+        account_id=account & (2**64 - 1),
+        metric_code=sys.intern(data[code_start:code_end].tobytes().decode("ascii", "replace")),
+        value=text_value(data[text_start:text_end].tobytes()) if text_start < text_end else value,
+        event_time_ns=time,
+        append_time_ns=append_ns,
+        operation=operation,
+        properties=parse_properties(data[set_start:set_end].tobytes()) if set_start < set_end else {},
+        event_id=data[id_start:id_end].tobytes() if id_start < id_end else None,
+        partition=partition,
+        offset=offset,
+        verdict=verdict,
+    )
 
 
 def text_value(encoded: bytes) -> int | str:

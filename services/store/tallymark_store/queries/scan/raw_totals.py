@@ -10,7 +10,6 @@ passes, each over the values of one hash class. That is slower, but exact within
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -32,11 +31,12 @@ from tallymark_store.queries.scan.archived_rows import (
     Archived,
     ArchivedRows,
     Columns,
+    FileAwayError,
     check_covered,
     check_not_dropped,
     usable,
 )
-from tallymark_store.queries.scan.bucket_plan import Interval
+from tallymark_store.queries.scan.bucket_plan import Interval, are_timed_in, columns_of
 from tallymark_store.queries.scan.record_source import (
     RecordCursor,
     RecordRows,
@@ -51,21 +51,16 @@ IntArray = npt.NDArray[np.int64]
 RUN_EVENTS: Final = 1_000_000  # scanned by one call of `run`
 UNIQUES_MAX: Final = 3 << 20  # values in memory at a time; 48 bytes each
 ROWS_MAX: Final = 16 << 20  # of a scan over all accounts; 96 bytes each
+# Estimates that bound a step over the archive, in events of the log. They need not be close.
+_ADVANCE_EVENTS: Final = 20_000  # for opening a file, or setting up a row group
+_DECODING_COST: Final = 4  # for each archived event
 _PASSES_MAX: Final = 4_096
 METRIC_INDEXES: Final = 65_536  # that a metric column can name
 
 
-def rows_of_intervals(rows: RecordRows, intervals: Sequence[Interval]) -> RecordRows:
-    """Return the rows that may hold an event timed in one of the sorted, disjoint intervals."""
-    if not intervals:
-        return rows.take(np.zeros(len(rows.base_offset), np.bool_))
-    starts = np.array([interval[0] for interval in intervals], np.int64)
-    ends = np.array([interval[1] for interval in intervals], np.int64)
-    # The first interval that ends after the record's earliest event has to begin before its latest one.
-    first = ends.searchsorted(rows.min_time_ns, side="right")
-    wanted = first < len(ends)
-    wanted[wanted] = starts[first[wanted]] <= rows.max_time_ns[wanted]
-    return rows.take(wanted)
+def rows_of_intervals(rows: RecordRows, starts: IntArray, ends: IntArray) -> RecordRows:
+    """Return the rows that may hold an event timed in one of the sorted, disjoint intervals [start, end)."""
+    return rows.take(are_timed_in(rows.min_time_ns, rows.max_time_ns, starts, ends))
 
 
 _ELSE_ASK: Final = {
@@ -118,11 +113,10 @@ class TotalsScan:
             skipped: ascending offsets of events that don't count.
             erased: the erased accounts, as of `applied`.
         """
-        for (_, before, _), (start, _, _) in itertools.pairwise(intervals):
-            assert before <= start, "intervals are sorted and disjoint"
+        self._starts, self._ends, self._buckets = columns_of(intervals, 3)
+        assert (self._ends[:-1] <= self._starts[1:]).all(), "intervals are sorted and disjoint"
         self._source = source
         self._skipped = skipped
-        self._intervals = intervals
         self._applied = applied
         archived = usable(archived, source.log_start)
         last = min(metric.end_offset, applied)
@@ -131,20 +125,17 @@ class TotalsScan:
             check_not_dropped(
                 archived,
                 [metric.uid],
-                np.array([interval[0] for interval in intervals], np.int64),
-                np.array([interval[1] for interval in intervals], np.int64),
+                self._starts,
+                self._ends,
                 (metric.first_offset, last),
                 else_ask=_ELSE_ASK[metric.aggregation.counts_distinct],
             )
         if rows is None:
             rows = rows_between(source, *offsets_in_log(metric, archived, applied))
-        rows = rows_of_intervals(rows, intervals)
+        rows = rows_of_intervals(rows, self._starts, self._ends)
         self._cursor = RecordCursor(source, rows)
         self._uniques_max = max(uniques_max, 16)
         self._rows_max = rows_max or (ROWS_MAX if account is None else limits.QUERY_ROWS_MAX)
-        self._starts = np.array([interval[0] for interval in intervals], np.int64)
-        self._ends = np.array([interval[1] for interval in intervals], np.int64)
-        self._buckets = np.array([interval[2] for interval in intervals], np.int64)
         self._check_erased: Callable[[Columns], None] | None = None
         if erased.end:
             is_free = any(metric.dimensions[place].any_value for place in (*dict(filters), *group_by))
@@ -180,12 +171,13 @@ class TotalsScan:
             (1024 if metric.aggregation.counts_distinct else 1, ScanUnique.WORDS), np.int64
         )
         self._run: tuple[npt.NDArray[np.uint8], IntArray] | None = None
+        self._stepped: Structure | None = None  # the tables for the core, until one of them grows
         self._first = metric.first_offset
         self._last = last if archived is None else min(last, archived.end_offset)
         self._archived: ArchivedRows | None = None
         self._is_archived = False  # this pass has read the archive
         since = self._tables.values[: self._tables.values_used, ScanValue.SINCE]
-        self._sinces: IntArray = np.unique(since[since > 0])
+        self._sinces: IntArray = np.array(sorted(set(since.tolist()) - {0}), np.int64)
         if archived is not None and intervals and self._first < self._last:
             is_unique = metric.aggregation.counts_distinct
             self._archived = archived.rows(
@@ -229,7 +221,9 @@ class TotalsScan:
     def extend(self, end_offset: int) -> None:
         """Have a scan that is done go on with the log's records up to a later offset. The log has to have them."""
         assert self.done, "a scan reads one range of offsets at a time"
-        rows = rows_of_intervals(rows_between(self._source, self._applied, end_offset), self._intervals)
+        rows = rows_of_intervals(
+            rows_between(self._source, self._applied, end_offset), self._starts, self._ends
+        )
         self._cursor, self._archived, self._applied = RecordCursor(self._source, rows), None, end_offset
         self._memo = np.empty(int(rows.event_count.max(initial=0)) + 1, np.int64)
         self._request[ScanRequest.PASS] = 0
@@ -250,8 +244,8 @@ class TotalsScan:
         if self.done:
             return True
         if self._archived is not None and not self._is_archived:
-            self._step_archived(self._archived)
-            return False
+            self._step_archived(self._archived, events_max)
+            return self.done
         if self._run is None:
             run = self._cursor.next_run(events_max)
             if run is None:
@@ -267,21 +261,35 @@ class TotalsScan:
             if not self._make_room(status):
                 return False
         self._run = None
-        return False
+        if self._cursor.is_done:
+            self._next_pass()
+        return self.done
 
     @property
     def reads_files(self) -> bool:
         """Whether the next step may read files of the archive: run it in a thread."""
         return self._archived is not None and not self._is_archived and not self.done
 
-    def _step_archived(self, archived: ArchivedRows) -> None:
-        """Advance the archive's cursor, and add up the rows that it has found."""
-        if not archived.advance():
-            self._is_archived = True
-            return
-        columns = archived.columns
-        if columns is None:
-            return
+    def _step_archived(self, archived: ArchivedRows, events_max: int) -> None:
+        """Advance the archive's cursor for as long as `events_max` events take, at least once: each step is a way to a thread and back."""
+        spent = 0
+        while spent < max(events_max, 1):
+            try:
+                self._is_archived = not archived.advance()
+            except FileAwayError:
+                if spent:
+                    return  # only a step that has done nothing asks for a file
+                raise
+            if self._is_archived:
+                if self._cursor.is_done:
+                    self._next_pass()
+                return
+            spent += _ADVANCE_EVENTS
+            if (columns := archived.columns) is not None:
+                spent += _DECODING_COST * columns.rows
+                self._add_columns(columns)
+
+    def _add_columns(self, columns: Columns) -> None:
         if self._check_erased is not None:
             self._check_erased(columns)
         memo = self._memo_of(columns)
@@ -313,7 +321,9 @@ class TotalsScan:
         state[ScanState.GROUPS] = tables.groups_used
         state[ScanState.VALUES] = tables.values_used
         state[ScanState.POOL] = tables.pool_used
-        status = call(self._native())
+        if self._stepped is None:
+            self._stepped = self._native()
+        status = call(self._stepped)
         tables.groups_used = int(state[ScanState.GROUPS])
         tables.values_used = int(state[ScanState.VALUES])
         tables.pool_used = int(state[ScanState.POOL])
@@ -354,6 +364,7 @@ class TotalsScan:
 
     def _make_room(self, status: int) -> bool:
         """Grow the table that the core found full; return False if the scan began again instead."""
+        self._stepped = None
         if status == k.NEED_ROWS:
             self.reserve_rows(len(self._rows) + 1)
         elif status == k.NEED_GROUPS:
@@ -415,7 +426,7 @@ class TotalsScan:
             self.reserve_rows(len(self._rows) + 1)
 
     def reserve_rows(self, total: int) -> None:
-        """Make room for `total` rows in all."""
+        """Make room for `total` rows in all. Callers do so before the first step."""
         if total > self._rows_max:
             raise too_many_rows(self._rows_max)
         while len(self._rows) < total:
@@ -466,6 +477,8 @@ def _scanned(aggregation: Aggregation) -> int:
     """Return what a scan reads of each event."""
     if aggregation.counts_distinct:
         return k.A_UNIQUE
+    if aggregation.is_over_time:
+        return k.A_CHANGES
     return k.A_VALUES if aggregation.has_values else k.A_COUNT
 
 

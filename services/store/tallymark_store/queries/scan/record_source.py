@@ -42,7 +42,12 @@ class RecordRows(NamedTuple):
 
     def take(self, wanted: npt.NDArray[np.bool_]) -> RecordRows:
         """Return only the wanted rows."""
-        return RecordRows(*(column[wanted] for column in self))
+        places = wanted.nonzero()[0]
+        return self if len(places) == len(wanted) else RecordRows(*[column.take(places) for column in self])
+
+
+_NO_ROWS = RecordRows(*np.empty((len(RecordRows._fields), 0), np.int64))
+_NO_BYTES = np.empty(0, np.uint8)
 
 
 class Pinned(NamedTuple):
@@ -84,8 +89,7 @@ class RecordSource(Protocol):
 
 def rows_between(source: RecordSource, first: int, last: int) -> RecordRows:
     """Return the batches that hold offsets of [first, last); none where that range is empty."""
-    rows = source.rows(first, max(first, last))
-    return rows if first < last else rows.take(np.zeros(len(rows.base_offset), np.bool_))
+    return source.rows(first, last) if first < last else _NO_ROWS
 
 
 class RecordCursor:
@@ -101,17 +105,22 @@ class RecordCursor:
         self._lengths: list[int] = rows.length.tolist()
         self._events: list[int] = rows.event_count.cumsum().tolist()
         self._bytes: list[int] = rows.length.cumsum().tolist()
-        self._records = np.ascontiguousarray(
-            np.stack((rows.base_offset, rows.event_count, rows.append_ns, rows.body, rows.length), axis=1)
-        )
+        self._records = np.array(
+            (rows.base_offset, rows.event_count, rows.append_ns, rows.body, rows.length)
+        ).T.copy()
         # All segments are mapped now: a segment may be recycled before its turn comes, but a mapping keeps its bytes.
         self._views = {
             number: tail if number == TAIL_SEGMENT else source.segment(number)
-            for number in np.unique(rows.segment).tolist()
+            for number in sorted(set(self._segments))
         }
 
     def __len__(self) -> int:
         return len(self._segments)
+
+    @property
+    def is_done(self) -> bool:
+        """Whether `next_run` has returned every record."""
+        return self._next == len(self._segments)
 
     def rewind(self) -> None:
         """Begin again with the first record."""
@@ -123,7 +132,7 @@ class RecordCursor:
         A run has at most `events_max` events, or one record.
         """
         first = self._next
-        if first == len(self._segments):
+        if self.is_done:
             return None
         number = self._segments[first]
         events = self._events[first - 1] if first else 0
@@ -164,25 +173,28 @@ class WalSource:
         index = self._wal.partitions.get(self.partition)
         first, last = (0, 0) if index is None else index.rows_of(start_offset, end_offset)
         if index is None or first == last:
-            return RecordRows(*(np.empty(0, np.int64) for _ in RecordRows._fields))
-        batches = index.column("kind", first, last) == int(RecordKind.EVENTS)
-        columns = {name: index.column(name, first, last)[batches] for name in _WAL_COLUMNS}
-        columns["event_count"] = columns.pop("count")
-        columns["body"] = columns.pop("position") + RECORD_HEADER_BYTES
-        return RecordRows(**columns)
+            return _NO_ROWS
+        columns = index.columns(first, last)
+        batches = columns.compress(index.column("kind", first, last) == int(RecordKind.EVENTS), axis=1)
+        base_offset, count, append_ns, segment, position, length, _, _, min_time_ns, max_time_ns = batches
+        body = position + RECORD_HEADER_BYTES
+        return RecordRows(base_offset, count, append_ns, segment, body, length, min_time_ns, max_time_ns)
 
     def pin(self, rows: RecordRows) -> Pinned:
         """Copy the bodies that aren't on disk yet."""
         synced = self._wal.synced_end
-        position = rows.body - RECORD_HEADER_BYTES
-        waiting = rows.segment > synced.segment
-        waiting |= (rows.segment == synced.segment) & (position >= synced.position)
-        if not waiting.any():
-            return Pinned(rows, np.empty(0, np.uint8))
+
+        def is_waiting(number: int) -> bool:
+            position = rows.body.item(number) - RECORD_HEADER_BYTES
+            return (rows.segment.item(number), position) >= (synced.segment, synced.position)
+
+        count = len(rows.body)
+        if not count or not is_waiting(count - 1):  # records lie in the log in the order of their offsets
+            return Pinned(rows, _NO_BYTES)
         parts: list[ByteArray] = []
         at = 0
         segments, bodies = rows.segment.copy(), rows.body.copy()
-        for number in np.flatnonzero(waiting).tolist():
+        for number in range(bisect.bisect_left(range(count), True, key=is_waiting), count):
             found = self._wal.read(self.partition, int(rows.base_offset[number]))
             assert found is not None, "the index holds the row"
             segments[number], bodies[number] = TAIL_SEGMENT, at
@@ -213,16 +225,6 @@ class WalSource:
                 raise damaged(self.partition, number, body)
 
 
-_WAL_COLUMNS = (
-    "base_offset",
-    "count",
-    "append_ns",
-    "segment",
-    "position",
-    "length",
-    "min_time_ns",
-    "max_time_ns",
-)
 _LOG_ID = slice(24, 40)  # in a segment's header, see `wal.format`
 _PAYLOAD_CRC = struct.Struct("<I")
 _CRC_BEFORE_BODY = 8  # see `wal.format`: payload checksum and header checksum end the record's header
@@ -263,7 +265,7 @@ class MemorySource:
 
     def pin(self, rows: RecordRows) -> Pinned:
         """Return the rows: memory stays."""
-        return Pinned(rows, np.empty(0, np.uint8))
+        return Pinned(rows, _NO_BYTES)
 
     def segment(self, number: int) -> ByteArray:
         """Return a segment's bytes."""

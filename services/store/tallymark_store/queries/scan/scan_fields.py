@@ -21,6 +21,7 @@ MALFORMED = 6  # of the record that `state` points at
 A_COUNT = 0  # the value is ignored
 A_VALUES = 1
 A_UNIQUE = 2
+A_CHANGES = 3  # the value, and its product with the time
 
 CODE_MISSING = 0
 CODE_OTHER = 1

@@ -225,6 +225,26 @@ class Store(betterproto2.Message):
 
     is_full: "bool" = betterproto2.field(11, betterproto2.TYPE_BOOL)
 
+    free_bytes: "int" = betterproto2.field(12, betterproto2.TYPE_INT64)
+    """
+    of its disk; -1: not known
+    """
+
+    queued_bytes: "int" = betterproto2.field(13, betterproto2.TYPE_INT64)
+    """
+    of events that wait for the disk or for the fold
+    """
+
+    syncs: "int" = betterproto2.field(14, betterproto2.TYPE_INT64)
+    """
+    of its log, since its start
+    """
+
+    sync_ns: "int" = betterproto2.field(15, betterproto2.TYPE_INT64)
+    """
+    that these syncs took
+    """
+
 
 default_message_pool.register_message("tallymark.cluster.v1", "Store", Store)
 

@@ -1,0 +1,20 @@
+"""The instants between which a named period lies, for a metric and perhaps an account."""
+
+from __future__ import annotations
+
+from tallymark.answers.results import PeriodLike, period_of_argument
+from tallymark.cluster.cluster_calls import AsyncClusterCalls
+from tallymark_protocol.period_names import OWN_KINDS
+from tallymark_protocol.periods import Period, resolve
+
+
+async def bounds_of(
+    client: AsyncClusterCalls, code: str, period: PeriodLike, account: int | str | None, timeout: float | None
+) -> Period:
+    """Return the bounds that a query of this period would have."""
+    spec = period_of_argument(period)
+    if account is not None and spec.kind in OWN_KINDS:  # the account may have months of its own
+        return (await client.query(account, code, spec, timeout=timeout)).period
+    schema = await client.metrics.get(code, timeout=timeout)
+    zones = await client.metrics.zones([code], timeout=timeout)
+    return resolve(spec, client._server_ns(), schema.period_type, schema.billing_cycle_day, zones[code])

@@ -1,0 +1,115 @@
+"""`GET /v1/events/latest` and `GET /v1/alerts/latest`: the newest events and alerts, for people who look."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import Reason
+from tallymark_api import limits, values
+from tallymark_api.documents import AlertOut, EventOut
+from tallymark_api.reading import READING, alert_out, decimals_of, event_out
+from tallymark_api.refused_requests import RefusedRequest
+from tallymark_api.routes import Answer, Call, Permit, Route, Surroundings
+from tallymark_api.storing import code_of
+from tallymark_protocol.access import Right
+from tallymark_protocol.limits import LATEST_EVENTS_MAX, LATEST_REACH
+
+
+class LatestParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The query parameters of `/v1/events/latest`."""
+
+    account: str | None = None
+    metric: str | None = None
+    refused: Annotated[Literal["true", "false"], Meta(description="Only events that were not stored.")] = (
+        "false"
+    )
+    limit: Annotated[int, Meta(ge=1, le=LATEST_EVENTS_MAX)] = 50
+
+
+class Arrival(msgspec.Struct, frozen=True):
+    """An event that has reached the log."""
+
+    event: EventOut
+    outcome: Annotated[
+        str, Meta(description="`accepted`, `duplicate`, or the code of a refusal, such as `period_sealed`.")
+    ]
+    detail: str
+
+
+class Latest(msgspec.Struct, frozen=True):
+    """The events that came last, the newest first."""
+
+    events: list[Arrival]
+    requests: Annotated[
+        list[RefusedRequest],
+        Meta(
+            description="Those that this instance has refused in the last 15 minutes. Empty with `account` or `metric`."
+        ),
+    ]
+
+
+async def latest(around: Surroundings, call: Call) -> Answer:
+    """Return the newest events."""
+    params: LatestParams = call.params
+    found = await around.client.latest_events(
+        None if params.account is None else values.account(params.account),
+        metric_code=params.metric,
+        only_refused=params.refused == "true",
+        limit=params.limit,
+        timeout=limits.CALL_SECONDS,
+    )
+    decimals = await decimals_of(
+        around, {one.event.metric_code for one in found if one.reason not in _WITHOUT_METRIC}
+    )
+    events = [Arrival(event_out(one.event, decimals), code_of(one.reason), one.message) for one in found]
+    # Only a key for all accounts and metrics may ask without both.
+    is_of_all = params.account is None and params.metric is None
+    return Answer(
+        200, Latest(events, around.refused.latest(around.now_ns()) if is_of_all and around.refused else [])
+    )
+
+
+class LatestAlertParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The query parameters of `/v1/alerts/latest`."""
+
+    limit: Annotated[int, Meta(ge=1, le=LATEST_EVENTS_MAX)] = 50
+
+
+class LatestAlerts(msgspec.Struct, frozen=True):
+    """The alerts that were raised last, the newest first."""
+
+    alerts: list[AlertOut]
+
+
+async def latest_alerts(around: Surroundings, call: Call) -> Answer:
+    """Return the newest alerts of all accounts."""
+    found = await around.client.latest_alerts(limit=call.params.limit, timeout=limits.CALL_SECONDS)
+    decimals = await decimals_of(around, {alert.metric_code for alert in found})
+    return Answer(200, LatestAlerts([alert_out(alert, decimals) for alert in found]))
+
+
+_WITHOUT_METRIC = frozenset({Reason.UNKNOWN_METRIC, Reason.INVALID_METRIC_CODE})
+ROUTES = [
+    Route(
+        "GET",
+        "/v1/events/latest",
+        "Read the events that came last",
+        latest,
+        {200: Latest},
+        READING,
+        params=LatestParams,
+        description=f"With duplicates and refused events. The list is chosen from the last {LATEST_REACH:,} events of each partition.",
+    ),
+    Route(
+        "GET",
+        "/v1/alerts/latest",
+        "Read the alerts that were raised last",
+        latest_alerts,
+        {200: LatestAlerts},
+        Permit((Right.READ,)),
+        params=LatestAlertParams,
+    ),
+]

@@ -1,0 +1,27 @@
+"""The stores in a data directory: `store`, and for further processes of `tallymark dev` `store-2`, `store-3` and so on."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Final
+
+_MARK: Final = ".needed"
+
+
+def store_folder(data_dir: Path, number: int) -> Path:
+    """Return the folder of a process's store; the first process has the number 1."""
+    return data_dir / ("store" if number == 1 else f"store-{number}")
+
+
+def store_count(data_dir: Path) -> int:
+    """Return the number of stores that a data directory has, or should have; 1 for a new directory."""
+    names = [wal.parent.name for wal in data_dir.glob("store-*/wal")]
+    names += [mark.stem for mark in data_dir.glob(f"coordinator/store-*{_MARK}")]
+    found = (re.fullmatch(r"store-([1-9][0-9]{0,2})", name) for name in names)
+    return max((int(name[1]) for name in found if name), default=1)
+
+
+def note_store_count(data_dir: Path, count: int) -> None:
+    """Name the last store beside the coordinator's state, so that the loss of that store's folder is noticed."""
+    (data_dir / "coordinator" / f"store-{count}{_MARK}").touch()

@@ -1,0 +1,198 @@
+"""`tallymark dev --processes`: one server on several cores.
+
+The parent process has the coordinator and the two listening sockets, and handles no usage. Each worker has a store with some of the
+partitions, a gateway, a query node and the API. All workers accept callers from the parent's sockets, so a caller waits there while no
+worker runs. The workers form a cluster with one copy of each partition: partitions move between them as between any stores.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from tallymark_framing.connecting import join_address, split_address
+from tallymark_node.config import Settings
+from tallymark_node.data_folder import note_store_count, store_count, store_folder
+from tallymark_node.dev import Place, api_listen
+from tallymark_node.protection import follow_keys, new_secret, protected
+from tallymark_node.roles import LEASE_TTL_S, open_coordinator
+from tallymark_node.supervising import Worker
+from tallymark_node.worker import Plan
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.messages import (
+    PROTOCOL_VERSION,
+    Call,
+    ClusterChange,
+    ClusterRebalance,
+    CoordinatorCall,
+    Message,
+    Welcome,
+)
+from tallymark_runtime.clock import RealClock
+from tallymark_runtime.cluster_records import CLUSTER, read_cluster
+from tallymark_runtime.coordinator import Coordinator, CoordinatorService
+from tallymark_runtime.listening import inherited_address, listen
+from tallymark_runtime.peer import PeerClient
+from tallymark_runtime.randomness import new_random
+from tallymark_runtime.transport import FrameServer, HandlerBase, ServerConnection
+from tallymark_store import memory_budget
+from tallymark_store.engine import histories
+
+_CALL_S: Final = 60.0
+
+
+class Server(NamedTuple):
+    """The running processes."""
+
+    addresses: str  # as the line `ready` has them
+    failed: tuple[asyncio.Event, ...]  # when one of these is set, the server must end
+
+
+class _CoordinatorHandler(HandlerBase):
+    """Answers the workers' calls to the coordinator."""
+
+    def __init__(self, service: CoordinatorService) -> None:
+        self._service = service
+
+    async def on_call(self, connection: ServerConnection, call: Call) -> Message:
+        if isinstance(call, CoordinatorCall):
+            return await self._service.on_call(call)
+        return await super().on_call(connection, call)
+
+
+def process_count(settings: Settings) -> int:
+    """Return how many processes serve the data directory.
+
+    Raises:
+        InvalidRequestError: the setting asks for fewer processes than the directory has stores.
+    """
+    stores = store_count(Path(settings.data_dir))
+    if settings.processes == "auto":
+        return max(len(os.sched_getaffinity(0)), stores)
+    if settings.processes and int(settings.processes) < stores:
+        raise InvalidRequestError(
+            f"the data in {settings.data_dir} has {stores} stores, and needs as many processes: for fewer, restore a "
+            "backup into a new folder"
+        )
+    return int(settings.processes or stores)
+
+
+@contextlib.asynccontextmanager
+async def running(settings: Settings, count: int, report: Callable[[str], None]) -> AsyncIterator[Server]:
+    """Start the coordinator and `count` workers; stop them at the end.
+
+    Raises:
+        TallymarkError, OSError, DiskError: why the server can't start.
+    """
+    clock, secret = RealClock(), new_secret()
+    async with contextlib.AsyncExitStack() as stack:
+        coordinator = open_coordinator(settings)
+        stack.push_async_callback(coordinator.close)
+        protection = await stack.enter_async_context(protected(settings, secret))
+        keys = await follow_keys(coordinator, clock)
+        stack.push_async_callback(keys.close)
+        server = FrameServer(
+            _CoordinatorHandler(CoordinatorService(coordinator)),
+            lambda: Welcome(
+                version=PROTOCOL_VERSION, node_id=settings.node_id, role="store", now_ns=clock.now_ns()
+            ),
+            guard=protection.guards(keys, clock)[1],
+        )
+        shared = msgspec.structs.replace(
+            _share_of(settings, count),
+            coordinator=f"tcp://{await server.start()}",
+            partition_count=await _partition_count(settings, count, coordinator, report),
+        )
+        stack.push_async_callback(server.close, deadline_s=0)
+        gateway, address = await listen(join_address(settings.host, settings.port))
+        stack.enter_context(gateway)
+        api = stack.enter_context((await listen(api_listen(settings)))[0])
+        _mark_restored(Path(settings.data_dir), count)
+        listens = [inherited_address(one.fileno()) for one in (gateway, api)]
+        workers = []
+        for number in range(1, count + 1):
+            # A pipe signals only one process, so each worker has its own.
+            lifeline, held = os.pipe()
+            stack.callback(os.close, lifeline)
+            stack.callback(os.close, held)
+            plan = Plan(_settings_of(shared, number), Place(number, secret, *listens), lifeline)
+            workers.append(Worker(plan, (gateway.fileno(), api.fileno(), lifeline), report))
+        stack.push_async_callback(_stop, workers)
+        addresses, *_ = await asyncio.gather(*(worker.ready for worker in workers))
+        note_store_count(Path(settings.data_dir), count)
+        await _spread(address)
+        yield Server(f"{addresses} processes={count}", (coordinator.failed,))
+
+
+async def _partition_count(
+    settings: Settings, count: int, coordinator: Coordinator, report: Callable[[str], None]
+) -> int:
+    """Return the setting for the workers. Unless it is set, each process of a new server gets equally many partitions."""
+    wanted = settings.partition_count
+    is_new = await coordinator.get(CLUSTER) is None
+    if is_new and wanted == Settings().partition_count:
+        wanted = count * math.ceil(wanted / count)
+    partitions = wanted if is_new else (await read_cluster(coordinator)).partition_count
+    if partitions < count:
+        report(f"there are {partitions} partitions: only as many of the {count} processes store usage")
+    return wanted
+
+
+def _share_of(settings: Settings, count: int) -> Settings:
+    """Return the settings with one worker's share of memory and disk."""
+
+    def share(size: int) -> int:
+        return math.ceil(size / count) if size > 0 else size
+
+    return msgspec.structs.replace(
+        settings,
+        memory_bytes=share(memory_budget.memory_of(settings.memory_bytes) or memory_budget.UNBOUNDED),
+        log_bytes_max=share(settings.log_bytes_max),
+        archive_cache_bytes=share(settings.archive_cache_bytes),
+        archive_lag_bytes_max=share(settings.archive_lag_bytes_max),
+        # No other store could take a partition over sooner.
+        lease_ttl_seconds=max(settings.lease_ttl_seconds, LEASE_TTL_S),
+    )
+
+
+def _settings_of(settings: Settings, number: int) -> Settings:
+    """Return a worker's settings. The first worker has the name of a single process, and so takes its data over."""
+    if number == 1:
+        return settings
+    host, port = split_address(settings.telemetry) if settings.telemetry else ("", 0)
+    return msgspec.structs.replace(
+        settings,
+        node_id=f"{settings.node_id}-{number}",
+        telemetry=join_address(host, port + number - 1) if port else settings.telemetry,
+        grpc="",
+    )
+
+
+def _mark_restored(data_dir: Path, count: int) -> None:
+    """Give all stores the empty file by which an operator says that the directory was put back."""
+    mark = store_folder(data_dir, 1) / histories.NAME
+    if mark.is_file() and not mark.read_bytes().strip():
+        for number in range(2, count + 1):
+            if (folder := store_folder(data_dir, number)).is_dir():
+                (folder / histories.NAME).write_bytes(b"")
+
+
+async def _spread(address: str) -> None:
+    """Assign equally many partitions to each store. The partitions move while the server serves."""
+    gateway = PeerClient(address, rng=new_random(), software="tallymark-dev")
+    try:
+        await gateway.call(ClusterRebalance(), ClusterChange, timeout_s=_CALL_S)
+    finally:
+        await gateway.close()
+
+
+async def _stop(workers: list[Worker]) -> None:
+    await asyncio.gather(*(worker.drain() for worker in workers))
+    await asyncio.gather(*(worker.end() for worker in workers))

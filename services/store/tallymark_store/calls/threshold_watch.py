@@ -1,0 +1,144 @@
+"""The leader's watch over the thresholds of metrics over time, whose totals grow without events.
+
+The leader works out the totals of all accounts when amounts have changed, when a billing period has begun, or when the last look has found
+that a threshold is due. It writes the totals that have reached thresholds into the log, and the fold raises the alerts. The fold knows which
+thresholds have fired. So a new leader, which knows nothing of earlier looks, writes the same totals again without a second alert.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from tallymark_core.layouts import Counters
+from tallymark_protocol import int128
+from tallymark_protocol.errors import TallymarkError
+from tallymark_protocol.instants import DAY_S, SECOND_NS
+from tallymark_protocol.messages import StoreTotals
+from tallymark_protocol.model import MetricSchema
+from tallymark_protocol.schema import MetricRecord
+from tallymark_protocol.timelines import unit_runs
+from tallymark_store.calls.partition_reads import PartitionReads
+from tallymark_store.engine.store import Store
+from tallymark_store.fold.cells import signed
+from tallymark_store.fold.correction_steps import packed
+from tallymark_store.fold.reached_totals import ReachedTotals
+from tallymark_store.partition.partition import Partition
+from tallymark_store.queries.all_accounts import AllAccountsRead, IntArray
+from tallymark_store.queries.due_thresholds import Due, due_totals
+
+_log = logging.getLogger(__name__)
+
+LOOK_S: Final = 1.0  # between two looks, at least
+_REST: Final = 10  # times the length of a look, until the next one
+LATE_NS: Final = DAY_S * SECOND_NS  # for so long after its end a period is still watched
+_DUE_NS_MAX: Final = (
+    DAY_S * SECOND_NS
+)  # a look holds for so long at most, which bounds the calendar that it needs
+_TOTALS_MAX: Final = 4_096  # in one record
+
+
+def is_watched(schema: MetricSchema) -> bool:
+    """Return whether time alone can bring a metric's totals to a threshold."""
+    return schema.aggregation.is_over_time and any(not threshold.retired for threshold in schema.thresholds)
+
+
+class _Known(msgspec.Struct):
+    """What a leadership knows of one version of a metric in one billing period."""
+
+    written: dict[int, int] = {}  # by account, the last total in the log
+    changes: int = -1  # the fold's counter at the last look
+    next_ns: int = 0
+
+
+class ThresholdWatch:
+    """Watches the partitions that a store leads."""
+
+    def __init__(self, store: Store, reads: PartitionReads) -> None:
+        self._store = store
+        self._reads = reads
+        # By partition, epoch, uid and version of the metric, and period.
+        self._known: dict[tuple[int, int, int, int, tuple[int, int]], _Known] = {}
+
+    async def run(self) -> None:
+        """Look again and again, until the store stops."""
+        loop = asyncio.get_running_loop()
+        while True:
+            began_s, before, self._known = loop.time(), self._known, {}
+            for number, partition in sorted(self._store.partitions.items()):
+                for record, period in self._watched(partition):
+                    key = number, partition.epoch, record.uid, record.version, period
+                    known = self._known[key] = before.get(key) or _Known()
+                    try:
+                        await self._look(partition, record, period, known)
+                    except TallymarkError as error:  # no room, no leadership, or damage
+                        _log.info("partition %d: thresholds wait to be looked at: %s", number, error)
+            await asyncio.sleep(max(LOOK_S, _REST * (loop.time() - began_s)))
+
+    def _watched(self, partition: Partition) -> list[tuple[MetricRecord, tuple[int, int]]]:
+        """Return the metrics and billing periods to look at, the earlier period first."""
+        if not partition.epoch or partition.error is not None:
+            return []
+        schemas, now_ns, found = partition.fold.schemas, self._reads.now_ns(partition), []
+        for slot in range(schemas.count):
+            record = schemas.record(slot)
+            if is_watched(record.schema) and schemas.slot_of(record.schema.code) == slot:
+                period = schemas.billing_period_of(slot, now_ns)
+                if 0 < period[0] > now_ns - LATE_NS:
+                    found.append((record, schemas.billing_period_of(slot, period[0] - 1)))
+                found.append((record, period))
+        return found
+
+    async def _look(
+        self, partition: Partition, record: MetricRecord, period: tuple[int, int], known: _Known
+    ) -> None:
+        """Write the totals that have reached thresholds, if any may have. Raises TallymarkError."""
+        changes, epoch = int(partition.fold.state.counters[Counters.CHANGES]), partition.epoch
+        began_ns = self._reads.now_ns(partition)
+        if changes == known.changes and began_ns < known.next_ns:
+            return
+        self._store.appends.leading(partition.partition)
+        due = await self._reads.run_on_all_accounts(
+            partition, partial(self._begin, partition, record, period, known), None
+        )
+        totals = list(due.totals.items())
+        for first in range(0, len(totals), _TOTALS_MAX):
+            leading = self._store.appends.leading(partition.partition)
+            schemas = leading.judged.schemas
+            slot = schemas.slot_of(record.schema.code)
+            if leading.epoch != epoch or slot < 0 or schemas.record(slot) != record:
+                return  # the next look goes by the new leadership, or the new version
+            some = totals[first : first + _TOTALS_MAX]
+            rows = [[signed(word) for word in (account, *int128.to_words(total))] for account, total in some]
+            reached = ReachedTotals(record.uid, max(sum(period) // 2, 0), packed(rows))
+            self._store.control_records.append_reached(leading, reached)
+            known.written.update(some)
+            await asyncio.sleep(0)
+        known.changes, known.next_ns = changes, began_ns + _DUE_NS_MAX
+        if began_ns < period[1]:
+            known.next_ns = min(known.next_ns, due.next_ns)
+
+    def _begin(
+        self,
+        partition: Partition,
+        record: MetricRecord,
+        period: tuple[int, int],
+        known: _Known,
+        lacking: IntArray,
+    ) -> AllAccountsRead[Due]:
+        schema, now_ns = record.schema, self._reads.now_ns(partition)
+        runs = unit_runs(schema.time_unit, record.zone, now_ns, now_ns + _DUE_NS_MAX)
+        answer = partial(
+            due_totals,
+            thresholds=schema.thresholds,
+            written=known.written,
+            erased=partition.fold.amounts_end,
+            unit_ns=None if schema.time_unit is None else min(length for _, length in runs),
+            now_ns=now_ns,
+        )
+        request = StoreTotals(partition.partition, schema.code, None, [period])
+        return self._reads.of(partition).begin_all_amounts(request, now_ns, answer, lacking)

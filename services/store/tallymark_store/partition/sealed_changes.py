@@ -1,0 +1,94 @@
+"""Changes of an amount that are timed in a sealed period: the leader stores them at the first open instant.
+
+A refused "seat removed" would leave the seat on every later invoice. So where amounts carry over, the judge works on a payload in which
+such changes have the new time. The log, the archive and every scan then see an ordinary event. The chunk table stays as it is.
+
+A repeat has to equal the stored event, which may have its own time, or the instant that was open when it came. The repeat gets the time
+at which it is a duplicate.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import google_crc32c
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.library import core
+from tallymark_protocol import layout as lay
+from tallymark_protocol.join_spans import open_since
+from tallymark_protocol.payload import C_ACCOUNT, C_EVENTS, COLUMNS, OK
+from tallymark_protocol.single_events import metric_numbers, sent_times
+from tallymark_store.fold.schemas import SchemaTable
+from tallymark_store.partition.prepared import Bytes, Ints
+
+Mask = npt.NDArray[np.bool_]
+
+
+class Moved(NamedTuple):
+    """A payload whose late changes have other times."""
+
+    payload: Bytes
+    columns: Ints
+    checksum: int
+
+
+def moved(
+    schemas: SchemaTable,
+    payload: Bytes,
+    columns: Ints,
+    slots: Ints,
+    append_ns: int,
+    sealing_ns: int,
+    are_duplicates: Callable[[Bytes, Ints, Mask], Mask],
+) -> Moved | None:
+    """Return a checked payload with its late changes at the first open instant; None where it has no such change.
+
+    Args:
+        schemas: of the partition.
+        payload: the gateway's bytes.
+        columns: where the payload's columns lie.
+        slots: of the payload's metrics.
+        append_ns: of the record.
+        sealing_ns: the time by which periods are sealed.
+        are_duplicates: says which of some events of a payload equal stored events with their ids.
+    """
+    carrying = schemas.sealed_carrying_slots
+    if carrying.isdisjoint(slots.tolist()):
+        return None
+    verdicts, sealed = np.zeros((2, int(columns[C_EVENTS])), np.uint8)
+    core.judge_events(payload, columns, slots, schemas.arrays.native, append_ns, verdicts)
+    core.sealed_events(payload, columns, slots, schemas.calendar.native, sealing_ns, verdicts, sealed)
+    metrics = metric_numbers(payload, columns)
+    is_late = (sealed != 0) & np.isin(slots, list(carrying))[metrics]
+    if not is_late.any():
+        return None
+    # By metric of the payload: the first open instant, and the instant that was open before it.
+    instants = np.zeros((len(slots), 2), np.int64)
+    for number in np.unique(metrics[is_late]).tolist():
+        record = schemas.record(int(slots[number]))
+        open_ns = open_since(record.schema, record.zone, sealing_ns)
+        instants[number] = open_ns, max(schemas.billing_period_of(int(slots[number]), open_ns - 1)[0], 0)
+    is_late &= ~are_duplicates(payload, columns, is_late)
+    times = np.where(is_late, instants[metrics, 1], sent_times(payload, columns))
+    earlier = _with_times(payload, columns, times)
+    is_late &= ~are_duplicates(earlier.payload, earlier.columns, is_late)
+    return _with_times(payload, columns, np.where(is_late, instants[metrics, 0], times))
+
+
+def _with_times(payload: Bytes, columns: Ints, times: Ints) -> Moved:
+    start, end = columns[C_ACCOUNT + lay.COLUMN_TIME : C_ACCOUNT + lay.COLUMN_TIME + 2]
+    parts = payload[lay.PAYLOAD_HEADER_BYTES : start], times.astype("<i8"), payload[end:]
+    body = b"".join(part.tobytes() for part in parts)
+    header = list(lay.PAYLOAD_HEADER.unpack(payload[: lay.PAYLOAD_HEADER_BYTES].tobytes()))
+    header[1] = lay.PAYLOAD_HEADER_BYTES + len(body)
+    header[4] = header[4] & ~(15 << 4 * lay.COLUMN_TIME) | lay.PLAIN << 4 * lay.COLUMN_TIME
+    data, placed = (
+        np.frombuffer(lay.PAYLOAD_HEADER.pack(*header) + body, np.uint8),
+        np.zeros(COLUMNS, np.int64),
+    )
+    status = core.validate_payload(data, len(data), 0, len(data), placed)
+    assert status == OK, "a valid payload stays valid with other times"
+    return Moved(data, placed, int(google_crc32c.value(data)))

@@ -1,0 +1,87 @@
+"""Which totals of a metric over time have reached a threshold, and when the next one will. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from tallymark_protocol.model import AlertThreshold
+from tallymark_protocol.zones import TIME_END_NS
+from tallymark_store.queries.held_accounts import AllChanges
+
+TOTAL_MAX: Final = 2**126 - 1  # that the core compares with thresholds
+
+
+class Due(NamedTuple):
+    """The outcome of a look at all accounts in one billing period."""
+
+    totals: dict[int, int]  # by account, of those that have reached a further threshold; rounded down
+    next_ns: int  # no further threshold is reached earlier, unless amounts are changed
+
+
+def next_value(thresholds: Sequence[AlertThreshold], total: int) -> int:
+    """Return the lowest total above `total` at which a threshold raises an alert; above TOTAL_MAX where there is none."""
+    values = [
+        (max(total, 0) // one.value + 1) * one.value if one.recurring else one.value
+        for one in thresholds
+        if not one.retired
+    ]
+    return min((value for value in values if value > total), default=TOTAL_MAX + 1)
+
+
+def due_totals(
+    changes: AllChanges,
+    thresholds: Sequence[AlertThreshold],
+    written: Mapping[int, int],
+    erased: Collection[int],
+    *,
+    unit_ns: int | None,
+    now_ns: int,
+) -> Due:
+    """Look at the totals of all accounts.
+
+    Args:
+        changes: of one billing period.
+        thresholds: of the metric.
+        written: by account the total that the log has already.
+        erased: accounts that get no alerts.
+        unit_ns: the shortest length of the metric's unit of time in the period; None: totals are averages.
+        now_ns: up to which the totals count.
+    """
+    totals, lowest = {}, next_value(thresholds, 0)
+    erased_accounts, written_accounts = (
+        np.fromiter(some, np.uint64, len(some)) for some in (erased, written)
+    )
+    # A change that is timed ahead has an effect when its time has come.
+    next_ns = now_ns if changes.last_ns > now_ns else TIME_END_NS
+    for found in changes.by_account():
+        dividends, divisor = (
+            (found.amounts_ns, found.length_ns) if unit_ns is None else (found.dividends, found.divisor)
+        )
+        if not divisor:  # the period begins at this instant
+            return Due({}, now_ns)
+        is_watched = ~np.isin(found.accounts, erased_accounts)
+        accounts, amounts, dividends = (
+            found.accounts[is_watched],
+            found.amounts[is_watched],
+            dividends[is_watched],
+        )
+        values = np.full(len(accounts), lowest, object)  # that each account has to reach next
+        for place in np.flatnonzero(
+            (dividends >= lowest * divisor) | np.isin(accounts, written_accounts)
+        ).tolist():
+            account, total = int(accounts[place]), min(dividends[place] // divisor, TOTAL_MAX)
+            values[place] = next_value(thresholds, written.get(account, 0))
+            if total >= values[place]:
+                totals[account], values[place] = total, next_value(thresholds, total)
+        # By how much a nanosecond brings a total nearer to its next value.
+        speeds = amounts - values if unit_ns is None else amounts
+        rises = speeds > 0
+        if rises.any():
+            waits = (values[rises] * divisor - dividends[rises]) // speeds[rises]
+            next_ns = min(
+                next_ns, now_ns + (waits.min() if unit_ns is None else waits.min() * unit_ns // divisor)
+            )
+    return Due(totals, next_ns)

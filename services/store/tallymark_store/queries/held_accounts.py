@@ -1,0 +1,262 @@
+"""Totals of a metric over time, for all accounts: see `held_amounts`. Works as `all_accounts.AccountsRead`.
+
+The products need more bits than numpy has. So the arrays that a `Timeline` gets hold Python's own integers, for some thousand accounts at
+a time.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple, TypeVar
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.layouts import ScanRow
+from tallymark_protocol import int128, limits
+from tallymark_protocol.messages import GroupValue, Row, Stats, StoreTotals
+from tallymark_protocol.quotients import Held
+from tallymark_protocol.timelines import NO_TOTAL, Changes, Timeline, Total, plus
+from tallymark_protocol.zones import TIME_END_NS
+from tallymark_store.queries.account_rows import IntArray, is_behind, without
+from tallymark_store.queries.all_accounts import AccountsRead, AllAccountsRead
+from tallymark_store.queries.held_amounts import GroupTotals, Member, stats_of_total
+from tallymark_store.queries.scan.scanned_metric import GroupKey
+
+Answer = TypeVar("Answer")
+Objects = npt.NDArray[np.object_]
+
+_ROWS_AT_ONCE: Final = 8_192  # numpy keeps Python's lock while it works on integers of any size
+_MEMBER: Final = ScanRow.UNIQUES  # the column that says whose changes a row has
+
+
+class AccountsTotals(NamedTuple):
+    """The totals of some accounts in one bucket; each array has a place for each account and group, by account."""
+
+    accounts: npt.NDArray[np.uint64]
+    groups: IntArray
+    events: Objects
+    sums: Objects
+    amounts: Objects  # this field and the next ones are those of `Held`
+    amounts_ns: Objects
+    dividends: Objects
+    length_ns: int
+    divisor: int
+
+    def at(self, place: int) -> Total:
+        """Return the total of one place."""
+        held = Held(
+            self.amounts[place], self.amounts_ns[place], self.length_ns, self.dividends[place], self.divisor
+        )
+        return Total(self.events[place], self.sums[place], held)
+
+
+class AllChanges:
+    """The changes of all accounts, by piece and group.
+
+    Args:
+        request: the question.
+        timeline: of the request.
+        members: the metric's own changes, then those of its parts.
+        reads: one for each member; all their steps are done.
+        amounts_end: as the fold has it.
+
+    Attributes:
+        groups: by their numbers.
+    """
+
+    def __init__(
+        self,
+        request: StoreTotals,
+        timeline: Timeline,
+        members: Sequence[Member],
+        reads: Sequence[AccountsRead],
+        amounts_end: Mapping[int, int],
+    ) -> None:
+        self._timeline, self._members, self._amounts_end = timeline, members, amounts_end
+        groups: dict[GroupKey, int] = {}
+        tables = []
+        for number, read in enumerate(reads):
+            rows = without(request, read.rows)
+            rows = rows[rows[:, ScanRow.COUNT] > 0]
+            if request.after is not None:
+                rows = rows[is_behind(request, rows)]
+            known, places = np.unique(rows[:, ScanRow.GROUP], return_inverse=True)
+            own = [groups.setdefault(read.group(group), len(groups)) for group in known.tolist()]
+            rows[:, ScanRow.GROUP] = np.array(own, np.int64)[places.reshape(-1)]
+            rows[:, _MEMBER] = number
+            tables.append(rows)
+        self.groups = list(groups)
+        self._rows: IntArray = np.concatenate(tables)
+        self._rows[self._rows[:, ScanRow.BUCKET] < timeline.first_counted, ScanRow.BUCKET] = 0
+
+    @property
+    def last_ns(self) -> int:
+        """The time of the latest change; 0 where there is none."""
+        return int(self._rows[:, ScanRow.LAST_TIME].max(initial=0))
+
+    def by_account(self) -> Iterator[AccountsTotals]:
+        """Yield the totals with usage in the only bucket, in the order of the accounts' numbers."""
+        rows = self._rows
+        rows = rows[np.lexsort((rows[:, ScanRow.GROUP], rows[:, ScanRow.ACCOUNT].view(np.uint64)))]
+        accounts = rows[:, ScanRow.ACCOUNT].view(np.uint64)
+        ended = np.array(sorted(self._amounts_end), np.uint64)
+        # An account's rows stay together, and an account whose amounts end is worked out by itself.
+        starts = accounts.searchsorted(np.concatenate([accounts[::_ROWS_AT_ONCE], ended]))
+        cuts = np.unique(np.concatenate([starts, accounts.searchsorted(ended, side="right"), [len(rows)]]))
+        for start, end in zip(cuts[:-1].tolist(), cuts[1:].tolist(), strict=True):
+            found = self._totals_of(rows[start:end], self._amounts_end.get(int(accounts[start]), TIME_END_NS))
+            if len(found.accounts):
+                yield found
+
+    def _totals_of(self, rows: IntArray, ends_ns: int) -> AccountsTotals:
+        is_first = _are_firsts(rows[:, [ScanRow.ACCOUNT, ScanRow.GROUP]])
+        places, count = is_first.cumsum() - 1, int(is_first.sum())
+        changes: defaultdict[int, dict[int, Changes]] = defaultdict(dict)
+        keys, sums = _summed(rows, np.column_stack([rows[:, _MEMBER], rows[:, ScanRow.BUCKET], places]))
+        firsts = np.flatnonzero(_are_firsts(keys[:, :2])).tolist()
+        for start, end in zip(firsts, [*firsts[1:], len(keys)], strict=True):
+            spread = np.zeros((len(sums), count), object)
+            spread[:, keys[start:end, 2]] = [column[start:end] for column in sums]
+            changes[int(keys[start, 0])][int(keys[start, 1])] = Changes(*spread)
+        total = NO_TOTAL
+        for number, by_piece in changes.items():
+            member = self._members[number]
+            for _, own in self._timeline.totals(by_piece, member.spans, ends_ns):
+                total = own if total is NO_TOTAL and member.sign > 0 else plus(total, own, member.sign)
+        held = total.held
+        columns = np.zeros((5, count), object)
+        for column, found in zip(
+            columns, (*total[:2], held.amount, held.amount_ns, held.dividend), strict=True
+        ):
+            column[:] = found
+        is_used = (columns != 0).any(axis=0)
+        events, values, amounts, amounts_ns, dividends = columns[:, is_used]
+        accounts, groups = rows[is_first][is_used][:, [ScanRow.ACCOUNT, ScanRow.GROUP]].T
+        return AccountsTotals(
+            accounts.astype(np.uint64),
+            groups,
+            events,
+            values,
+            amounts,
+            amounts_ns,
+            dividends,
+            held.length_ns,
+            held.divisor,
+        )
+
+    def together(self) -> GroupTotals:
+        """Return the sums of all accounts. Raises InvalidRequestError where there are too many rows."""
+        rows, totals = self._rows, GroupTotals()
+        ends = np.full(len(rows), TIME_END_NS, np.int64)
+        accounts = rows[:, ScanRow.ACCOUNT].view(np.uint64)
+        ended = np.flatnonzero(np.isin(accounts, np.array(list(self._amounts_end), np.uint64)))
+        ends[ended] = [self._amounts_end[account] for account in accounts[ended].tolist()]
+        keys, sums = _summed(rows, np.column_stack([ends, rows[:, [_MEMBER, ScanRow.GROUP, ScanRow.BUCKET]]]))
+        changes: defaultdict[tuple[int, int], defaultdict[GroupKey, dict[int, Changes]]]
+        changes = defaultdict(lambda: defaultdict(dict))
+        for (ends_ns, number, group, piece), *own in zip(keys.tolist(), *sums, strict=True):
+            changes[ends_ns, number][self.groups[group]][piece] = Changes(*own)
+        for (ends_ns, number), by_group in changes.items():
+            totals.add(
+                self._timeline, by_group, self._members[number].spans, ends_ns, self._members[number].sign
+            )
+        return totals
+
+
+class HeldAccountsRead(AllAccountsRead[Answer]):
+    """A question about all accounts: call `look`, then `step` until it returns True, then `result`.
+
+    Args:
+        reads: of the members.
+        pieces: the number of the timeline's pieces.
+        answer: makes the answer.
+    """
+
+    def __init__(self, reads: Sequence[AccountsRead], pieces: int, answer: Callable[[], Answer]) -> None:
+        self._reads = reads
+        scans = [scan for read in reads for scan in read.scans]
+        super().__init__(scans, answer, lambda: pieces + sum(read.size for read in reads))
+
+    def look(self) -> IntArray:
+        """Take from the cells what they have. Return days whose cells are incomplete; then plan the question again."""
+        return np.unique(np.concatenate([read.look() for read in self._reads]))
+
+
+def rows_for(request: StoreTotals, changes: AllChanges) -> list[Row]:
+    """Return the rows of a list of accounts, of a ranking, or of the sums of all accounts."""
+    if request.after is not None:
+        return _listed(request, changes)
+    if request.top:
+        return _ranked(request, changes)
+    rows, accounts = changes.together().rows(), -1
+    if len(request.buckets) == 1 and not request.group_by:
+        accounts = sum(len(found.accounts) for found in changes.by_account())
+        rows = rows or (
+            [Row(Stats())] if accounts else []
+        )  # amounts of several accounts may add up to nothing
+    return [msgspec.structs.replace(row, total=int128.ZERO, accounts=accounts) for row in rows]
+
+
+def _listed(request: StoreTotals, changes: AllChanges) -> list[Row]:
+    """Return whole accounts, as many as were asked for and as an answer has room for, but one at least."""
+    rows: list[Row] = []
+    accounts = 0
+    for found in changes.by_account():
+        firsts = np.flatnonzero(_are_firsts(found.accounts.reshape(-1, 1))).tolist()
+        for start, end in zip(firsts, [*firsts[1:], len(found.accounts)], strict=True):
+            if accounts == request.top or (rows and len(rows) + end - start > limits.QUERY_ROWS_MAX):
+                return rows
+            rows += [_row(changes, found, place) for place in range(start, end)]
+            accounts += 1
+    return rows
+
+
+def _ranked(request: StoreTotals, changes: AllChanges) -> list[Row]:
+    best: list[tuple[int, int, AccountsTotals, int]] = []
+    for found in changes.by_account():
+        totals = found.dividends if found.divisor > 1 else found.amounts_ns
+        # Later accounts have higher numbers, and lose a tie.
+        places = np.flatnonzero(totals > -best[-1][0]) if len(best) == request.top else np.arange(len(totals))
+        own = [(-totals[place], int(found.accounts[place]), found, place) for place in places.tolist()]
+        best = sorted(best + own)[: request.top]
+    return [_row(changes, found, place) for *_, found, place in best]
+
+
+def _row(changes: AllChanges, found: AccountsTotals, place: int) -> Row:
+    group = [GroupValue(kind, value) for kind, value in changes.groups[int(found.groups[place])]]
+    return Row(stats_of_total(found.at(place)), group=group, account_id=int(found.accounts[place]))
+
+
+def _are_firsts(keys: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
+    """Return which rows of sorted keys differ from the row before."""
+    found = np.ones(len(keys), np.bool_)
+    found[1:] = (keys[1:] != keys[:-1]).any(axis=1)
+    return found
+
+
+def _summed(rows: IntArray, keys: IntArray) -> tuple[IntArray, tuple[Objects, Objects, Objects]]:
+    """Return the different keys of some rows in order, and for each key the fields of `Changes`."""
+    order = np.lexsort(keys.T[::-1])
+    rows, keys = rows[order], keys[order]
+    firsts = np.flatnonzero(_are_firsts(keys))
+    columns = (ScanRow.COUNT, 1), (ScanRow.LO, 2), (ScanRow.MOMENT, 3)
+    events, sums, moments = (_wide_sums(rows[:, first : first + words], firsts) for first, words in columns)
+    return keys[firsts], (events, sums, moments)
+
+
+def _wide_sums(words: IntArray, firsts: IntArray) -> Objects:
+    """Return the sums of signed numbers of several words, the lowest first; one sum for each run of rows that begins at `firsts`."""
+    if len(firsts) == len(words):  # nothing to add up
+        found: Objects = words[:, -1].astype(object)
+        for column in words.T[-2::-1]:
+            found = found << 64 | column.astype(np.uint64).astype(object)
+        return found
+    found = np.zeros(len(firsts), object)
+    for place, column in enumerate(words.T[::-1]):
+        # Halves of words leave room for their sums. Only the highest half has a sign.
+        for half in (column >> 32 if place == 0 else column >> 32 & 0xFFFFFFFF, column & 0xFFFFFFFF):
+            found = (found << 32) + np.add.reduceat(half, firsts).astype(object)
+    return found

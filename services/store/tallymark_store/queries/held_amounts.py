@@ -1,0 +1,264 @@
+"""Totals of a metric over time, for one account.
+
+The changes of each piece of a `Timeline` are read like the sums of any buckets: from cells, and from raw events at ragged edges. Without
+filters and groups, all earlier time is read from period cells. A part's amounts count within its spans, whenever their changes are timed.
+So a load that is reverted leaves no amount behind in a later period.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+
+from tallymark_protocol import int128, limits
+from tallymark_protocol.instants import DAY_S, SECOND_NS
+from tallymark_protocol.join_spans import clipped
+from tallymark_protocol.messages import GroupValue, Row, Stats, StoreTotals, TotalsResult
+from tallymark_protocol.model import PeriodType
+from tallymark_protocol.quotients import Held
+from tallymark_protocol.schema import Part
+from tallymark_protocol.timelines import ALWAYS, NO_TOTAL, Changes, Timeline, Total, plus, unit_runs
+from tallymark_protocol.zones import TIME_END_NS
+from tallymark_store.fold import Fold
+from tallymark_store.fold.account_totals import period_stats, running_amount
+from tallymark_store.fold.cell_stats import ChangeStats
+from tallymark_store.queries.account_totals import AccountTotals
+from tallymark_store.queries.questions import Question, Questions, check_buckets, filters_of_part
+from tallymark_store.queries.row_order import in_order
+from tallymark_store.queries.scan.raw_totals import too_many_rows
+from tallymark_store.queries.scan.scanned_metric import GroupKey
+from tallymark_store.queries.stepped_reads import SteppedRead
+
+_YEAR_NS: Final = 367 * DAY_S * SECOND_NS  # no billing period that ends is longer
+_STEPS_MAX: Final = 20 * limits.QUERY_ROWS_MAX  # pieces times groups, of one answer
+
+
+class Member(NamedTuple):
+    """The metric's own changes, or those of a part."""
+
+    question: Question  # for the pieces of the timeline
+    spans: Sequence[int]  # in which the amounts count
+    part: Part | None
+
+    @property
+    def sign(self) -> int:
+        """1, or -1 for the copies of voided changes."""
+        return -1 if self.part is not None and self.part.subtracts else 1
+
+
+def members_of(
+    questions: Questions, fold: Fold, request: StoreTotals, now_ns: int
+) -> tuple[Timeline, list[Member]]:
+    """Return the timeline of a request, and the questions for its pieces. Raises as `Questions.make` does."""
+    slot = questions.slot(request.metric_code)
+    check_buckets(request.buckets)
+    record, parts = fold.schemas.record(slot), fold.schemas.parts_of(slot)
+    asked = (
+        [ALWAYS]
+        if request.spans is None
+        else list(zip(request.spans[::2], request.spans[1::2], strict=False))
+    )
+    members = [(slot, None), *parts]
+    spans = [
+        [
+            bound
+            for piece in clipped(asked, list(ALWAYS) if part is None else part.spans)[0]
+            for bound in piece
+        ]
+        for _, part in members
+    ]
+    bounds = [one for one in (questions.bounds(own) for own, _ in members) if one[0] < one[1]] or [(0, 0)]
+    first_ns = max(min(low for low, _ in bounds), fold.changes_from_ns)
+    timeline = Timeline(
+        record.schema,
+        record.zone,
+        request.buckets,
+        now_ns,
+        times=(first_ns, max(high for _, high in bounds)),
+        cuts=[bound for own in spans for bound in own],
+        # Day cells are as many as the cells of daily periods, and are read in one look.
+        by_period=not request.filters
+        and not request.group_by
+        and record.schema.period_type is not PeriodType.DAY,
+    )
+    found = []
+    for (own, part), own_spans in zip(members, spans, strict=True):
+        filters = request.filters if part is None else filters_of_part(fold.schemas, own, request.filters)
+        question = questions.make(msgspec.structs.replace(request, filters=filters), own, timeline.pieces)
+        found.append(Member(question, own_spans, part))
+    return timeline, found
+
+
+class GroupTotals(dict[tuple[int, GroupKey], Total]):
+    """Totals by bucket and group."""
+
+    def add(
+        self,
+        timeline: Timeline,
+        changes: Mapping[GroupKey, Mapping[int, Changes]],
+        spans: Sequence[int],
+        ends_ns: int,
+        sign: int,
+    ) -> None:
+        """Add what the changes of some groups come to. Raises InvalidRequestError where there are too many rows."""
+        if len(changes) * len(timeline.pieces) > _STEPS_MAX:
+            raise too_many_rows(limits.QUERY_ROWS_MAX)
+        for group, by_piece in changes.items():
+            for bucket, total in timeline.totals(by_piece, spans, ends_ns):
+                if has_usage(total):
+                    self[bucket, group] = plus(self.get((bucket, group), NO_TOTAL), total, sign)
+            if len(self) > limits.QUERY_ROWS_MAX:
+                raise too_many_rows(limits.QUERY_ROWS_MAX)
+
+    def rows(self) -> list[Row]:
+        """Return the totals with usage, in the order of an answer."""
+        return [
+            Row(stats_of_total(total), bucket, [GroupValue(kind, value) for kind, value in group])
+            for (bucket, group), total in in_order(self)
+            if has_usage(total)
+        ]
+
+
+def has_usage(total: Total) -> bool:
+    """Return whether a range has changes, or an amount has held in it."""
+    return bool(total.events or total.held.amount or total.held.amount_ns or total.held.dividend)
+
+
+def stats_of_total(total: Total, alert_flags: int = 0) -> Stats:
+    """Return a total as an answer has it."""
+    return Stats(total.events, int128.to_bytes(total.sum), alert_flags=alert_flags, held=total.held.text)
+
+
+class HeldAmounts:
+    """Answers questions about one account's amounts over time."""
+
+    def __init__(self, questions: Questions, fold: Fold, accounts: AccountTotals) -> None:
+        self._questions = questions
+        self._fold = fold
+        self._accounts = accounts
+        self._first_run: Callable[[int, int, int, int], tuple[int, int]] = functools.lru_cache(1_024)(
+            self._run_of
+        )
+
+    def plan(self, request: StoreTotals, account: int, now_ns: int) -> SteppedRead[TotalsResult]:
+        """Take from cells what they have of the answer, and prepare the scans for the rest. Raises as `Reads.plan_totals`."""
+        fold = self._fold
+        timeline, members = members_of(self._questions, fold, request, now_ns)
+        sums = [self._accounts.plan_slot(member.question, account) for member in members]
+        uid, as_of = members[0].question.metric.uid, fold.applied
+        ends_ns = fold.amounts_end.get(account, TIME_END_NS)
+        flags = self._alert_flags(request, account, members[0].question.slot)
+
+        def answer() -> TotalsResult:
+            whole, rows, names = GroupTotals(), [], set()
+            for member, own in zip(members, sums, strict=True):
+                changes, part, alone = _by_group(own.rows()), member.part, GroupTotals()
+                alone.add(timeline, changes, member.spans, ends_ns, 1)
+                if part is not None and alone:  # a customer is told nothing of loads with the usage of others
+                    names.add(part.name)
+                if request.by_part:
+                    rows += [_of_part(row, part, uid) for row in alone.rows()]
+                for key, total in alone.items():
+                    whole[key] = plus(whole.get(key, NO_TOTAL), total, member.sign)
+            rows = rows if request.by_part else whole.rows()
+            if (
+                len(request.buckets) == 1
+                and not request.group_by
+                and not any(row.metric_uid in {0, uid} for row in rows)
+            ):
+                rows.insert(0, Row(Stats(), metric_uid=uid if request.by_part else 0))
+            return TotalsResult(
+                [_with_flags(row, flags) if row.metric_uid in {0, uid} else row for row in rows],
+                as_of,
+                request.partition,
+                uid,
+                loads=sorted(filter(None, names)),
+            )
+
+        scans = [one.scan for one in sums if one.scan is not None]
+        return SteppedRead(
+            scans, answer, lambda: len(timeline.pieces) * max(sum(one.size for one in sums), 1)
+        )
+
+    def _alert_flags(self, request: StoreTotals, account: int, slot: int) -> dict[int, int]:
+        """Return by bucket the thresholds that were reached, for the buckets that are billing periods."""
+        schemas, flags = self._fold.schemas, {}
+        if schemas.record(slot).schema.thresholds and not request.filters and not request.group_by:
+            for bucket, (start_ns, end_ns) in enumerate(request.buckets):
+                if 0 < end_ns <= TIME_END_NS and schemas.billing_period_of(slot, end_ns - 1) == (
+                    start_ns,
+                    end_ns,
+                ):
+                    stats, _, _ = period_stats(self._fold, account, slot, max((start_ns + end_ns) // 2, 0))
+                    flags[bucket] = 0 if stats is None else stats.alert_flags
+        return flags
+
+    def running(self, account: int, slot: int, now_ns: int) -> tuple[Stats, int, int, list[str]] | None:
+        """Return the total of the running billing period, its bounds and its loads, from period cells alone. Raises DamagedError.
+
+        Returns None where the period has several pieces: a change is timed ahead, a part counts for some of the period, the amounts have
+        ended, or the unit of time has changed its length.
+        """
+        fold, schemas = self._fold, self._fold.schemas
+        carries_over, parts = not schemas.record(slot).schema.ends_with_period, schemas.parts_of(slot)
+        start_ns, end_ns, opening, (events, total, moment), last_ns, flags = running_amount(
+            fold, account, slot, now_ns, carries_over=carries_over
+        )
+        names = set()
+        for part_slot, part in parts:
+            pieces, _ = clipped([(max(start_ns, 0), end_ns)], part.spans)
+            if not pieces:
+                continue
+            if pieces != [(max(start_ns, 0), end_ns)] or not schemas.has_cells_of_parts(slot):
+                return None
+            own = running_amount(fold, account, part_slot, now_ns, carries_over=carries_over)
+            sign = -1 if part.subtracts else 1
+            opening, events = opening + sign * own.opening, events + sign * own.changes.events
+            total, moment = total + sign * own.changes.sum, moment + sign * own.changes.moment
+            last_ns = max(last_ns, own.last_ns)
+            if part.name and (own.opening or own.changes.events):
+                names.add(part.name)
+        unit_ns, run_end_ns = self._first_run(slot, schemas.changes, start_ns, end_ns)
+        if last_ns > now_ns or run_end_ns <= now_ns or account in fold.amounts_end or schemas.has_moved(slot):
+            return None
+        amount_ns = (opening + total) * now_ns - opening * start_ns - moment
+        held = Held(opening + total, amount_ns, now_ns - start_ns, amount_ns if unit_ns else 0, unit_ns or 1)
+        stats = Stats(events, int128.to_bytes(total), alert_flags=flags, held=held.text)
+        return stats, start_ns, end_ns, sorted(names)
+
+    def _run_of(self, slot: int, _version: int, start_ns: int, end_ns: int) -> tuple[int, int]:
+        """Return the length of a metric's unit of time at a period's start, 0 for none, and until when it has that length."""
+        record = self._fold.schemas.record(slot)
+        unit, end_ns = record.schema.time_unit, min(end_ns, start_ns + _YEAR_NS)
+        (_, unit_ns), *later = unit_runs(unit, record.zone, max(start_ns, 0), end_ns)
+        is_fixed = unit is None or not unit.startswith("calendar")
+        return 0 if unit is None else unit_ns, TIME_END_NS if is_fixed else later[0][0] if later else end_ns
+
+
+def _by_group(rows: Iterable[Row]) -> dict[GroupKey, dict[int, Changes]]:
+    found: defaultdict[GroupKey, dict[int, Changes]] = defaultdict(dict)
+    for row in rows:
+        if isinstance(row.stats, ChangeStats):  # else there is no change
+            changes = Changes(row.stats.count, int128.from_bytes(row.stats.sum), row.stats.moment)
+            found[tuple((value.kind, value.value) for value in row.group)][row.bucket] = changes
+    return found
+
+
+def _of_part(row: Row, part: Part | None, uid: int) -> Row:
+    if part is None:
+        return msgspec.structs.replace(row, metric_uid=uid)
+    return msgspec.structs.replace(
+        row, load=part.name, subtracts=part.subtracts, metric_uid=part.uid, spans=part.spans
+    )
+
+
+def _with_flags(row: Row, flags: Mapping[int, int]) -> Row:
+    if not flags.get(row.bucket):
+        return row
+    return msgspec.structs.replace(
+        row, stats=msgspec.structs.replace(row.stats, alert_flags=flags[row.bucket])
+    )

@@ -1,0 +1,145 @@
+"""The newest events of a partition's log, with the refused ones: a live log for people.
+
+The scan goes backwards, a window of offsets in each step. It reads no archive, and gives up after `limits.LATEST_REACH` offsets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import numpy as np
+
+from tallymark_core.layouts import EventParts, Record, ScanState
+from tallymark_core.library import core
+from tallymark_protocol import limits
+from tallymark_protocol.errors import Reason, TallymarkError
+from tallymark_protocol.identifiers import decode_event_id
+from tallymark_protocol.messages import EventRecord, StoreEvents
+from tallymark_protocol.model import OperationType
+from tallymark_protocol.payload import parse_properties
+from tallymark_store.queries.scan import scan_fields as k
+from tallymark_store.queries.scan.event_pages import event_at
+from tallymark_store.queries.scan.raw_totals import METRIC_INDEXES, RUN_EVENTS
+from tallymark_store.queries.scan.record_source import (
+    ByteArray,
+    IntArray,
+    RecordCursor,
+    RecordSource,
+    damaged,
+    rows_between,
+)
+
+_WINDOW: Final = 2_048  # offsets
+_HIDDEN_MAX: Final = 20_000  # events that are made and not shown, after which the scan gives up
+
+
+class LatestScan:
+    """Collects the newest events, the newest first.
+
+    Args:
+        source: where the records are.
+        request: says which events, and how many.
+        applied: the end of the committed log.
+        shown: returns an event as it is listed; None where it isn't.
+    """
+
+    reads_files = False
+
+    def __init__(
+        self,
+        source: RecordSource,
+        request: StoreEvents,
+        applied: int,
+        shown: Callable[[EventRecord], EventRecord | None],
+    ) -> None:
+        self._source = source
+        self._request = request
+        self._shown = shown
+        self._first = max(applied - limits.LATEST_REACH, 0)
+        self._end = applied  # of the offsets that are still to be read
+        self._hidden = 0
+        self._code = np.frombuffer((request.metric_code or "").encode(), np.uint8)
+        self._match = np.zeros(METRIC_INDEXES, np.uint8)
+        self.events: list[EventRecord] = []
+        self.done = False
+
+    def step(self, _events_max: int = RUN_EVENTS) -> bool:
+        """Read the next earlier window; return whether the scan is done. Raises DamagedError."""
+        if self.done:
+            return True
+        lowest = max(self._first, self._source.log_start)
+        first, room = max(self._end - _WINDOW, lowest), self._request.limit - len(self.events)
+        cursor = RecordCursor(self._source, rows_between(self._source, first, self._end))
+        found: list[EventRecord] = []
+        while (run := cursor.next_run(RUN_EVENTS)) is not None:
+            found = self._newest_of(*run, first, room, cursor.segment) + found
+        self.events += found[:room]
+        self._end = first
+        self.done = first <= lowest or len(found) >= room or self._hidden > _HIDDEN_MAX
+        return self.done
+
+    def _newest_of(
+        self, data: ByteArray, records: IntArray, first: int, room: int, segment: int
+    ) -> list[EventRecord]:
+        """Return the newest events of some records within the window, as many as there is room for."""
+        account = self._request.account_id
+        choice = core.structures["event_choice"](
+            account=account or 0,
+            all_accounts=int(account is None),
+            start=-(2**63),
+            end=2**63 - 1,
+            first_offset=first,
+            with_refused=1,
+            only_refused=int(self._request.only_refused),
+        )
+        hits, state = np.zeros((_WINDOW, 2), np.int64), np.zeros(ScanState.WORDS, np.int64)
+        status = core.select_events(
+            data,
+            len(data),
+            records,
+            len(records),
+            choice,
+            self._code,
+            len(self._code),
+            self._match,
+            hits,
+            len(hits),
+            state,
+        )
+        if status == k.MALFORMED:
+            raise damaged(
+                self._source.partition,
+                segment,
+                int(records[state[ScanState.RECORD], Record.BODY]),
+                "it is malformed",
+            )
+        described = np.zeros((int(state[ScanState.HITS]), EventParts.WORDS), np.int64)
+        core.describe_events(data, len(data), records, hits, len(described), described)
+        found = []
+        for row in described[described[:, EventParts.OFFSET] < self._end][::-1]:
+            event = self._shown(event_at(data, _readable(data, row.tolist()), self._source.partition))
+            if event is None:
+                self._hidden += 1
+                continue
+            found.append(event)
+            if len(found) == room:
+                break
+        return found
+
+
+def _readable(data: ByteArray, fields: list[int]) -> list[int]:
+    """Return the `EventParts` of an event without those that are malformed, as a refused event's may be."""
+    if fields[EventParts.VERDICT] == Reason.ACCEPTED:
+        return fields
+    for start, end, read in (
+        (EventParts.PROPERTIES_START, EventParts.PROPERTIES_END, parse_properties),
+        (EventParts.ID_START, EventParts.ID_END, decode_event_id),
+    ):
+        try:
+            read(data[fields[start] : fields[end]].tobytes())
+        except (TallymarkError, ValueError, IndexError):
+            fields[end] = fields[start]
+    if fields[EventParts.OPERATION] not in set(OperationType):
+        fields[EventParts.OPERATION] = OperationType.NONE
+    return fields
