@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import contextlib
 import json
 import re
 import shutil
@@ -24,6 +25,12 @@ _FLAGS = [
     "--remote-debugging-port=0",
 ]
 _SECONDS = 60
+# Keeps the files that a page saves.
+SAVED = "const make = URL.createObjectURL; window.saved = []; URL.createObjectURL = (blob) => { saved.push(blob); return make.call(URL, blob); }"
+
+
+class NavigatedError(AssertionError):
+    """The tab has left the document in which a call ran."""
 
 
 class Page:
@@ -65,6 +72,8 @@ class Page:
         await self._socket.send_str(json.dumps(message))
         async with asyncio.timeout(_SECONDS):
             found = await answer
+        if "navigated" in found.get("error", {}).get("message", ""):
+            raise NavigatedError(found)
         assert "error" not in found, found
         return found["result"]
 
@@ -96,11 +105,11 @@ class Page:
         # The text belongs to the very moment in which the page is ready.
         text = f"({ready}) ? document.body.innerText : null"
         async with asyncio.timeout(_SECONDS):
-            await asyncio.sleep(0)
-            while (
-                found := await self.run(f"new Promise((done) => setTimeout(() => done({text}), 50))")
-            ) is None:
-                pass
+            found = None
+            while found is None:
+                # The first look may reach the earlier document, if the browser has not begun to leave it.
+                with contextlib.suppress(NavigatedError):
+                    found = await self.run(f"new Promise((done) => setTimeout(() => done({text}), 50))")
         return found
 
     async def load(self, address):
@@ -131,9 +140,13 @@ class Page:
         assert found, f"no link or button has the text {text!r}"
         return await self.settled()
 
-    async def fill(self, name, text):
-        """Write a text into the field with a name."""
-        await self.run(f"document.querySelector('main input[name={name}]').value = {json.dumps(text)}")
+    async def fill(self, name, text, within="main"):
+        """Write a text into the field with a name, or choose it."""
+        field = json.dumps(f'{within} [name="{name}"]')
+        await self.run(
+            f"""{{ const field = document.querySelector({field}); field.value = {json.dumps(text)};
+            field.dispatchEvent(new Event("input", {{ bubbles: true }})); }}"""
+        )
 
     async def text_with(self, words):
         """Return the page's text once it has some words."""
@@ -142,8 +155,8 @@ class Page:
             assert asyncio.get_running_loop().time() < until, f"no {words!r} in {text!r}"
         return text
 
-    async def screenshot(self, path, width=1280, height=800, theme="light"):
-        """Write a picture of the whole page."""
+    async def resize(self, width, height=800, theme="light"):
+        """Give the window a size and a theme."""
         await self.call(
             "Emulation.setDeviceMetricsOverride",
             width=width,
@@ -154,7 +167,11 @@ class Page:
         await self.call(
             "Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": theme}]
         )
-        found = await self.call("Page.captureScreenshot", captureBeyondViewport=True)
+
+    async def screenshot(self, path, width=1280, height=800, theme="light", *, is_whole=True):
+        """Write a picture of the whole page, or of the window."""
+        await self.resize(width, height, theme)
+        found = await self.call("Page.captureScreenshot", captureBeyondViewport=is_whole)
         path.write_bytes(base64.b64decode(found["data"]))
 
 

@@ -27,15 +27,13 @@ from tallymark import (
 from tallymark_node import dev
 from tallymark_node.config import Settings
 
-from .browser import browser
+from .browser import SAVED, browser
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "services" / "alerts" / "tests" / "senders"))
 from stripe_account import HOUR, KEY, METER, StripeAccount, StripeServer
 
 ADMIN = "an administrator's key for tests"
 SCRIPT = "<img src=x onerror=alert(1)>"
-# Keeps the files that a page saves.
-SAVED = "const make = URL.createObjectURL; window.saved = []; URL.createObjectURL = (blob) => { saved.push(blob); return make.call(URL, blob); }"
 NOON = dt.datetime(2026, 11, 30, 12, tzinfo=dt.UTC)
 
 
@@ -85,12 +83,24 @@ async def test_every_figure_leads_to_its_events(node):
         assert "0.5" in await page.click(SCRIPT)  # only the events of this model
         text = await page.text_with("acme-1")
         assert "acme-0" not in text
-        assert "What it may still use" in await page.click("acme")
-        assert "Events of acme" in await page.click("its events")
+        assert "Latest events" in await page.click("acme")
+        assert "Events of acme" in await page.click("All its events")
         await page.go(f"{base}#/events?account=acme&period=2026-11")
         assert "acme-0" in await page.text_with("acme-1")
-        for name in ("Events", "Alerts", "Webhooks", "Senders", "Keys", "Cluster", "Overview"):
-            assert name in await page.click(name)
+        for name in (
+            "Customers",
+            "Plans",
+            "Files",
+            "Events",
+            "Alerts",
+            "Webhooks",
+            "Senders",
+            "Keys",
+            "Cluster",
+            "Overview",
+        ):
+            await page.click(name)
+            assert await page.run("document.querySelector('h1').firstChild.textContent") == name
         assert page.errors == []
         assert page.bytes < 300_000
 
@@ -234,17 +244,29 @@ async def test_keys_and_webhooks_are_made_and_removed(node):
     """Each secret is shown once, and only a second click removes something."""
     async with browser() as page, AsyncClient(node.address, key=ADMIN) as client:
         await page.go(f"http://{node.api_address}/#/keys")
+        await page.click("New key")
+        await page.text_with("Create the key")
         await page.fill("name", "report")
-        await page.click("Create")
+        await page.click("Create the key")
+        await page.text_with("may: read, for all accounts")
+        assert await client.keys.list() == []
+        await page.click("Yes, create the key")
         await page.text_with("shown only now: tm_")
         await page.click("Revoke")
         assert [key.name for key in await client.keys.list()] == ["report"]
         await page.click("Yes, revoke")
         await page.text_with("No key yet.")
         await page.go(f"http://{node.api_address}/#/webhooks")
+        await page.click("New webhook")
+        await page.text_with("Create the webhook")
         await page.fill("url", "https://example.com/hook")
-        await page.click("Create")
+        await page.click("Create the webhook")
+        await page.click("Yes, create the webhook")
         await page.text_with("whsec_")
+        await page.click("Undo it")
+        await page.click("Yes, undo it")
+        await page.text_with("It is undone")
+        assert await client.webhooks.list() == []
         assert page.errors == []
 
 
@@ -258,7 +280,7 @@ async def test_a_load_is_applied_and_an_event_voided(node):
         assert "100,000" in await page.text_with("doesn't count yet")
         await page.click("Apply")
         await page.click("Yes, apply")
-        await page.text_with("counts")
+        await page.text_with("november\tcounts")
         assert (
             await client.query("acme", "tokens", Period.between(NOON, NOON + dt.timedelta(1)))
         ).sum == 13_345_680
@@ -384,9 +406,9 @@ async def test_an_accounts_plan_is_shown_by_its_own_month(node):
             await page.load(
                 f"http://{node.api_address}/customer#token={await other.keys.token('kiwi')}&metrics=jobs"
             )
-        assert "-17 to " in await page.text_with("623")
+        assert " 17, 20" in await page.text_with("623")
         await page.click("← earlier")
-        assert "later →" in await page.text_with("0 from")
+        assert "later →" in await page.text_with("0 in ")
         await page.click("later →")
         await page.text_with("623")
 
@@ -402,4 +424,19 @@ async def test_the_screens_of_joined_accounts_name_each_other(node):
         await page.text_with("2,469,136")
         await page.go(f"http://{node.api_address}/#/accounts/acme/tokens?period=2026-11")
         await page.text_with(" of rival")
+        assert page.errors == []
+
+
+async def test_an_amount_is_shown_in_a_month_without_events(node):
+    async with AsyncClient(node.address, key=ADMIN) as client, browser() as page:
+        disks = MetricSchema(
+            code="disks", agg_type=AggType.TIME_SUM, time_unit="hour", period_type=PeriodType.CALENDAR
+        )
+        await client.metrics.create(disks)
+        await client.ingest(Event("acme", "disks", 5, dt.datetime(2026, 8, 1, tzinfo=dt.UTC)))
+        await page.go(f"http://{node.api_address}/#/accounts/acme?period=2026-11")
+        await page.text_with("3,600")
+        await page.go(f"http://{node.api_address}/#/accounts/acme/disks?period=2026-11")
+        await page.text_with("amount × hours · 5 at the end")
+        await page.text_with("before: 3,720")
         assert page.errors == []

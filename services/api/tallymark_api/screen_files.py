@@ -9,13 +9,17 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from importlib import resources
+from pathlib import Path
 from typing import Final
+
+from tallymark_protocol.errors import InvalidRequestError
 
 _SECURITY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
     "base-uri 'none'; form-action 'none'; require-trusted-types-for 'script'; frame-ancestors "
 )
 _PATHS: Final = {"index.html": "/", "customer.html": "/customer"}
+_SCRIPTS: Final = {"index.html": "main.js", "customer.html": "customer.js"}
 _MODULES: Final = b"<!-- MODULES -->"
 _IMPORT: Final = re.compile(rb'^import .* from "\./([a-z]+\.js)";$', re.MULTILINE)
 _TYPES: Final = {
@@ -24,37 +28,62 @@ _TYPES: Final = {
     "js": "text/javascript",
     "svg": "image/svg+xml",
 }
+_PICTURES: Final = {".png": "image/png", ".jpg": "image/jpeg", ".jpeg": "image/jpeg", ".svg": "image/svg+xml"}
 
 
-def screen_files(frames: Sequence[str]) -> dict[str, tuple[str, bytes, str]]:
+def screen_files(frames: Sequence[str], color: str = "", logo: str = "") -> dict[str, tuple[str, bytes, str]]:
     """Return the files by their paths, each with its type and its content security policy.
 
     Args:
         frames: origins of sites that may show a customer's page in a frame.
+        color: of the bars on a customer's page; "": Tallymark's.
+        logo: the path of a picture for that page; "": none.
+
+    Raises:
+        InvalidRequestError: the picture can't be read.
     """
     folder = resources.files("tallymark_api").joinpath("screens")
     contents = {
         file.name: file.read_bytes() for file in folder.iterdir() if file.name.rpartition(".")[2] in _TYPES
     }
-    found = {}
+    brand = [
+        f".customer {{ --bar: {color}; }}" if color else "",
+        '.logo { content: url("/screens/logo"); display: block; }' if logo else "",
+    ]
+    contents["style.css"] += "\n".join(brand).encode()
+    found = {"/screens/logo": (*_picture(Path(logo)), _SECURITY + "'none'")} if logo else {}
     for name, content in contents.items():
         is_framed = name == "customer.html" and frames
         security = _SECURITY + (" ".join(frames) if is_framed else "'none'")
         if name.endswith(".html"):
-            content = content.replace(
-                _MODULES, _preloads(contents, name.replace("index", "main").replace("html", "js"))
-            )
+            content = content.replace(_MODULES, _preloads(contents, _SCRIPTS[name]))
         found[_PATHS.get(name, f"/screens/{name}")] = (_TYPES[name.rpartition(".")[2]], content, security)
     return found
 
 
-def _preloads(contents: dict[str, bytes], name: str) -> bytes:
-    """Return links to all modules that a script needs: a browser that met them one after the other would wait for each."""
-    needed: dict[bytes, None] = {}
-    left = [name]
-    while left:
-        for module in _IMPORT.findall(contents[left.pop()]):
-            if module not in needed:
-                needed[module] = None
-                left.append(module.decode())
-    return b"\n".join(b'<link rel="modulepreload" href="/screens/%s">' % module for module in needed)
+def _picture(path: Path) -> tuple[str, bytes]:
+    """Return the type and the content of a picture. Raises InvalidRequestError."""
+    kind = _PICTURES.get(path.suffix.lower())
+    if kind is None:
+        raise InvalidRequestError(
+            f"api_brand_logo names a file that ends with {', '.join(_PICTURES)}, not {path.name!r:.80}"
+        )
+    try:
+        return kind, path.read_bytes()
+    except OSError as error:
+        raise InvalidRequestError(f"api_brand_logo can't be read: {error}") from None
+
+
+def _preloads(contents: dict[str, bytes], script: str) -> bytes:
+    """Return links to the modules that a script imports, and behind them to the screens that it may import later.
+
+    A browser that met the modules one after the other would wait for each.
+    """
+    needed = [script]
+    for name in needed:  # the list grows
+        needed += [
+            found for found in map(bytes.decode, _IMPORT.findall(contents[name])) if found not in needed
+        ]
+    if b"await import(" in contents[script]:
+        needed += sorted({name for name in contents if name.endswith(".js")} - {*needed, *_SCRIPTS.values()})
+    return "\n".join(f'<link rel="modulepreload" href="/screens/{name}">' for name in needed[1:]).encode()

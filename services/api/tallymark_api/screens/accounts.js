@@ -2,16 +2,21 @@
 
 import { adjustments, corrections } from "./adjustments.js";
 import { latestAlerts } from "./alerts.js";
-import { allMetrics, ask, key, metricOf } from "./api.js";
+import { allowance } from "./allowances.js";
+import { allFeatures, allMetrics, ask, isSealing, key, metricOf, namesLike } from "./api.js";
+import { sparkline } from "./chart.js";
 import { explanation, statement } from "./corrections.js";
+import { accountLinks } from "./customers.js";
 import { h, link, moment, table } from "./elements.js";
 import { eventList } from "./events.js";
-import { change, difference, number, time } from "./format.js";
-import { act, each, live } from "./parts.js";
-import { asked, before, chosen, days, later, spanLinks, spanOf } from "./spans.js";
-import { breakdowns, totals } from "./usage.js";
+import { change, day, difference, number, time } from "./format.js";
+import { latestEvents } from "./log.js";
+import { act, each, folded, live } from "./parts.js";
+import { grantForm } from "./plans.js";
+import { asked, before, chosen, days, daysLater, later, spanLinks, spanOf } from "./spans.js";
+import { breakdowns, course, hasUsage, shownSpan, totals } from "./usage.js";
 
-const [NAMES, MONTHS_DAYS] = [20, 366];
+const [LINES, CURVE_DAYS, MONTHS_DAYS] = [8, 30, 366];
 
 /** Returns an account's metrics in a range, beside the range before: as many days of it while the range goes on, and all of it. */
 async function usage(account, settings) {
@@ -23,35 +28,28 @@ async function usage(account, settings) {
     const own = chosen(settings, metric.time_zone);
     const spans = [own, before(own, metric.time_zone), isPart && spanOf(later(own.period, -1))].filter(Boolean);
     const [now, then, all] = await Promise.all(spans.map((one) => ask("/v1/usage", { account, metric: metric.code, ...asked(one) })));
-    if (!now.count && !(all ?? then).count) return null;
-    return [link(["accounts", account, metric.code], metric.code, own.settings), now.total, ...(isPart ? [all.total] : []), then.total, difference(now.total, then.total), change(now.total, then.total)];
+    if (!hasUsage(now) && !hasUsage(all ?? then)) return null;
+    return [link(["accounts", account, metric.code], metric.code, own.settings), now.total, ...(isPart ? [all.total] : []), then.total, difference(now.total, then.total), change(now.total, then.total), sparkline(await course(metric, account, own))];
   });
-  const columns = [["metric", false], [span.name, "mixed"], ...(isPart ? [[whole.name, "mixed", false, true]] : []), [earlier.name, "mixed"], ["difference", "mixed", false, true], ["%", true, true]];
+  const columns = [["metric", false], [span.name, "mixed"], ...(isPart ? [[whole.name, "mixed", false, true]] : []), [earlier.name, "mixed"], ["difference", "mixed", false, true], ["%", true, true], ["", false, true, true]];
   const found = rows.filter(Boolean);
-  return [table(columns, found, `No usage in ${span.name}, nor before.`, `${account} ${span.name}`), !found.length && await similar(account)];
+  return [table(columns, found, `No usage in ${span.name}, nor before.`, `${account} ${span.name}`),
+    !found.length && accountLinks("Similar names: ", (await namesLike(account.slice(0, 3))).filter((one) => one !== account))];
 }
 
-/** Returns links to accounts with a name like this one, in any case. */
-async function similar(name) {
-  const start = name.slice(0, 3);
-  const starts = new Set([start, start.toLowerCase(), start.toUpperCase(), start.slice(0, 1).toUpperCase() + start.slice(1).toLowerCase()]);
-  const pages = await each([...starts], (prefix) => ask("/v1/accounts", { prefix, limit: NAMES }).catch(() => ({ accounts: [] })));
-  const names = pages.flatMap((page) => page.accounts.map((one) => one.account)).filter((one) => one !== name && one.toLowerCase().startsWith(start.toLowerCase()));
-  return names.length > 0 && h("p", { class: "row" }, "Similar names: ", names.slice(0, NAMES).map((one) => link(["accounts", one], one)));
+/** Returns a drawing of what an account has drawn from a feature on the last days; nothing where rates depend on dimensions. */
+async function curve(account, { draws, time_zone: zone }, metrics) {
+  if (!draws.length || draws.some((draw) => draw.by || !metrics.some(({ code }) => code === draw.metric))) return null;
+  const to = daysLater(day(Date.now(), zone), 1);
+  const courses = await each(draws, ({ metric }) => ask("/v1/usage", { account, metric, from: daysLater(to, -CURVE_DAYS), to, by: "day" }));
+  const bars = courses[0].rows.map((_, place) => ({ total: draws.reduce((all, { rate = 1 }, number) => all + rate * Number(courses[number].rows[place]?.total ?? 0), 0) }));
+  return [sparkline(bars), h("p", { class: "soft" }, `the last ${CURVE_DAYS} days`)];
 }
 
-const limitOf = ({ limit, max_overage: most }) => (limit === "hard" ? "hard" : `soft${most === null ? "" : `, up to ${number(most)} over`}`);
-
-/** Returns what an account may still use of some features, with its billing day if it has one. */
-async function allowances(account, features, billing) {
-  const rows = await each(features, async ({ code, time_zone: zone }) => {
-    const found = await ask("/v1/entitlements", { account, feature: code });
-    return [code, found.left ?? "as much as it likes", found.used, found.overage, limitOf(found), found.resets_at ? time(found.resets_at, billing.time_zone ?? zone) : "never"];
-  });
-  const columns = [["feature", false], ["left", true], ["used of it", true], ["over", true], ["limit", false], ["anew at", false]];
+/** Returns the days on which an account's months begin, if it has a billing day. */
+function ownMonths(billing) {
   const isChanged = billing.next_day !== billing.day || billing.next_time_zone !== billing.time_zone;
-  return [table(columns, rows, "No feature limits what accounts may use."),
-    billing.day && h("p", { class: "soft" }, `Times are those of its own zone. Its months begin on day ${billing.day}, ${billing.time_zone}${isChanged ? `; after this month on day ${billing.next_day}, ${billing.next_time_zone}` : ""}.`)];
+  return billing.day && `Its months begin on day ${billing.day}, ${billing.time_zone}${isChanged ? `; after this month on day ${billing.next_day}, ${billing.next_time_zone}` : ""}. `;
 }
 
 /** Returns what an account has used of some features in its last months, the newest first. */
@@ -77,13 +75,14 @@ async function refusals(account, features, billing) {
 }
 
 /** Returns a section that makes a link to the customer's own page. Only a key can issue its token. */
-function ownPage(name) {
+function ownPage(name, features) {
   const made = h("p", { role: "status" });
-  return h("section", {}, h("h2", {}, "The customer's own page"),
+  const codes = (some) => some.map(({ code }) => code).join(",");
+  return h("section", { class: "wide" }, h("h2", {}, "The customer's own page"),
     h("p", { class: "soft" }, "A link shows this account's usage, and nothing else, for a day."),
     act("Make a link", async () => {
       const [{ token }, metrics] = await Promise.all([ask("/v1/tokens", {}, { method: "POST", document: { account: name, expires_in: 86_400 } }), allMetrics()]);
-      made.replaceChildren(h("a", { href: `/customer#${new URLSearchParams({ token, metrics: metrics.map((metric) => metric.code).join(",") })}` }, `Usage of ${name}`));
+      made.replaceChildren(h("a", { href: `/customer#${new URLSearchParams({ token, metrics: codes(metrics), features: codes(features) })}` }, `Usage of ${name}`));
     }), made);
 }
 
@@ -95,28 +94,34 @@ async function joins(name) {
     note("Its totals have the usage of ", found.filter((one) => one.into === name).map((one) => one.account))];
 }
 
-/** An account with all its metrics. */
+/** An account: what it has left, what it has used, why it was refused, and what it has sent. */
 export async function account([name], settings) {
-  const features = async () => (await ask("/v1/features")).features;
-  const drawn = async () => (await features()).filter((one) => one.draws.length);
-  const billing = () => ask("/v1/billing", { account: name });
-  const hasDrawn = (await drawn().catch(() => [])).length > 0;
+  const unless = (nothing) => (error) => (error.status === 401 ? Promise.reject(error) : nothing);
+  const metrics = await allMetrics();
+  const [features, billing, joined, { span, note, isEmpty }] = await Promise.all([
+    allFeatures().catch(unless([])), ask("/v1/billing", { account: name }).catch(unless({})), joins(name), shownSpan(settings, metrics, name),
+  ]);
+  const drawn = features.filter((one) => one.draws.length);
+  const timeOf = (feature) => (instant) => time(instant, billing.time_zone ?? feature.time_zone).slice(0, 16);
   return [name,
-    h("h1", {}, name, h("small", {}, "Account — ", link(["events"], "its events", { account: name }))),
-    ...await joins(name),
-    spanLinks(chosen(settings, "UTC"), "UTC", ["accounts", name]),
-    live("Usage", () => usage(name, settings), { class: "wide" }),
-    live("What it may still use", async () => allowances(name, await features(), await billing())),
-    hasDrawn && live("Its months", async () => months(name, await drawn(), await billing())),
-    hasDrawn && live("Refusals", async () => refusals(name, await drawn(), await billing())),
-    live("Alerts", () => latestAlerts({ account: name })),
-    key.get() && ownPage(name)];
+    h("h1", {}, name, h("small", {}, `Usage in ${note} `, ownMonths(billing), link(["events"], "All its events", { account: name, ...span.settings }))),
+    isEmpty && h("p", { class: "question" }, "No usage of an account with this name has arrived. ", link(["customers"], "Look for names like it", { search: name }), "."),
+    ...joined,
+    features.length > 0 && h("div", { class: "tiles wide" }, features.map((one) => allowance(name, one.code, timeOf(one), () => curve(name, one, metrics)))),
+    spanLinks(span, "UTC", ["accounts", name]),
+    live("Usage", () => usage(name, new URLSearchParams(span.settings)), { class: "wide" }),
+    drawn.length > 0 && live("Refusals", () => refusals(name, drawn, billing), { class: "wide" }),
+    live("Alerts", () => latestAlerts({ account: name, limit: LINES }), { class: "wide" }),
+    latestEvents("Latest events", { account: name, limit: LINES }),
+    drawn.length > 0 && live("Its months", () => months(name, drawn, billing), { class: "wide" }),
+    features.length > 0 && h("section", { class: "wide line" }, h("div", {}, folded("New grant", async () => grantForm(features, name)))),
+    key.get() && ownPage(name, features)];
 }
 
 /** One metric of an account: its total over some days, what that is made of, and its events. */
 export async function accountMetric([name, code], settings) {
   const metric = await metricOf(code);
-  const span = chosen(settings, metric.time_zone);
+  const { span } = await shownSpan(settings, [metric], name);
   const screen = ["accounts", name, code];
   return [`${name}, ${code}`,
     h("h1", {}, link(["accounts", name], name), h("small", {}, link(["metrics", code], code), ` — days of ${metric.time_zone}`)),
@@ -125,7 +130,7 @@ export async function accountMetric([name, code], settings) {
     breakdowns(metric, name, span, screen),
     !Object.keys(span.filters).length && explanation(metric, name, span),
     corrections(metric, name),
-    typeof metric.grace_seconds === "number" && adjustments(metric, name),
-    typeof metric.grace_seconds === "number" && statement(metric, name, span),
+    isSealing(metric) && adjustments(metric, name),
+    isSealing(metric) && statement(metric, name, span),
     h("section", { class: "wide" }, h("h2", {}, `Events of ${span.name}`), eventList(name, code, span))];
 }

@@ -1,12 +1,11 @@
 // The corrections of a metric, and the adjustments that they have made to sealed totals.
 
-import { ask } from "./api.js";
+import { ask, metricPath } from "./api.js";
 import { h, link, moment, table } from "./elements.js";
 import { day, time } from "./format.js";
 import { live, renewAll, sure } from "./parts.js";
 
 const STATES = { in_force: "in force", reverted: "reverted", incomplete: "incomplete: the call was cut off" };
-const path = (metric, rest) => `/v1/metrics/${encodeURIComponent(metric.code)}/${rest}`;
 
 /** Returns a section that is hidden while `rows` finds none. */
 function listed(title, columns, rows) {
@@ -27,12 +26,12 @@ export function corrections(metric, account) {
   const zone = metric.time_zone;
   const of = account === undefined ? {} : { account };
   const revert = async (name) => {
-    await ask(path(metric, `corrections/${encodeURIComponent(name)}/revert`), of, { method: "POST" });
+    await ask(metricPath(metric.code, `corrections/${encodeURIComponent(name)}/revert`), of, { method: "POST" });
     document.activeElement?.blur();
     await renewAll(false);
   };
   const columns = [["correction", false], ["state", false], ["", false], ["events", true], ["timed from", false], ["reason", false], ["by", false], ["made", false]];
-  return listed("Corrections", columns, async () => (await ask(path(metric, "corrections"), of)).corrections.reverse().map((one) => [
+  return listed("Corrections", columns, async () => (await ask(metricPath(metric.code, "corrections"), of)).corrections.reverse().map((one) => [
     one.name, `${one.kind === "void" ? "voids" : "amends"}, ${STATES[one.state]}`,
     h("span", { class: "row" }, one.state !== "reverted" && (account !== undefined && one.of_all_accounts
       ? link(["metrics", metric.code], "of all accounts") : sure("Revert", () => revert(one.name)))),
@@ -44,7 +43,7 @@ export function corrections(metric, account) {
 export function adjustments(metric, account) {
   const of = account === undefined ? {} : { account };
   const columns = [["account", false], ["period from", false], ["before", true], ["after", true], ["difference", true], ["correction", false], ["settled by", false]];
-  return listed("Adjustments of sealed totals", columns, async () => (await ask(path(metric, "adjustments"), { ...of, settled: "true" })).adjustments.reverse().map((one) => [
+  return listed("Adjustments of sealed totals", columns, async () => (await ask(metricPath(metric.code, "adjustments"), { ...of, settled: "true" })).adjustments.reverse().map((one) => [
     link(["accounts", one.account, metric.code], one.account), day(one.period.start, metric.time_zone), one.before, one.after, one.difference,
     one.is_revert ? `end of ${one.correction}` : one.correction,
     one.settled_by ? `${one.settled_by.replace("_", " ")} ${one.reference}` : "open",

@@ -6,7 +6,7 @@ import { number, time } from "./format.js";
 import { live } from "./parts.js";
 import { days } from "./spans.js";
 
-const DAYS = 30;
+const [DAYS, READ_MAX] = [30, 10_000];
 
 /** Returns the cells that say what an alert is about, from its metric or feature on. */
 function cells(alert, zone) {
@@ -24,26 +24,31 @@ async function zoneOf({ account, feature, metric }, known) {
   return billing.time_zone ?? features.find((one) => one.code === feature)?.time_zone ?? "UTC";
 }
 
-/** Returns a table of the alerts of the last days, the newest first. */
-export async function latestAlerts({ account, metric, limit = 200 } = {}) {
-  const since = new Date(Date.now() - DAYS * 86_400_000).toISOString();
+/** Returns an account's alerts of the last days, the newest first. */
+async function alertsOf(account) {
+  const from = new Date(Date.now() - DAYS * 86_400_000).toISOString();
   const found = [];
   let cursor = "";
   do {
-    const page = await ask("/v1/alerts", { account, metric, from: since, cursor });
+    const page = await ask("/v1/alerts", { account, from, cursor });
     found.push(...page.alerts);
     cursor = page.more ? page.cursor : "";
-  } while (cursor && found.length < 10_000);
-  found.sort((one, other) => (one.triggered_at < other.triggered_at ? 1 : -1));
+  } while (cursor && found.length < READ_MAX);
+  return found.sort((one, other) => (one.triggered_at < other.triggered_at ? 1 : -1));
+}
+
+/** Returns a table of the newest alerts, of one account or of all. */
+export async function latestAlerts({ account, limit = 200 } = {}) {
+  const found = account ? await alertsOf(account) : (await ask("/v1/alerts/latest", { limit })).alerts;
   const known = {};
   const rows = await Promise.all(found.slice(0, limit).map(async (alert) => {
     const zone = await zoneOf(alert, known);
     return [moment(alert.triggered_at, time(alert.triggered_at, zone)), ...(account ? [] : [link(["accounts", alert.account], alert.account)]), ...cells(alert, zone)];
   }));
-  return [table([["time", false], ...(account ? [] : [["account", false]]), ["metric", false], ["threshold", false], ["at", true], ["total then", true], ["in", false]], rows, `No alert in the last ${DAYS} days.`, "alerts")];
+  return [table([["time", false], ...(account ? [] : [["account", false]]), ["metric", false], ["threshold", false], ["at", true], ["total then", true], ["in", false, false, true]], rows, account ? `No alert in the last ${DAYS} days.` : "No alert yet.", "alerts")];
 }
 
 /** The alerts of all accounts. */
 export async function alerts() {
-  return ["Alerts", h("h1", {}, "Alerts"), live(`Last ${DAYS} days`, () => latestAlerts(), { class: "wide" })];
+  return ["Alerts", h("h1", {}, "Alerts"), live("The newest first", () => latestAlerts(), { class: "wide" })];
 }

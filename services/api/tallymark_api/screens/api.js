@@ -2,11 +2,12 @@
 
 const KEY = "tallymark-key";
 
-/** An answer that isn't what was asked for. `status` 401: a key is needed. */
+/** A refused or failed request. `status` 401: a key is needed. */
 export class Problem extends Error {
-  constructor(status, message) {
+  constructor(status, message, document = {}) {
     super(message);
     this.status = status;
+    this.document = document;
   }
 }
 
@@ -25,20 +26,34 @@ export const key = {
   },
 };
 
+function addressOf(path, parameters) {
+  const query = new URLSearchParams(Object.entries(parameters).filter(([, value]) => value !== undefined && value !== null));
+  return `${path}${query.size ? `?${query}` : ""}`;
+}
+
+const headers = () => (key.get() ? { Authorization: `Bearer ${key.get()}` } : {});
+const silence = () => new Problem(0, "the server doesn't answer");
+const problemOf = (status, text) => new Problem(status, documentIn(text).detail ?? `the server answered ${status}`, documentIn(text));
+
 /** Returns the text at a path. Parameters without a value are left out. `document` is sent as the request's body. */
 export async function textOf(path, parameters = {}, { method = "GET", document: body } = {}) {
-  const query = new URLSearchParams(Object.entries(parameters).filter(([, value]) => value !== undefined && value !== "" && value !== null));
-  const headers = key.get() ? { Authorization: `Bearer ${key.get()}` } : {};
-  let answer;
-  try {
-    answer = await fetch(`${path}${query.size ? `?${query}` : ""}`, { method, headers, body: body && JSON.stringify(body) });
-  } catch {
-    throw new Problem(0, "the server doesn't answer");
-  }
+  const given = Object.fromEntries(Object.entries(parameters).filter(([, value]) => value !== ""));
+  const answer = await fetch(addressOf(path, given), { method, headers: headers(), body: body && JSON.stringify(body) }).catch(() => Promise.reject(silence()));
   const text = await answer.text();
-  if (!answer.ok) throw new Problem(answer.status, documentIn(text).detail ?? `the server answered ${answer.status}`);
+  if (!answer.ok) throw problemOf(answer.status, text);
   return text;
 }
+
+/** Sends a file, and returns the answer's document. `progress` gets the part that is sent, which `fetch` doesn't tell. */
+export const upload = (path, parameters, file, progress) => new Promise((done, fail) => {
+  const request = new XMLHttpRequest();
+  request.open("POST", addressOf(path, parameters));
+  for (const header of Object.entries({ ...headers(), "Content-Type": "application/octet-stream" })) request.setRequestHeader(...header);
+  request.upload.onprogress = ({ loaded, total }) => progress(loaded / total);
+  request.onerror = () => fail(silence());
+  request.onload = () => (request.status === 200 ? done(documentIn(request.responseText)) : fail(problemOf(request.status, request.responseText)));
+  request.send(file);
+});
 
 /** Returns the document at a path, as `textOf` does. */
 export const ask = async (path, parameters, request) => documentIn(await textOf(path, parameters, request));
@@ -63,7 +78,10 @@ export function allMetrics() {
   return metrics;
 }
 
-/** Forgets what was read, for another caller. */
+/** Returns the features. */
+export const allFeatures = async () => (await ask("/v1/features")).features;
+
+/** Forgets the metrics, which may have changed. */
 export function forget() {
   metrics = undefined;
 }
@@ -71,4 +89,19 @@ export function forget() {
 /** Returns a metric; one that was deleted has its code alone. */
 export async function metricOf(code) {
   return (await allMetrics()).find((metric) => metric.code === code) ?? { code, aggregation: "", dimensions: [], thresholds: [], time_zone: "UTC" };
+}
+
+/** Returns whether a metric's billing periods are sealed a while after their end. */
+export const isSealing = (metric) => typeof metric.grace_seconds === "number";
+
+/** Returns the path of a route below a metric. */
+export const metricPath = (code, rest) => `/v1/metrics/${encodeURIComponent(code)}/${rest}`;
+
+const NAMES = 20;
+
+/** Returns the names of accounts that begin like a text, in any case. */
+export async function namesLike(start) {
+  const starts = new Set([start, start.toLowerCase(), start.toUpperCase(), start.slice(0, 1).toUpperCase() + start.slice(1).toLowerCase()]);
+  const pages = await Promise.all([...starts].map((prefix) => ask("/v1/accounts", { prefix, limit: NAMES }).catch(() => ({ accounts: [] }))));
+  return pages.flatMap((page) => page.accounts.map((one) => one.account)).slice(0, NAMES);
 }

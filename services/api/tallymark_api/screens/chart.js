@@ -1,10 +1,11 @@
 // Totals by hour, day or month, as bars. A bar can lead to what it is made of; the same numbers are in a table.
 
 import { h, svg, table } from "./elements.js";
-import { many, number } from "./format.js";
+import { many, number, rounded } from "./format.js";
 
 const [WIDTH, HEIGHT] = [900, 200];
 const MARKS = 6;
+const SPARK_BARS = 12; // that a small drawing has room for, at least
 
 const valuesOf = (bars) => bars.map((one) => Math.max(0, Number(one.total ?? 0)));
 
@@ -13,14 +14,12 @@ function topOf(values) {
   const largest = Math.max(0, ...values);
   if (!largest) return 1;
   const unit = 10 ** Math.floor(Math.log10(largest));
-  return [1, 2, 2.5, 5, 10].find((factor) => factor * unit >= largest) * unit;
+  return [1, 1.5, 2, 3, 4, 5, 6, 8, 10].find((factor) => factor * unit >= largest) * unit;
 }
-
-const short = (value) => value.toLocaleString("en", { notation: value >= 1e6 ? "compact" : "standard", maximumSignificantDigits: 3 });
 
 /**
  * Returns a chart.
- * @param {Array<{name: string, total: string, count: number, href: string}>} bars
+ * @param {Array<{name: string, total: string, count: number, href: string, mark: string}>} bars `mark` is a shorter name, for the axis
  * @param {string} label what the values are
  * @param {string} by what a bar stands for: hour, day or month
  * @param {string} file the name of a file with the same numbers
@@ -35,7 +34,7 @@ export function chart(bars, label, by, file) {
     const height = (values[place] / top) * HEIGHT;
     const text = `${one.name}: ${number(one.total)} ${label}${label === "events" ? "" : `, ${many(one.count, "event")}`}`;
     const say = () => said.replaceChildren(text);
-    return svg(one.href ? "a" : "g", { href: one.href, "aria-label": text, role: one.href ? undefined : "img", mouseenter: say, focus: one.href && say },
+    return svg(one.href ? "a" : "g", { href: one.href, "aria-label": text, role: one.href ? undefined : "img", pointerenter: say, focus: one.href && say },
       svg("rect", { class: "room", x: place * step, y: 0, width: step, height: HEIGHT }),
       svg("rect", { class: "bar", x: place * step + step * 0.1, y: HEIGHT - height, width: step * 0.8, height, rx: 1.5 }));
   });
@@ -43,14 +42,14 @@ export function chart(bars, label, by, file) {
   const marks = h("div", { class: "marks", "aria-hidden": "true" });
   marks.style.gridTemplateColumns = `repeat(${bars.length}, minmax(0, 1fr))`;
   for (let place = 0; place < bars.length && (place === 0 || bars.length - place >= every / 2); place += every) {
-    const mark = h("span", {}, by === "day" ? bars[place].name.slice(5) : bars[place].name);
+    const mark = h("span", {}, bars[place].mark ?? (by === "day" ? bars[place].name.slice(5) : bars[place].name));
     mark.style.gridColumn = `${place + 1} / span ${Math.min(every, bars.length - place)}`;
     marks.append(mark);
   }
   const rows = bars.map((one) => [one.href ? h("a", { href: one.href }, one.name) : one.name, one.total, one.count]);
   const lines = [0, HEIGHT / 2, HEIGHT].map((y) => svg("line", { x1: 0, x2: WIDTH, y1: y, y2: y }));
   return [
-    h("div", { class: "plot" }, h("div", { class: "axis", "aria-hidden": "true" }, [top, top / 2, 0].map((value) => h("span", {}, short(value)))),
+    h("div", { class: "plot" }, h("div", { class: "axis", "aria-hidden": "true" }, [top, top / 2, 0].map((value) => h("span", {}, rounded(value, top)))),
     svg("svg", { class: "chart", viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", role: "group", "aria-label": `${label} by ${by}` },
       lines, drawn),
     marks),
@@ -60,8 +59,8 @@ export function chart(bars, label, by, file) {
 }
 
 /** Returns a small drawing of totals, one bar each, without words: what it shows must also stand beside it. */
-export function sparkline(bars) {
-  const step = 120 / Math.max(1, bars.length);
+export function sparkline(bars, room = SPARK_BARS) {
+  const step = 120 / Math.max(room, bars.length);
   return svg("svg", { class: "spark", viewBox: "0 0 120 32", preserveAspectRatio: "none", "aria-hidden": "true" },
     valuesOf(bars).map((value, place, all) => {
       const height = 1 + 31 * (value / (Math.max(...all) || 1));

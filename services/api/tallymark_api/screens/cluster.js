@@ -1,28 +1,42 @@
 // The machines: whether all of them are up, and who has which copies.
 
 import { ask } from "./api.js";
+import { sparkline } from "./chart.js";
 import { h, link, table } from "./elements.js";
-import { many, number } from "./format.js";
+import { bytes, many, number, sum } from "./format.js";
 import { live } from "./parts.js";
 
-const FIRST_MS = 1_000;
+const [FIRST_MS, CURVE_MS, READINGS] = [1_000, 2_000, 90];
+const [LITTLE_ROOM, LONG_QUEUE, SLOW_SYNC_MS, FAR_BEHIND] = [2e9, 96e6, 100, 1e6]; // bytes, bytes, milliseconds, events
 
 let last; // the reading before, by which a rate is known
 
+/** Returns how long a store's syncs have taken on average since an earlier reading; without new syncs, since its start. */
+function syncMsOf(store, earlier) {
+  const { syncs = 0, sync_ns: ns = 0 } = earlier?.syncs < store.syncs ? earlier : {};
+  return store.syncs ? (store.sync_ns - ns) / (store.syncs - syncs) / 1e6 : 0;
+}
+
 async function read() {
+  const began = performance.now();
   const found = await ask("/v1/cluster");
   const at = performance.now();
   const rate = last && at > last.at ? Math.max(0, Math.round((1_000 * (found.events - last.events)) / (at - last.at))) : null;
-  if (!last || at - last.at >= FIRST_MS / 2) last = { at, events: found.events };
-  return { ...found, rate };
+  const stores = found.stores.map((store) => ({ ...store, syncMs: syncMsOf(store, last?.stores.find(({ id }) => id === store.id)) }));
+  if (!last || at - last.at >= FIRST_MS / 2) last = { ...found, at };
+  return { ...found, stores, rate, tookMs: Math.round(at - began) };
 }
 
-/** Returns what is wrong with a cluster, in words. */
+/** Returns a cluster's troubles in words. */
 function troubles({ stores, partitions }) {
   return [
-    ...stores.filter((store) => !store.is_up).map((store) => `store ${store.id} is down`),
-    ...stores.filter((store) => store.is_full).map((store) => `the disk of store ${store.id} is full`),
-    ...partitions.filter((one) => !one.leader).map((one) => `partition ${one.partition} has no leader`),
+    ...stores.filter((store) => !store.is_up).map((store) => `store ${store.id} is down: start it, or run tallymark cluster replace ${store.id}`),
+    ...stores.filter((store) => store.is_full).map((store) => `the disk of store ${store.id} is full: give it room, or add a store`),
+    ...stores.filter((store) => !store.is_full && store.free_bytes !== null && store.free_bytes < LITTLE_ROOM).map((store) => `the disk of store ${store.id} has only ${bytes(store.free_bytes)} left: give it room`),
+    ...stores.filter((store) => store.queued_bytes > LONG_QUEUE).map((store) => `${bytes(store.queued_bytes)} of events wait in store ${store.id}: if the queue stays, add a store`),
+    ...stores.filter((store) => store.syncMs > SLOW_SYNC_MS).map((store) => `the disk of store ${store.id} takes ${Math.round(store.syncMs)} ms for a write, and each call waits for one`),
+    ...partitions.flatMap((one) => Object.entries(one.behind).filter(([, count]) => count > FAR_BEHIND).map(([id, count]) => `the copy of partition ${one.partition} on store ${id} lacks ${number(count)} events`)),
+    ...partitions.filter((one) => !one.leader).map((one) => `partition ${one.partition} has no leader: a majority of its copies must be up`),
     ...partitions.filter((one) => one.error).map((one) => `partition ${one.partition}: ${one.error}`),
   ];
 }
@@ -33,16 +47,40 @@ async function line(section) {
   const wrong = troubles(found);
   return [h("p", { class: "row" },
     h("span", {}, h("strong", {}, number(found.rate)), " events a second"),
-    wrong.length ? link(["cluster"], wrong.join(", "), {}, { class: "bad" }) : link(["cluster"], `${many(found.stores.length, "store")} up, ${many(found.partitions.length, "partition")} led`))];
+    wrong.length ? link(["cluster"], wrong.join("; "), {}, { class: "bad" }) : link(["cluster"], `${many(found.stores.length, "store")} up, ${many(found.partitions.length, "partition")} led`))];
+}
+
+/** Each curve has a name, the value of a reading, and perhaps the words for a value. */
+const CURVES = [
+  ["Events a second", ({ rate }) => rate],
+  ["A write of the slowest disk", ({ stores: all }) => Math.max(0, ...all.map((store) => store.syncMs)), (ms) => `${ms.toFixed(1)} ms`],
+  ["This screen's wait", ({ tookMs }) => tookMs, (ms) => `${ms} ms`],
+  ["Waiting in queues", ({ stores: all }) => Number(sum(all.map((store) => store.queued_bytes))), bytes],
+  ["Events that copies lack", ({ partitions: all }) => sum(all.flatMap(({ behind }) => Object.values(behind)))],
+  ["Free on the fullest disk", ({ stores: all }) => all.map((store) => store.free_bytes).filter((count) => count !== null).sort((one, other) => one - other)[0] ?? null, (count) => count && bytes(count)],
+];
+
+/** Returns the section that says whether anything needs doing, with curves of the readings since the screen was opened. */
+function health() {
+  const readings = [];
+  return live("", async () => {
+    readings.push(await read());
+    readings.splice(0, readings.length - READINGS);
+    const wrong = troubles(readings.at(-1));
+    return [
+      h("h2", { class: wrong.length > 0 && "bad" }, wrong.length ? "The cluster needs attention" : "Nothing needs doing"),
+      wrong.length ? h("ul", { class: "notes" }, wrong.map((text) => h("li", {}, text))) : h("p", { class: "soft" }, "All stores are up and have room, and all partitions have a leader."),
+      h("div", { class: "tiles curves" }, CURVES.map(([name, valueOf, said = number]) =>
+        h("div", {}, h("p", { class: "soft" }, name), h("p", { class: "figure" }, said(valueOf(readings.at(-1))) ?? "–"), sparkline(readings.map((one) => ({ total: valueOf(one) })), READINGS / 3)))),
+    ];
+  }, { class: "wide" }, CURVE_MS);
 }
 
 async function stores() {
-  const found = await read();
-  const wrong = troubles(found);
+  const found = await ask("/v1/cluster");
   return [
-    h("p", { class: wrong.length ? "bad" : "soft" }, wrong.join(", ") || "All stores are up, and all partitions have a leader."),
-    table([["store", false], ["address", false], ["zone", false], ["state", false], ["copies", true], ["leads", true], ["log, bytes", true]], found.stores.map((store) => [
-      store.id, store.address, store.zone, store.error || (store.is_up ? (store.is_draining ? "being emptied" : "up") : "down"), store.copies, store.leads, store.log_bytes,
+    table([["store", false], ["address", false, false, true], ["zone", false, false, true], ["state", false], ["copies", true], ["leads", true], ["log", true, true], ["free", true, true]], found.stores.map((store) => [
+      store.id, store.address, store.zone, store.error || (store.is_up ? (store.is_draining ? "being emptied" : "up") : "down"), store.copies, store.leads, bytes(store.log_bytes), store.free_bytes === null ? "–" : bytes(store.free_bytes),
     ]), "No store."),
   ];
 }
@@ -55,19 +93,18 @@ async function partitions() {
   ]), "No partition.")];
 }
 
-export const cluster = {
-  /** Returns the state in one line. Whoever may not know it sees nothing. */
-  line: () => {
-    const section = live("", async () => {
-      try {
-        return await line(section);
-      } catch (error) {
-        if (error.status === 403) section.remove();
-        throw error;
-      }
-    }, { class: "wide line" });
-    return section;
-  },
-  /** All stores and partitions. */
-  screen: async () => ["Cluster", h("h1", {}, "Cluster"), live("Stores", stores, { class: "wide" }), live("Partitions", partitions, { class: "wide" })],
-};
+/** Returns the state in one line. A key that may not know the state sees nothing. */
+export function clusterLine() {
+  const section = live("", async () => {
+    try {
+      return await line(section);
+    } catch (error) {
+      if (error.status === 403) section.remove();
+      throw error;
+    }
+  }, { class: "wide line" });
+  return section;
+}
+
+/** All stores and partitions. */
+export const cluster = async () => ["Cluster", h("h1", {}, "Cluster"), health(), live("Stores", stores, { class: "wide" }), live("Partitions", partitions, { class: "wide" })];

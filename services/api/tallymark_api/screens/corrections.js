@@ -1,18 +1,28 @@
 // Loads that count or don't, and what a total is made of.
 
-import { ask, metricOf, textOf } from "./api.js";
+import { ask, isSealing, metricOf, metricPath, textOf } from "./api.js";
 import { h, link, moment, saveText, table } from "./elements.js";
 import { many, number, time } from "./format.js";
 import { act, each, live, renewAll, sure } from "./parts.js";
 
 const KINDS = { events: "events, as they came", voided: "voided events, subtracted", load: "load" };
 const STATES = { staged: "doesn't count yet", incomplete: "incomplete: its file is being stored, or was cut off", applied: "counts", reverted: "reverted" };
-const path = (code, name) => `/v1/metrics/${encodeURIComponent(code)}/loads/${encodeURIComponent(name)}`;
+
+export const loadPath = (code, name) => metricPath(code, `loads/${encodeURIComponent(name)}`);
+
+/** Returns sentences about the events that a version of a load would count a second time. */
+export async function repeatsOf(code, name, version) {
+  const twice = await ask(`${loadPath(code, name)}/repeats`, { version });
+  return [
+    twice.events && `${many(twice.events, "event")} of this load came without the load as well, and would count twice.`,
+    twice.in_loads && `${many(twice.in_loads, "event")} of this load equal events of other loads, and would count beside them.`,
+  ].filter(Boolean);
+}
 
 /** Returns the section with a metric's loads, and buttons to apply and revert them. It is empty while there are none. */
 export function loads(metric) {
   const section = live("Loads", async () => {
-    const { loads: found } = await ask(`/v1/metrics/${encodeURIComponent(metric.code)}/loads`);
+    const { loads: found } = await ask(metricPath(metric.code, "loads"));
     section.hidden = !found.length;
     // The version that was applied has a line, and each staged one another below it.
     const versions = found.flatMap((load) => [
@@ -21,15 +31,11 @@ export function loads(metric) {
     ]);
     const sums = await each(versions, ({ code }) => ask("/v1/usage", { metric: code, period: "all", limit: "0" }));
     const apply = async (load, version) => {
-      const twice = await ask(`${path(metric.code, load.name)}/repeats`, { version });
-      const found = [
-        twice.events && `${many(twice.events, "event")} of this load came without the load as well, and would count twice.`,
-        twice.in_loads && `${many(twice.in_loads, "event")} of this load equal events of other loads, and would count beside them.`,
-      ].filter(Boolean);
+      const found = await repeatsOf(metric.code, load.name, version);
       if (!found.length || window.confirm(`${found.join(" ")} Apply it all the same?`)) await change(load, "/apply", "POST", { version });
     };
     const change = async (load, action, method = "POST", document = undefined) => {
-      await ask(path(metric.code, load.name) + action, {}, { method, document });
+      await ask(loadPath(metric.code, load.name) + action, {}, { method, document });
       section.querySelector("button:focus")?.blur();
       await section.renew();
     };
@@ -49,7 +55,7 @@ export function loads(metric) {
     const sealed = "Billing periods that are sealed keep their totals, whatever is applied or reverted.";
     return [
       table([["load", false], ["state", false], ["", false], ["total", true], ["events", true], ["accounts", true], ["since", false]], rows, "No loads."),
-      typeof metric.grace_seconds === "number" && h("p", { class: "soft" }, sealed),
+      isSealing(metric) && h("p", { class: "soft" }, sealed),
     ];
   }, { class: "wide" });
   section.hidden = true;
@@ -72,13 +78,15 @@ export const explanation = (metric, account, span) => live("What the total is ma
   ];
 }, { class: "wide" });
 
+/** Saves an account's statement of a sealed billing period. */
+export const saveStatement = async (metric, account, span, period = { from: span.from, to: span.to }) =>
+  saveText(`${account} ${metric} ${span.name} statement`, "json", await textOf("/v1/statement", { account, metric, ...period }));
+
 /** Returns the section with the statement of a billing period, which is sealed a while after its end. */
 export function statement(metric, account, span) {
-  const save = async () => saveText(`${account} ${metric.code} ${span.name} statement`, "json",
-    await textOf("/v1/statement", { account, metric: metric.code, from: span.from, to: span.to }));
   return h("section", { class: "wide" }, h("h2", {}, "Statement"),
     h("p", { class: "soft" }, "Once a billing period is sealed, its total can't change, and a statement says it for ever."),
-    act(`Save the statement of ${span.name}`, save, "Statement"));
+    act(`Save the statement of ${span.name}`, () => saveStatement(metric.code, account, span), "Statement"));
 }
 
 /** Returns a button to correct an event; for an event of a load, a link to the load; for one that was voided, the word. */
@@ -98,7 +106,7 @@ function correction(account, event, metric) {
     fields.replaceChildren(said);
     await renewAll(false);
   };
-  const hasAmount = ["sum", "max", "latest"].includes(metric.aggregation);
+  const hasAmount = !["count", "count_unique"].includes(metric.aggregation);
   const fields = h("span", { class: "row" }, hasAmount && value, reason,
     hasAmount && act("Change the value", () => send("amend", `changed to ${number(value.value)}`, { value: value.value }), "Change"),
     act("Void the event", () => send("void", "voided"), "Void"));

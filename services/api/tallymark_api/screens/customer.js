@@ -1,22 +1,24 @@
 // A customer's own page: the usage of one account, for people who have a customer token. Another site may show it in a frame.
 //
-// Its address says what to show: /customer#token=…&metrics=tokens,storage_gb&theme=dark. What stands behind # is never sent to a server.
+// Its address says what to show: /customer#token=…&metrics=tokens,storage_gb&features=plan&lang=de&theme=dark. What stands behind # is never sent to a server.
 
+import { allowance } from "./allowances.js";
 import { ask, key } from "./api.js";
 import { chart } from "./chart.js";
-import { h } from "./elements.js";
-import { change, day, number } from "./format.js";
+import { figure, h } from "./elements.js";
+import { change, dateIn, day, number, speak } from "./format.js";
 import { allLoaded, leave, live, renewAll } from "./parts.js";
-import { asked, days, daysLater, later, nameOf, spanOf } from "./spans.js";
+import { asked, daysLater, later, monthOf, nameOf, spanOf } from "./spans.js";
 
-const [LATEST_ZONE_MS, LIVE_MS] = [15 * 3_600_000, 1_000];
+const LIVE_MS = 1_000;
 
 let month; // the chosen one; none: the present month of each metric
 let own; // of an account with a billing day: the answer of /v1/billing for the chosen month
 const laterOwn = []; // and for the months behind it, the next one last
 
-/** Returns the month in which a period begins, whatever its time zone: no zone is more than 14 hours ahead. */
-const monthOf = (period) => new Date(Date.parse(period.start) + LATEST_ZONE_MS).toISOString().slice(0, 7);
+const dateOf = (date) => dateIn(date, { dateStyle: "medium" });
+const days = ({ start, end }, zone) => `${dateOf(day(start, zone))} – ${dateOf(day(Date.parse(end) - 1, zone))}`;
+const barOf = (date, { total, count }) => ({ name: dateOf(date), mark: dateIn(date, { day: "numeric", month: "short" }), total, count });
 
 function usage(metric) {
   return live(metric, async () => {
@@ -25,9 +27,9 @@ function usage(metric) {
     const [last, series] = await Promise.all([
       ask("/v1/usage", { metric, ...asked(spanOf(later(span.period, -1))) }), ask("/v1/usage", { metric, ...asked(span), by: "day" }),
     ]);
-    const bars = series.rows.map((row, place) => ({ name: daysLater(span.from, place), total: row.total, count: row.count }));
+    const bars = series.rows.map((row, place) => barOf(daysLater(span.from, place), row));
     return [
-      h("p", { class: "figure" }, number(now.total)),
+      figure(now.total),
       h("p", { class: "soft" }, [`${number(last.total)} in ${nameOf(later(span.period, -1))}`, month && change(now.total, last.total)].filter(Boolean).join(" · ")),
       ...chart(bars, metric, "day", `${metric}-${span.period}`),
     ];
@@ -44,10 +46,10 @@ function ownUsage(metric) {
     const [now, last, series] = await Promise.all([
       ask("/v1/usage", within(period)), ask("/v1/usage", within(earlier.period)), ask("/v1/usage", { ...within(period), by: "day", time_zone: zone }),
     ]);
-    const bars = series.rows.map((row) => ({ name: day(row.period.start, zone), total: row.total, count: row.count }));
+    const bars = series.rows.map((row) => barOf(day(row.period.start, zone), row));
     return [
-      h("p", { class: "figure" }, number(now.total)),
-      h("p", { class: "soft" }, [`${number(last.total)} from ${days(earlier.period, zone)}`, laterOwn.length && change(now.total, last.total)].filter(Boolean).join(" · ")),
+      figure(now.total),
+      h("p", { class: "soft" }, [`${number(last.total)} in ${days(earlier.period, zone)}`, laterOwn.length && change(now.total, last.total)].filter(Boolean).join(" · ")),
       ...chart(bars, metric, "day", `${metric}-${day(period.start, zone)}`),
     ];
   }, { class: "wide" });
@@ -76,18 +78,32 @@ function months() {
   return h("div", { class: "row wide" }, choose("← earlier", -1), h("strong", {}, month ? nameOf(month) : "This month"), month && choose("later →", 1));
 }
 
+/** Returns the settings of the address. The token moves into the page's entry of the history, where nobody copies it with the address. */
+function settingsAndToken() {
+  const settings = new URLSearchParams(location.hash.slice(1));
+  const token = settings.get("token")?.trim() ?? history.state?.token ?? "";
+  settings.delete("token");
+  history.replaceState({ token }, "", `#${settings}`);
+  return [settings, token];
+}
+
 async function show() {
   leave();
-  const settings = new URLSearchParams(location.hash.slice(1));
-  const token = (settings.get("token") ?? "").trim();
+  const [settings, token] = settingsAndToken();
   key.borrow(token);
+  speak(settings.get("lang"));
   const theme = settings.get("theme");
   document.documentElement.style.colorScheme = theme === "dark" || theme === "light" ? theme : "";
   // Without a token, a cluster that asks for no keys would answer for all accounts.
-  const metrics = token ? (settings.get("metrics") ?? "").split(",").filter(Boolean) : [];
-  if (metrics.length && !laterOwn.length) own = await ask("/v1/billing").catch(() => undefined); // the usage says what is wrong with a token
-  const shown = () => (own?.day ? [ownMonths(), metrics.map(ownUsage)] : [months(), metrics.map(usage)]);
-  const main = h("main", { "aria-busy": "true" }, metrics.length ? shown() : h("p", { class: "bad" }, `The address of this page names no ${token ? "metrics" : "token"}.`));
+  const [metrics, features] = ["metrics", "features"].map((name) => (token ? (settings.get(name) ?? "").split(",").filter(Boolean) : []));
+  const isNamed = metrics.length + features.length > 0;
+  if (isNamed && !laterOwn.length) own = await ask("/v1/billing").catch(() => undefined); // the sections say what is wrong with a token
+  const shown = () => [
+    h("img", { class: "logo wide", alt: "" }),
+    features.length > 0 && h("div", { class: "tiles wide" }, features.map((code) => allowance(undefined, code, (instant) => dateOf(day(instant, own?.time_zone ?? undefined))))),
+    metrics.length > 0 && (own?.day ? [ownMonths(), metrics.map(ownUsage)] : [months(), metrics.map(usage)]),
+  ];
+  const main = h("main", { "aria-busy": "true" }, isNamed ? shown() : h("p", { class: "bad" }, `The address of this page names no ${token ? "metrics" : "token"}.`));
   document.body.replaceChildren(main);
   try {
     await allLoaded();

@@ -3,6 +3,8 @@
 import { decimals, number } from "./format.js";
 
 const ROWS = 50; // of a table at first
+const [NARROW_COLUMNS, NARROW_TEXTS] = [4, 2]; // that a telephone has room for, and how many of them have text; a row with more becomes a block
+const LONG_WORD = /\S{16}/; // such as an address, which may be broken anywhere
 const SVG = "http://www.w3.org/2000/svg";
 
 function made(element, attributes, children) {
@@ -64,13 +66,14 @@ export function table(columns, rows, nothing, file = "") {
   const places = columns.map(([, isNumber, isOut], place) => (isNumber === true && !isOut ? Math.max(...rows.map((row) => (row[place] instanceof Element ? 0 : decimals(row[place])))) : 0));
   const cell = (value, place) => {
     if (value instanceof Element && value.tagName === "TD") return value;
-    return h("td", kind(place), columns[place][1] && !(value instanceof Element) && !columns[place][2] ? number(value, places[place]) : value);
+    return h("td", { ...kind(place), "data-name": columns[place][0], "data-long": !columns[place][1] && LONG_WORD.test(textOf(value)) }, columns[place][1] && !(value instanceof Element) && !columns[place][2] ? number(value, places[place]) : value);
   };
   const lines = new Map(rows.map((row, line) => [h("tr", { class: line < ROWS ? undefined : "more" }, row.map(cell)), row]));
   const grid = h("table", {},
     h("thead", {}, h("tr", {}, columns.map(([name, isNumber], place) => head(name, place, isNumber, kind(place), lines)))),
     h("tbody", {}, [...lines.keys()]));
-  const shown = h("div", { class: "scroll" }, grid);
+  const narrow = columns.filter(([, , , isAside]) => !isAside);
+  const shown = h("div", { class: narrow.length > NARROW_COLUMNS || narrow.filter(([, isNumber]) => !isNumber).length > NARROW_TEXTS ? "scroll stacked" : "scroll" }, grid);
   const label = () => (grid.hasAttribute("data-all") ? `Show the first ${ROWS} rows` : `Show all ${number(rows.length)} rows`);
   const all = (event) => {
     grid.toggleAttribute("data-all");
@@ -105,12 +108,31 @@ export function saveText(file, kind, text) {
 /** Returns an instant in words, such as `format.time` makes them. */
 export const moment = (instant, text) => h("time", { datetime: instant }, text);
 
+/** Returns a word with a colour: none for what is fine, or `plain`, `warn` or `bad`. */
+export const badge = (text, kind = "") => h("span", { class: `badge ${kind}` }, text);
+
+/** Returns the number that a section is about, in smaller type where it lacks room. */
+export function figure(total, words = "") {
+  const text = number(total) + words;
+  return h("p", { class: `figure ${text.length > 16 ? "longer" : text.length > 9 ? "long" : ""}` }, text);
+}
+
+/** Returns a bar that is filled to a part of 1; `kind` as for `badge`. The numbers must stand beside it. */
+export function meter(part, kind) {
+  const bar = h("i");
+  bar.style.width = `${100 * Math.max(0, Math.min(1, part))}%`;
+  return h("div", { class: `meter ${kind}`, "aria-hidden": "true" }, bar);
+}
+
+/** Returns the options of a choice: each is a value, or a value and its words. */
+export const options = (choices, chosen) => choices.map((one) => [one].flat()).map(([value, text = value]) => h("option", { value, selected: value === chosen }, text));
+
 /** Returns a cell with a bar, as long as a value's share of the largest one. */
 export function share(value, largest) {
   const part = largest > 0 ? Math.max(0, Math.min(1, value / largest)) : 0;
   const bar = h("i");
   bar.style.width = `${100 * part}%`;
-  return h("td", { class: "share", "aria-hidden": "true" }, bar);
+  return h("td", { class: "share aside", "aria-hidden": "true" }, bar);
 }
 
 /** Returns a link to a screen: its address is made of parts, and of settings. */

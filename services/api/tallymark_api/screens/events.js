@@ -4,6 +4,7 @@ import { allMetrics, ask, metricOf } from "./api.js";
 import { correcting } from "./corrections.js";
 import { h, link, moment, save } from "./elements.js";
 import { midnight, number, time } from "./format.js";
+import { log } from "./log.js";
 import { act } from "./parts.js";
 import { chosen, spanLinks } from "./spans.js";
 
@@ -83,8 +84,9 @@ export function eventList(account, code, span) {
   return [said, grid, h("p", { class: "row tools" }, more, file)];
 }
 
-/** The events of an account, by metric and days. */
-export async function events(_, settings) {
+/** The events of an account, by metric and days; without an account, the live log. */
+export async function events(parts, settings) {
+  if (!settings.get("account")) return log(parts, settings);
   const [account, code] = ["account", "metric"].map((name) => settings.get(name) ?? "");
   const metrics = await allMetrics();
   const zone = code ? (await metricOf(code)).time_zone : "UTC";
@@ -94,7 +96,7 @@ export async function events(_, settings) {
     h("label", {}, "Metric", h("select", { name: "metric" }, h("option", { value: "" }, "all"), metrics.map((one) => h("option", { value: one.code, selected: one.code === code }, one.code)))),
   ];
   return ["Events",
-    h("h1", {}, "Events", h("small", {}, account ? `As they were stored, days of ${zone}` : "Name an account to see what it has sent.")),
+    h("h1", {}, "Events", h("small", {}, `As they were stored, days of ${zone}. `, link(["log"], "The live log", { account, metric: code }))),
     spanLinks(span, zone, ["events"], { account, metric: code }, fields),
-    account && h("section", { class: "wide" }, h("h2", {}, "Events of ", h("bdi", {}, account), `, ${span.name}`), eventList(account, code, span))];
+    h("section", { class: "wide" }, h("h2", {}, "Events of ", h("bdi", {}, account), `, ${span.name}`), eventList(account, code, span))];
 }

@@ -3,23 +3,49 @@
 /** Returns how many decimals a number has that is given as text. */
 export const decimals = (text) => (/^-?\d+\.(\d+)$/.exec(text ?? "")?.[1] ?? "").length;
 
+let language; // of a customer; none: English numbers, and dates such as 2026-11-30
+
+/** Has numbers and dates shown in a language, such as de-CH. A tag that is none gives the browser's language. */
+export function speak(tag) {
+  try {
+    [language = navigator.language] = Intl.NumberFormat.supportedLocalesOf(tag || []);
+  } catch {
+    language = navigator.language;
+  }
+}
+
+/** Returns a number for the scale of a chart that ends at `top`. */
+export const rounded = (value, top) => value.toLocaleString(language ?? "en", { notation: top >= 1e6 ? "compact" : "standard", maximumSignificantDigits: 3 });
+
+/** Returns a date such as 2026-11-30 with the parts that `Intl.DateTimeFormat` is asked for, in the language of the page. */
+export const dateIn = (date, parts) => new Intl.DateTimeFormat(language ?? "en", { timeZone: "UTC", ...parts }).format(new Date(`${date}T00:00Z`));
+
 /** Returns a decimal number with separators between its thousands, and with so many decimals or more. */
 export function number(text, places = 0) {
   if (text === null || text === undefined || text === "") return "–";
   const [whole, fraction = ""] = String(text).split(".");
   const padded = /\d$/.test(whole) ? fraction.padEnd(places, "0") : fraction;
+  if (language && /^-?\d+$/.test(whole)) { // `Intl` takes a text exactly
+    return new Intl.NumberFormat(language, { minimumFractionDigits: padded.length, maximumFractionDigits: padded.length }).format(String(text));
+  }
   return whole.replace(/\B(?=(\d{3})+$)/g, ",") + (padded ? `.${padded}` : "");
 }
 
 /** Returns how many there are of something. */
 export const many = (count, one) => `${number(count)} ${one}${Number(count) === 1 ? "" : "s"}`;
 
+/** Returns a size in the largest unit of which there is one. */
+export function bytes(count) {
+  const power = Math.min(4, Math.floor(Math.log10(Math.max(1, count)) / 3));
+  return `${(count / 1_000 ** power).toLocaleString("en", { maximumSignificantDigits: 3 })} ${["B", "KB", "MB", "GB", "TB"][power]}`;
+}
+
 /** Returns how a total changed, in per cent. */
 export function change(now, before) {
   const [one, other] = [Number(now), Number(before)];
   if (!other || !Number.isFinite(one / other)) return one ? "new" : "";
   const part = Math.round(100 * (one / other - 1));
-  return `${part > 0 ? "+" : part < 0 ? "−" : "±"}${Math.abs(part).toLocaleString("en")} %`;
+  return `${part > 0 ? "+" : part < 0 ? "−" : "±"}${Math.abs(part).toLocaleString(language ?? "en")} %`;
 }
 
 /** Returns the exact difference of two decimal numbers, with its sign. */
@@ -31,6 +57,9 @@ export function difference(now, before) {
   const text = places ? `${digits.slice(0, -places)}.${digits.slice(-places)}`.replace(/\.?0+$/, "") : digits;
   return one < other ? `-${text}` : text;
 }
+
+/** Returns the exact sum of decimal numbers. */
+export const sum = (texts) => texts.reduce((all, one) => difference(all, difference("0", one)), "0");
 
 const formats = new Map();
 

@@ -3,38 +3,37 @@
 import { ask } from "./api.js";
 import { h, table } from "./elements.js";
 import { day } from "./format.js";
-import { form, live, sure } from "./parts.js";
+import { asking, changing, folded, live, sure } from "./parts.js";
 
 const RIGHTS = ["read", "ingest", "manage", "credit", "admin"];
 
-async function list(section) {
+const revoke = (name) => changing("DELETE", `/v1/keys/${encodeURIComponent(name)}`);
+
+async function list() {
   const { keys, required } = await ask("/v1/keys");
   return [
     h("p", { class: "soft" }, required ? "Every request needs a key." : ["Requests need no key: ", h("code", {}, "tallymark keys require"), " changes that."]),
     table([["name", false], ["may", false], ["only for", false], ["since", false], ["until", false], ["", false]], keys.map((one) => [
       one.name, one.allow.join(", "), [...one.accounts, ...one.metrics].join(", ") || "everything", day(one.created_at, "UTC"),
       one.expires_at ? day(one.expires_at, "UTC") : "–",
-      sure("Revoke", async () => {
-        await ask(`/v1/keys/${encodeURIComponent(one.name)}`, {}, { method: "DELETE" });
-        await section().renew();
-      }),
+      sure("Revoke", () => revoke(one.name)),
     ]), "No key yet."),
   ];
 }
 
+const newKey = () => asking([["name", "Name", { required: true }], ["account", "Only for the account", { placeholder: "all accounts" }]], "Create the key", ({ name, account, ...chosen }) => {
+  const allow = RIGHTS.filter((right) => chosen[right]);
+  return {
+    says: `Whoever has the key ${name} may: ${allow.join(", ") || "nothing"}, for ${account ? `the account ${account}` : "all accounts"}.`,
+    work: () => changing("POST", "/v1/keys", { name, allow, accounts: account ? [account] : [] }),
+    done: ({ secret }) => ["Keep this secret, which is shown only now: ", h("code", {}, secret), " "],
+    undo: () => revoke(name),
+  };
+}, h("fieldset", {}, h("legend", {}, "May"), RIGHTS.map((right) => h("label", {}, h("input", { type: "checkbox", name: right, checked: right === "read" }), ` ${right}`))));
+
 /** All keys, and a form for a new one. */
 export async function keys() {
-  const made = h("p", { "aria-live": "polite" });
-  const section = live("Keys", () => list(() => section), { class: "wide" });
-  const rights = Object.fromEntries(RIGHTS.map((right) => [right, h("input", { type: "checkbox", name: right, checked: right === "read" })]));
-  return ["Keys",
-    h("h1", {}, "Keys"),
-    section,
-    h("section", {}, h("h2", {}, "Create a key"),
-      form([["name", "Name", { required: true }], ["account", "Account (empty: all)", {}]], "Create", async ({ name, account }) => {
-        const allow = RIGHTS.filter((right) => rights[right].checked);
-        const found = await ask("/v1/keys", {}, { method: "POST", document: { name, allow, accounts: account ? [account] : [] } });
-        made.replaceChildren("Keep this secret, which is shown only now: ", h("code", {}, found.secret));
-        await section.renew();
-      }, h("fieldset", {}, h("legend", {}, "May"), Object.entries(rights).map(([right, box]) => h("label", {}, box, ` ${right}`)))), made)];
+  const section = live("Who may make which requests", list, { class: "wide" });
+  section.append(folded("New key", async () => newKey()));
+  return ["Keys", h("h1", {}, "Keys"), section];
 }

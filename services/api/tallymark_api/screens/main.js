@@ -1,34 +1,35 @@
 // The frame of all screens: the address says which one is shown, and the header leads to the others.
 
-import { forget, key } from "./api.js";
+import { allMetrics, forget, key, namesLike } from "./api.js";
 import { address, h } from "./elements.js";
-import { account, accountMetric } from "./accounts.js";
-import { alerts } from "./alerts.js";
-import { keys } from "./keys.js";
-import { cluster } from "./cluster.js";
-import { events } from "./events.js";
-import { metric, overview } from "./metrics.js";
 import { allLoaded, leave, renewAll } from "./parts.js";
-import { sender, senders } from "./senders.js";
-import { webhook, webhooks } from "./webhooks.js";
 
-const NAMES = [["overview", "Overview"], ["events", "Events"], ["alerts", "Alerts"], ["webhooks", "Webhooks"], ["senders", "Senders"], ["keys", "Keys"], ["cluster", "Cluster"]];
+const NAMES = [
+  [["overview", "Overview"], ["customers", "Customers"], ["log", "Events"], ["alerts", "Alerts"]],
+  [["plans", "Plans"], ["files", "Files"], ["senders", "Senders"], ["webhooks", "Webhooks"]],
+  [["keys", "Keys"], ["cluster", "Cluster"]],
+];
+const UNDER = { accounts: "customers", events: "log", metrics: "overview" }; // screens without a name of their own in the header
 const LIVE_MS = 1_000;
 
-/** The screens by the parts of their address; null stands for any text. */
+/** The screens: the parts of the address, where null stands for any text; the module; its function. The frame needs none of the modules. */
 const SCREENS = [
-  [["overview"], overview],
-  [["metrics", null], metric],
-  [["accounts", null], account],
-  [["accounts", null, null], accountMetric],
-  [["alerts"], alerts],
-  [["webhooks"], webhooks],
-  [["webhooks", null], webhook],
-  [["senders"], senders],
-  [["senders", null], sender],
-  [["keys"], keys],
-  [["events"], events],
-  [["cluster"], cluster.screen],
+  [["overview"], "overview", "overview"],
+  [["metrics", null], "metrics", "metric"],
+  [["accounts", null], "accounts", "account"],
+  [["accounts", null, null], "accounts", "accountMetric"],
+  [["alerts"], "alerts", "alerts"],
+  [["webhooks"], "webhooks", "webhooks"],
+  [["webhooks", null], "webhooks", "webhook"],
+  [["senders"], "senders", "senders"],
+  [["senders", null], "senders", "sender"],
+  [["keys"], "keys", "keys"],
+  [["events"], "events", "events"],
+  [["log"], "log", "log"],
+  [["customers"], "customers", "customers"],
+  [["plans"], "plans", "plans"],
+  [["files"], "files", "files"],
+  [["cluster"], "cluster", "cluster"],
 ];
 
 let shown = 0; // grows with each screen, so that a late answer doesn't replace a newer one
@@ -43,25 +44,32 @@ function place() {
   }
 }
 
-function header(current) {
+function header(screen) {
+  const current = UNDER[screen] ?? screen;
+  const names = h("datalist", { id: "names" });
+  const suggest = async ({ target }) => {
+    const typed = target.value;
+    const found = typed.trim() ? await namesLike(typed) : [];
+    if (target.value === typed) names.replaceChildren(...found.map((value) => h("option", { value })));
+  };
   const find = h("form", { role: "search", submit: (event) => {
     event.preventDefault();
     const name = event.target.elements.account.value;
     if (name.trim()) location.hash = address(["accounts", name]);
   } },
-  h("input", { name: "account", type: "search", placeholder: "Account", "aria-label": "Find an account by its name or number", autocomplete: "off" }),
-  h("button", {}, "Open"));
+  h("input", { name: "account", type: "search", placeholder: "Open an account", "aria-label": "Open an account by its name or number", autocomplete: "off", list: "names", input: suggest }),
+  names);
   return h("header", {},
     h("button", { type: "button", class: "skip", click: () => document.querySelector("main").focus() }, "Skip to the figures"),
-    h("a", { class: "name", href: "#/overview" }, "Tallymark"),
-    h("nav", { "aria-label": "Screens" }, NAMES.map(([name, text]) => h("a", { href: `#/${name}`, "aria-current": name === current ? "page" : undefined }, text))),
+    h("a", { class: "name", href: "#/overview" }, h("img", { src: "/screens/icon.svg", alt: "" }), "Tallymark"),
     find,
+    h("nav", { "aria-label": "Screens" }, NAMES.map((group, number) => group.map(([name, text], place) =>
+      h("a", { href: `#/${name}`, class: number > 0 && place === 0 && "apart", "aria-current": name === current && "page" }, text)))),
     key.get() && h("button", { click: () => signOut() }, "Sign out"));
 }
 
 function signOut() {
   key.set("");
-  forget();
   show();
 }
 
@@ -72,11 +80,10 @@ function signIn(reason) {
     h("form", { submit: (event) => {
       event.preventDefault();
       key.set(event.target.elements.key.value.trim());
-      forget();
       show();
     } },
     h("input", { name: "key", type: "password", required: true, autofocus: true, autocomplete: "off", "aria-label": "Key" }),
-    h("button", {}, "Sign in"))));
+    h("button", { class: "first" }, "Sign in"))));
 }
 
 /** Shows the screen of the present address. */
@@ -84,13 +91,17 @@ async function show() {
   const number = ++shown;
   const [parts, settings] = place();
   const found = SCREENS.find(([wanted]) => wanted.length === parts.length && wanted.every((part, n) => part === null || part === parts[n]));
-  const main = h("main", { "aria-busy": "true", tabindex: "-1" });
+  const heading = NAMES.flat().find(([name]) => name === parts[0])?.[1] ?? parts[1] ?? "Events";
+  const main = h("main", { "aria-busy": "true", tabindex: "-1" }, found && h("h1", {}, heading, h("small", {}, "…")));
   leave();
+  forget();
+  allMetrics().catch(() => {}); // the answer comes while the screen's module is loaded, which asks again after a failure
   document.body.replaceChildren(header(parts[0]), main);
   if (number > 1) main.focus({ preventScroll: true }); // the keyboard goes on in the new screen
   try {
     if (!found) throw new Error("there is no such screen");
-    const [title, ...content] = await found[1](parts.slice(1), settings);
+    const screen = (await import(`./${found[1]}.js`))[found[2]];
+    const [title, ...content] = await screen(parts.slice(1), settings);
     if (number !== shown) return;
     document.title = `${title} – Tallymark`;
     main.replaceChildren(...content.flat().filter(Boolean));

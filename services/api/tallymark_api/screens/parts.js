@@ -1,6 +1,7 @@
 // Sections whose figures stay up to date, and questions that go on without each other.
 
-import { h } from "./elements.js";
+import { ask, forget } from "./api.js";
+import { h, options } from "./elements.js";
 
 const AT_ONCE = 6;
 const SECTIONS_AT_ONCE = 2;
@@ -8,7 +9,7 @@ const RENEWED_MS = 10_000;
 const SHARE = 20; // a section that took long to read is read again after so many times as long
 
 const loading = new Set();
-const waiting = []; // what sections ask first, the upper ones before the others
+const waiting = []; // the first readings of sections, from the top down
 let busy = 0;
 
 /** Does a piece of work once few others are under way. */
@@ -24,7 +25,7 @@ async function inTurn(work) {
   }
 }
 
-/** Drops what sections of an earlier screen still wait for. */
+/** Drops the waiting requests of an earlier screen's sections. */
 export function leave() {
   waiting.length = 0;
   loading.clear();
@@ -44,38 +45,54 @@ export async function allLoaded() {
  * @param {string} title
  * @param {() => Promise<Array>} content
  * @param {object} attributes of the section
+ * @param {number} everyMs between two readings, at least
  */
-export function live(title, content, attributes = {}) {
+export function live(title, content, attributes = {}, everyMs = RENEWED_MS) {
   const body = h("div", { class: "waiting" }, h("p", { class: "soft" }, "…"));
   const section = h("section", { ...attributes, "data-live": true }, title && h("h2", {}, title), body);
   let last = "";
   let due = 0;
+  let [readings, shown, questions] = [0, 0, 0]; // so that a late answer doesn't replace a newer one
   section.renew = async (isDue = false) => {
     if (isDue && performance.now() < due) return;
-    const began = performance.now();
+    const [began, reading] = [performance.now(), ++readings];
     const fresh = h("div", {}, await content());
-    due = performance.now() + Math.max(RENEWED_MS, SHARE * (performance.now() - began));
-    if (fresh.outerHTML === last || (last && section.contains(document.activeElement))) return;
+    due = performance.now() + Math.max(everyMs, SHARE * (performance.now() - began));
+    if (reading < shown || fresh.outerHTML === last || (last && body.contains(document.activeElement))) return;
+    shown = reading;
     last = fresh.outerHTML;
     keepOpen(body, fresh);
     body.className = "";
     body.replaceChildren(...fresh.childNodes);
   };
-  const first = inTurn(section.renew).catch((error) => {
-    if (error.status === 401) throw error;
-    body.replaceChildren(h("p", { class: "bad" }, error.message));
-  });
+  /** Reads the figures for a new question: an error replaces the figures of the earlier question. */
+  section.refill = async () => {
+    const question = ++questions;
+    section.setAttribute("aria-busy", "true");
+    try {
+      await section.renew();
+    } catch (error) {
+      if (error.status === 401) throw error;
+      last = "";
+      body.replaceChildren(h("p", { class: "bad" }, error.message));
+    } finally {
+      if (question === questions) section.removeAttribute("aria-busy");
+    }
+  };
+  const first = inTurn(section.refill);
   first.catch(() => {}); // `allLoaded` raises it
   loading.add(first);
   return section;
 }
 
-/** Opens what somebody has opened in the figures before, and sorts what was sorted. */
+/** Gives new figures the open details and the sort order of the old figures. */
 function keepOpen(old, fresh) {
-  for (const [selector, attribute] of [["details", "open"], ["table", "data-all"]]) {
+  for (const [selector, attribute] of [["details:not([data-key])", "open"], ["table", "data-all"]]) {
     const found = fresh.querySelectorAll(selector);
     old.querySelectorAll(selector).forEach((one, place) => found[place]?.toggleAttribute(attribute, one.hasAttribute(attribute)));
   }
+  const opened = new Set([...old.querySelectorAll("[data-key][open]")].map((one) => one.dataset.key));
+  fresh.querySelectorAll("[data-key]").forEach((one) => one.toggleAttribute("open", opened.has(one.dataset.key)));
   const heads = fresh.querySelectorAll("th");
   old.querySelectorAll("th").forEach((one, place) => {
     const way = one.getAttribute("aria-sort");
@@ -95,6 +112,14 @@ export async function renewAll(isDue = true) {
     }
   }
   return true;
+}
+
+/** Makes a request that changes something, shows the result in all sections, and returns the answer. */
+export async function changing(method, path, document) {
+  const answer = await ask(path, {}, { method, document });
+  forget();
+  await renewAll(false);
+  return answer;
 }
 
 /** Calls a function for each item, a few at once; returns the answers in order. */
@@ -138,7 +163,7 @@ export function sure(text, work) {
 
 /**
  * Returns a form.
- * @param {Array<[string, string, object]>} fields by name the label and the input's attributes
+ * @param {Array<[string, string, object]>} fields by name the label and the input's attributes; with `options` the field is a choice
  * @param {string} text of the button
  * @param {(values: object) => Promise<void>} work gets the values by name
  */
@@ -154,6 +179,41 @@ export function form(fields, text, work, ...more) {
       said.replaceChildren(error.message);
     }
   } },
-  fields.map(([name, label, attributes]) => h("label", {}, label, h("input", { name, autocomplete: "off", ...attributes }))),
+  fields.map(([name, label, { options: choices, ...attributes } = {}]) =>
+    h("label", {}, label, choices ? h("select", { name, ...attributes }, options(choices)) : h("input", { name, autocomplete: "off", ...attributes }))),
   more, h("button", {}, text), said);
+}
+
+/**
+ * Returns a form that says what it will do, asks once, and can take it back.
+ * @param {(values: object) => Promise<{says: string, work: Function, done: Function, undo: Function}>} plan `done` returns the words for the
+ *   result of `work`; without `undo` the question says that the change is for good
+ */
+export function asking(fields, text, plan, ...more) {
+  const place = h("div", { role: "status" });
+  const made = form(fields, text, async (values) => {
+    place.replaceChildren();
+    const { says, work, done = () => "It is done. ", undo } = await plan(values);
+    const yes = act(`Yes, ${text.toLowerCase()}`, async () => {
+      const result = await work();
+      const back = undo && sure("Undo it", async () => {
+        await undo(result);
+        place.replaceChildren("It is undone.");
+      });
+      place.replaceChildren(h("p", {}, done(result), back));
+      back?.focus();
+    }, text);
+    place.replaceChildren(h("div", { class: "question" }, h("p", {}, says, !undo && " This can't be undone."), yes));
+    yes.focus();
+  }, more, h("p", { class: "soft" }, "The next step says what would change, and asks."));
+  made.addEventListener("input", () => place.querySelector(".question")?.remove()); // the question was about other values
+  made.append(place);
+  return made;
+}
+
+/** Returns a form that opens at a click, and is made then from the present definitions. `make` may raise why there is none. */
+export function folded(title, make) {
+  const place = h("div");
+  const toggle = async ({ target }) => place.replaceChildren(target.open ? await make().catch((error) => h("p", { class: "soft" }, error.message)) : "");
+  return h("details", { class: "action", toggle }, h("summary", {}, title), place);
 }

@@ -3,7 +3,8 @@
 import { ask } from "./api.js";
 import { h, link, moment, table } from "./elements.js";
 import { many, number, time } from "./format.js";
-import { act, live, sure } from "./parts.js";
+import { act, asking, changing, folded, live, sure } from "./parts.js";
+import { codesOf, some } from "./plans.js";
 
 /** The kinds of unreported usage, and what people can do about each. The first kind includes the next two. */
 const BACKLOGS = [
@@ -21,15 +22,38 @@ function lacking(sender) {
   return [...kinds, sender.unclear_count && many(sender.unclear_count, "unclear report")].filter(Boolean).join(", ") || "nothing";
 }
 
+/** Returns what holds a sender up, in words; nothing while it works and only the last hours wait. */
+export function troublesOf(sender) {
+  const isLacking = sender.unclear_count || BACKLOGS.slice(1).some(([name]) => has(sender[name]));
+  return [sender.paused || sender.last_error, isLacking && lacking(sender)].filter(Boolean).join("; ");
+}
+
+const newSender = (codes) => asking([
+  ["metric", "Metric", { options: codes }],
+  ["kind", "The address takes", { options: [["stripe", "Stripe's meter events"], ["cloudevents", "CloudEvents"]] }],
+  ["url", "Address", { required: true, type: "url" }],
+  ["secret", "Stripe's secret key, or a bearer token", { type: "password" }],
+  ["event_name", "Name of the events", { placeholder: "the metric's code" }],
+], "Create the sender", async (sender) => {
+  const { accounts } = await ask("/v1/usage", { metric: sender.metric, limit: "0" });
+  return {
+    says: `From now on the usage of ${sender.metric} is reported to ${sender.url}, hour by hour; ${many(accounts, "account")} have some in this billing period. A report can't be called back.`,
+    work: () => changing("POST", "/v1/senders", sender),
+    undo: ({ id }) => changing("DELETE", `/v1/senders/${encodeURIComponent(id)}`),
+  };
+});
+
 /** All senders, and how far each of them is. */
 export async function senders() {
   const list = async () => {
     const found = await ask("/v1/senders");
     return [table([["metric", false], ["reports to", false], ["state", false], ["not reported", false]], found.senders.map((sender) => [
       link(["senders", sender.id], sender.name ? `${sender.metric}, ${sender.name}` : sender.metric), sender.url, state(sender), lacking(sender),
-    ]), "No sender yet. Create one by tallymark senders create.")];
+    ]), "No sender yet. A sender reports usage to Stripe, or to another address.")];
   };
-  return ["Senders", h("h1", {}, "Senders"), live("Usage for billing systems", list, { class: "wide" })];
+  const section = live("Usage for billing systems", list, { class: "wide" });
+  section.append(folded("New sender", async () => newSender(some(await codesOf(["count", "sum", "time_sum"]), "a count, a sum or a time_sum"))));
+  return ["Senders", h("h1", {}, "Senders"), section];
 }
 
 /** One sender, and what it hasn't reported. */

@@ -1,7 +1,7 @@
 // The days that a screen shows: a year, a month, a day, or any range. Dates are those of the metric's zone, and a range excludes its end.
 
 import { address, h, link } from "./elements.js";
-import { day } from "./format.js";
+import { dateIn, day } from "./format.js";
 
 const DAY_MS = 86_400_000;
 const [HOURLY_DAYS, DAILY_DAYS] = [2, 92]; // the longest ranges whose chart has a bar for each hour, and for each day
@@ -23,9 +23,10 @@ export function later(period, count) {
 const first = (period) => `${period}-01-01`.slice(0, 10).padEnd(10, "-01");
 
 /** Returns the name of a period: 2026, November 2026, or 2026-11-30. */
-export const nameOf = (period) => (period.length === 7
-  ? new Intl.DateTimeFormat("en", { timeZone: "UTC", month: "long", year: "numeric" }).format(new Date(`${period}-01T00:00Z`))
-  : period);
+export const nameOf = (period) => (period.length === 7 ? dateIn(`${period}-01`, { month: "long", year: "numeric" }) : period);
+
+/** Returns the month in which a period begins, whatever its time zone: no zone is more than 14 hours ahead. */
+export const monthOf = (period) => new Date(Date.parse(period.start) + 15 * 3_600_000).toISOString().slice(0, 7);
 
 /** Returns the present month in a zone. */
 export const thisMonth = (zone) => day(Date.now(), zone).slice(0, 7);

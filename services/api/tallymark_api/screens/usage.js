@@ -2,18 +2,45 @@
 
 import { ask } from "./api.js";
 import { chart } from "./chart.js";
-import { address, h, link, share, table } from "./elements.js";
+import { address, figure, h, link, share, table } from "./elements.js";
 import { change, day, difference, many, number, time } from "./format.js";
-import { live } from "./parts.js";
-import { asked, before, daysLater } from "./spans.js";
+import { each, live } from "./parts.js";
+import { asked, before, chosen, daysLater, monthOf, spanOf } from "./spans.js";
 
 const ACCOUNTS = 1_000;
-export const UNITS = { count: "events", sum: "total", max: "largest value", latest: "last value", count_unique: "distinct values" };
+const SEARCHED = 24; // metrics in which the latest usage is looked for
+export const UNITS = { count: "events", sum: "total", max: "largest value", latest: "last value", count_unique: "distinct values", min: "smallest value", average: "average value", time_sum: "amount × time", time_average: "average amount" };
 
 /** Returns what a metric's totals are, for a heading. All accounts together have the sum of their totals. */
 export function unitOf(metric, isOfAll = false) {
+  if (metric.time_unit) return `amount × ${metric.time_unit.replace("_", " ")}s`;
   const unit = UNITS[metric.aggregation] ?? "total";
-  return isOfAll && !["events", "total"].includes(unit) ? `sum of ${unit}${unit.endsWith("s") ? "" : "s"}` : unit;
+  return isOfAll && !["count", "sum", "average", "time_average"].includes(metric.aggregation) ? `sum of ${unit}${unit.endsWith("s") ? "" : "s"}` : unit;
+}
+
+/** Returns whether an answer of /v1/usage has events, or an amount that has held. */
+export const hasUsage = (found) => found.count > 0 || Boolean(Number(found.total ?? 0));
+
+/**
+ * Returns the range that a screen shows: that of its address, or else the latest month in which some metric has usage.
+ * With it come a `note` that names the range, a metric that is `used` in it, and whether there is no usage at all (`isEmpty`).
+ */
+export async function shownSpan(settings, metrics, account) {
+  const searched = metrics.slice(0, SEARCHED);
+  const usage = (metric, question) => ask("/v1/usage", { metric: metric.code, account, ...question });
+  const found = (used, span = chosen(settings, used?.time_zone ?? "UTC"), more = "") => ({ span, used, note: `${span.name}${more}.`, isEmpty: !used });
+  try {
+    for (const metric of searched) {
+      if (hasUsage(await usage(metric, { ...asked(chosen(settings, metric.time_zone)), limit: account ? undefined : "0" }))) return found(metric);
+    }
+    if (["period", "from", "day", "month"].some((name) => settings.has(name))) return found(metrics[0]);
+    const last = await each(searched, async (metric) => (await usage(metric, { period: "all", by: "month" })).rows.map((row) => monthOf(row.period)).at(-1) ?? "");
+    const month = last.toSorted().at(-1);
+    return month ? found(searched[last.indexOf(month)], spanOf(month), ", the latest month with usage") : found(metrics[SEARCHED]);
+  } catch (error) {
+    if (error.status === 401) throw error;
+    return found(metrics[0]); // the sections say what is wrong
+  }
 }
 
 /** Returns the bars of a chart: a row for each hour, day or month, which leads to the same screen for that time. */
@@ -28,7 +55,8 @@ export async function course(metric, account, span, parts) {
   });
 }
 
-const isByMonth = (metric) => metric.period === "calendar" && metric.billing_cycle_day === 1;
+/** Returns whether a metric's billing periods are the months of the calendar. */
+export const isByMonth = (metric) => metric.period === "calendar" && metric.billing_cycle_day === 1;
 
 /** Returns the section with the running total of the billing period, which is no month of the calendar. */
 const billing = (metric, account, parts) => live("Billing period", async () => {
@@ -44,9 +72,11 @@ export function totals(metric, account, span, parts) {
   const question = { metric: metric.code, account, limit: account ? undefined : "0" };
   const sum = live("Total", async () => {
     const [now, then] = await Promise.all([span, earlier].map((one) => ask("/v1/usage", { ...question, ...asked(one) })));
-    const facts = [unitOf(metric) !== "events" && many(now.count, "event"), now.accounts !== undefined && many(now.accounts, "account"), then.count ? `before: ${number(then.total)} (${earlier.name})` : `no usage before (${earlier.name})`, then.count && change(now.total, then.total)];
+    const isRunning = now.period.end === null || now.period.end > new Date().toISOString();
+    const amount = now.amount !== undefined && `${unitOf(metric)} · ${number(now.amount)} ${isRunning ? "now" : "at the end"}`;
+    const facts = [amount, unitOf(metric) !== "events" && many(now.count, "event"), now.accounts !== undefined && many(now.accounts, "account"), hasUsage(then) ? `before: ${number(then.total)} (${earlier.name})` : `no usage before (${earlier.name})`, hasUsage(then) && change(now.total, then.total)];
     return [
-      h("p", { class: "figure" }, number(now.total)),
+      figure(now.total),
       h("p", { class: "soft" }, facts.filter(Boolean).join(" · ")),
     ];
   }, { class: "wide" });
@@ -78,7 +108,7 @@ export async function ranking(metric, span, limit, found, file = "") {
   const { rows } = found ?? await ask("/v1/usage", { metric: metric.code, ...asked(span), limit });
   const largest = Math.max(0, ...rows.map((row) => Number(row.total ?? 0)));
   const places = unitOf(metric) === "events" ? 3 : 4; // the number of events is the total itself, or stands beside it
-  const columns = [["account", false], ["", false], [unitOf(metric), true], ["events", true]];
+  const columns = [["account", false], ["", false, false, true], [unitOf(metric), true], ["events", true]];
   return table(columns.slice(0, places), rows.map((row) => [
     link(["accounts", row.account, metric.code], row.account, span.settings), share(Number(row.total ?? 0), largest), row.total, row.count,
   ].slice(0, places)), `No usage in ${span.name}.`, file);

@@ -1,9 +1,9 @@
-// Where alerts are posted, and those that didn't arrive.
+// The receivers of alerts, and the alerts that didn't arrive.
 
 import { ask } from "./api.js";
 import { h, link, moment, table } from "./elements.js";
 import { number, time } from "./format.js";
-import { act, form, live, sure } from "./parts.js";
+import { act, asking, changing, folded, live, sure } from "./parts.js";
 
 const state = (hook) => (hook.paused ? `paused: ${hook.paused}` : hook.pending ? `${number(hook.pending)} to be tried again` : "up to date");
 
@@ -14,22 +14,29 @@ async function list() {
   ]), "No webhook yet.")];
 }
 
+const pathOf = (id) => `/v1/webhooks/${encodeURIComponent(id)}`;
+
+const newWebhook = () => asking([
+  ["url", "Address", { type: "url", required: true, placeholder: "https://" }],
+  ["metric", "Only for the metric", { placeholder: "all metrics" }],
+  ["account", "Only for the account", { placeholder: "all accounts" }],
+], "Create the webhook", ({ url, metric, account }) => ({
+  says: `From now on each alert of ${metric || "any metric"} and ${account || "any account"} is posted to ${url}.`,
+  work: () => changing("POST", "/v1/webhooks", { url, metrics: metric ? [metric] : [], accounts: account ? [account] : [] }),
+  done: ({ secret }) => ["The receiver verifies alerts by this secret, which is shown only now: ", h("code", {}, secret), " "],
+  undo: ({ id }) => changing("DELETE", pathOf(id)),
+}));
+
 /** All webhooks, and a form for a new one. */
 export async function webhooks() {
-  const made = h("p", { "aria-live": "polite" });
-  return ["Webhooks",
-    h("h1", {}, "Webhooks"),
-    live("Receivers", list, { class: "wide" }),
-    h("section", {}, h("h2", {}, "Post alerts to an address"),
-      form([["url", "Address", { type: "url", required: true, placeholder: "https://" }], ["metric", "Metric (empty: all)", {}], ["account", "Account (empty: all)", {}]], "Create", async ({ url, metric, account }) => {
-        const hook = await ask("/v1/webhooks", {}, { method: "POST", document: { url, metrics: metric ? [metric] : [], accounts: account ? [account] : [] } });
-        made.replaceChildren("The receiver verifies alerts by this secret, which is shown only now: ", h("code", {}, hook.secret));
-      }), made)];
+  const section = live("Receivers of alerts", list, { class: "wide" });
+  section.append(folded("New webhook", async () => newWebhook()));
+  return ["Webhooks", h("h1", {}, "Webhooks"), section];
 }
 
 /** One webhook with its dead letters. */
 export async function webhook([id]) {
-  const path = `/v1/webhooks/${encodeURIComponent(id)}`;
+  const path = pathOf(id);
   const hook = await ask(path);
   const letters = async () => {
     const found = await ask(`${path}/dead-letters`);

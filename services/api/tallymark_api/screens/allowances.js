@@ -1,0 +1,31 @@
+// What an account may still use of a feature: for support, and for the customer.
+
+import { ask } from "./api.js";
+import { badge, figure, h, meter } from "./elements.js";
+import { number, sum } from "./format.js";
+import { live } from "./parts.js";
+
+const NEARLY = 0.8; // of what is included
+
+const limitOf = ({ limit, max_overage: most }) => (limit === "hard" ? "hard" : `soft${most === null ? "" : `, up to ${number(most)} over`}`);
+
+/**
+ * Returns the tile of a feature.
+ * @param {string|undefined} account none: that of the customer's token
+ * @param {(instant: string) => string} timeOf says an instant
+ * @param {() => Promise<Array>} more returns the end of the tile
+ */
+export const allowance = (account, feature, timeOf, more = () => null) => live(feature, async () => {
+  const [found, end] = await Promise.all([ask("/v1/entitlements", { account, feature }), more()]);
+  if (found.left === null) return [h("p", { class: "figure" }, "no limit"), h("p", { class: "soft" }, `${number(found.used)} used`), end];
+  const included = sum([found.used, found.left, found.held]);
+  const part = Number(included) ? 1 - Number(found.left) / Number(included) : 1;
+  const kind = !found.allowed ? "bad" : part >= NEARLY ? "warn" : "";
+  return [
+    figure(found.left, " left"),
+    meter(part, kind),
+    h("p", {}, `${number(found.used)} of ${number(included)} used `, Number(found.overage) > 0 && badge(`${number(found.overage)} over`, "warn"), " ", !found.allowed && badge("refused now", "bad")),
+    h("p", { class: "soft" }, [Number(found.held) > 0 && `${number(found.held)} reserved`, `limit: ${limitOf(found)}`, found.resets_at && `anew: ${timeOf(found.resets_at)}`].filter(Boolean).join(" · ")),
+    end,
+  ];
+});

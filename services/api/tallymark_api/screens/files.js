@@ -1,0 +1,216 @@
+// A file of usage by drag and drop. Its events become a load, so that they can be taken back.
+
+import { ask, forget, metricOf, metricPath, upload } from "./api.js";
+import { loadPath, repeatsOf } from "./corrections.js";
+import { h, link, table } from "./elements.js";
+import { many, number } from "./format.js";
+import { sure } from "./parts.js";
+
+const TEXT = /\.(csv|tsv|txt|jsonl|ndjson)$/i;
+const NEWLINE = 10;
+const [NAME_CHARACTERS, REASONS] = [64, 5];
+
+const eventsOf = (look) => look.metrics.reduce((sum, one) => sum + one.events, 0);
+const reasonsOf = (refused) => [...new Set(refused.map((one) => one.detail))].slice(0, REASONS).join("; ");
+
+/** A file, with the answers and corrections that somebody has given. */
+class Chosen {
+  constructor(file) {
+    this.content = file;
+    this.name = file.name;
+    this.answers = { name: file.name };
+    this.load = [...file.name].slice(0, NAME_CHARACTERS).join("");
+  }
+
+  /** Returns where a line begins and ends, and its text; nothing where the file is no text in UTF-8. */
+  async line(wanted) {
+    if (!TEXT.test(this.name)) return undefined;
+    const bytes = new Uint8Array(await this.content.arrayBuffer());
+    let start = 0;
+    for (let line = 1; line < wanted; line++) if (!(start = bytes.indexOf(NEWLINE, start) + 1)) return undefined;
+    const end = bytes.includes(NEWLINE, start) ? bytes.indexOf(NEWLINE, start) : bytes.length;
+    try {
+      const decoded = (some) => new TextDecoder("utf-8", { fatal: true }).decode(some);
+      const text = decoded(bytes) && decoded(bytes.subarray(start, end));
+      return text.includes("\0") ? undefined : { start, end: end - Number(text.endsWith("\r")), text: text.replace(/\r$/, "") };
+    } catch {
+      return undefined;
+    }
+  }
+
+  /** Replaces the text of a line. */
+  async mend(wanted, text) {
+    const { start, end } = await this.line(wanted);
+    this.content = new Blob([this.content.slice(0, start), text, this.content.slice(end)]);
+  }
+}
+
+/** Returns the refused rows, each with a field to correct it. */
+async function refusedRows(chosen, look, again) {
+  const mend = async (event) => {
+    event.preventDefault();
+    for (const [line, text] of new FormData(event.target)) await chosen.mend(Number(line), text);
+    again();
+  };
+  const rows = [];
+  for (const { line, detail } of look.rejections) rows.push([`line ${line}: ${detail}`, line, await chosen.line(line)]);
+  return h("form", { class: "mend question", submit: mend },
+    h("p", {}, h("strong", {}, `${many(look.rejected, "row")} can't be stored.`)),
+    rows.map(([said, line, found]) => h("p", {}, found ? h("label", {}, said, h("input", { name: line, value: found.text })) : said)),
+    rows.some(([, , found]) => found) && h("button", {}, "Check the corrected rows"));
+}
+
+/** Returns what the file would count, as the command shows it. */
+function preview(look) {
+  const columns = [["account", look.account], ["time", look.time], ["id", look.id], ["dimensions", Object.keys(look.properties).join(", ")]].filter(([, column]) => column);
+  const rows = look.metrics.flatMap((one) => one.months.map((month) => [`${one.metric}${one.is_new ? " (new)" : ""}`, one.column ?? "each row counts 1", month.month || "now", month.total, month.events]));
+  return [
+    h("p", {}, `${many(look.rows, "row")} of ${many(look.accounts, "account")}${look.preset ? `, an export of ${look.preset}` : ""}.`),
+    h("p", { class: "soft" }, [...columns.map(([meaning, column]) => `${meaning}: ${column}`), ...Object.entries(look.left_out).map(([reason, count]) => `left out: ${number(count)} ${reason}`)].join(" · ")),
+    table([["metric", false], ["values from", false, false, true], ["month", false], ["sum of values", "mixed"], ["events", true]], rows, "No usage."),
+  ];
+}
+
+const loadOf = async (code, name) => (await ask(metricPath(code, "loads"))).loads.find((load) => load.name === name);
+
+/** Returns sentences about all that would differ from the preview, or be lost, if the stored file were applied. */
+async function surprises(name, look, stored) {
+  const found = [];
+  const lacking = eventsOf(look) - stored.stored - (stored.duplicates ?? 0);
+  if (stored.events && lacking > 0) {
+    found.push(`${many(lacking, "further event")} could not be stored: ${reasonsOf(stored.events)}.`);
+  }
+  for (const [code, version] of Object.entries(stored.versions)) {
+    const load = await loadOf(code, name);
+    if (load?.state === "applied" && load.applied_code !== version) {
+      const [old, fresh] = await Promise.all([load.applied_code, version].map((metric) => ask("/v1/usage", { metric, period: "all", limit: "0" })));
+      found.push(`In ${code}, its ${many(fresh.count, "event")} (${number(fresh.total)}) replace the ${many(old.count, "event")} (${number(old.total)}) of the load ${name} for good. Another name keeps both.`);
+    }
+    found.push(...await repeatsOf(code, name, version));
+  }
+  return [...found, ...(stored.other_loads ?? []).map((code) => `The load ${name} of ${code} stays as it is: the file has no rows for that metric.`)];
+}
+
+/** The way of one file through the section `place`. */
+class Loading {
+  constructor(place, file) {
+    this.place = place;
+    this.chosen = new Chosen(file);
+  }
+
+  show(...content) {
+    this.place.hidden = false;
+    this.place.replaceChildren(h("h2", {}, this.chosen.name), h("div", {}, content));
+  }
+
+  /** Sends the file to a route, and shows the progress. */
+  send(path, words, more = {}) {
+    const bar = h("progress", { max: 1, "aria-label": words });
+    this.show(h("p", { class: "soft" }, `${words}…`), bar);
+    return upload(path, { ...this.chosen.answers, ...more }, this.chosen.content, (part) => (part < 1 ? bar.setAttribute("value", part) : bar.removeAttribute("value")));
+  }
+
+  /** Does a step. An error that leaves a question open gets a button for each answer. */
+  async step(work) {
+    try {
+      await work();
+    } catch (error) {
+      const { parameter, choices = [] } = error.document ?? {};
+      const answer = (value) => {
+        this.chosen.answers[parameter] = value;
+        this.look();
+      };
+      const typed = (event) => {
+        event.preventDefault();
+        answer(event.target.elements.answer.value);
+      };
+      this.show(h("p", { class: parameter ? undefined : "bad", role: "alert" }, error.message),
+        h("div", { class: "row" }, choices.map(({ value, meaning }) => h("button", { type: "button", click: () => answer(value) }, meaning && meaning !== value ? [value, meaning].filter(Boolean).join(": ") : value))),
+        parameter && !choices.length && h("form", { class: "row", submit: typed }, h("label", {}, parameter, h("input", { name: "answer", required: true })), h("button", {}, "Go on")));
+    }
+  }
+
+  look() {
+    return this.step(async () => {
+      const look = await this.send("/v1/files/preview", "Reading");
+      const distinct = (await Promise.all(look.metrics.map((one) => metricOf(one.metric)))).filter((metric) => metric.aggregation === "count_unique");
+      const isDistinct = distinct.length > 0;
+      // Stored beside a load of an earlier version of the file, the other rows would count twice.
+      if (isDistinct && distinct.length < look.metrics.length) throw new Error(`${distinct[0].code} counts distinct values, which can't be a load: put its rows into a file of their own`);
+      const store = (event) => {
+        event.preventDefault();
+        if (isDistinct) return this.storeForGood();
+        this.chosen.load = event.target.elements.load.value;
+        return this.store(look);
+      };
+      this.show(preview(look),
+        look.rejected > 0 && await refusedRows(this.chosen, look, () => this.look()),
+        eventsOf(look) > 0 && h("form", { class: "row tools", submit: store },
+          isDistinct ? h("p", { class: "warn" }, "Distinct values can't be a load, so this file can't be taken back.")
+            : h("label", {}, "Name of the load", h("input", { name: "load", required: true, value: this.chosen.load })),
+          h("button", { class: "first" }, `Count ${many(eventsOf(look), "event")}${look.rejected ? `, without ${many(look.rejected, "row")}` : ""}`)));
+    });
+  }
+
+  /** Stores the file, and returns the answer, also where some rows were refused. */
+  async sendToStore(parameters) {
+    const stored = await this.send("/v1/files", "Storing", parameters)
+      .catch((error) => (error.status === 422 && error.document.stored !== undefined ? error.document : Promise.reject(error)));
+    forget();
+    return stored;
+  }
+
+  storeForGood() {
+    return this.step(async () => {
+      const { stored, duplicates, events = [] } = await this.sendToStore({});
+      this.show(h("p", { role: "status" }, `The file counts: ${many(stored, "event")} stored${duplicates ? `, ${number(duplicates)} there already` : ""}.`),
+        events.length > 0 && h("p", { class: "bad" }, `Refused: ${reasonsOf(events)}.`));
+    });
+  }
+
+  store(look) {
+    return this.step(async () => {
+      const stored = await this.sendToStore({ load: this.chosen.load, replace: "true" });
+      const found = await surprises(this.chosen.load, look, stored);
+      if (!found.length) return this.apply(stored.versions);
+      return this.show(h("div", { class: "question", role: "alert" }, h("p", {}, "The file is stored, and doesn't count yet."), h("ul", { class: "notes" }, found.map((text) => h("li", {}, text)))),
+        h("p", { class: "row tools" }, h("button", { type: "button", click: () => this.apply(stored.versions) }, "Count it all the same"), h("button", { type: "button", click: () => this.look() }, "Back to the preview")));
+    });
+  }
+
+  async apply(versions) {
+    const [name, codes] = [this.chosen.load, Object.keys(versions)];
+    const revert = async () => {
+      for (const code of codes) if ((await loadOf(code, name))?.applied_code !== versions[code]) throw new Error(`another file has replaced the load of ${code}`);
+      for (const code of codes) await ask(`${loadPath(code, name)}/revert`, {}, { method: "POST" });
+      this.show(h("p", { role: "status" }, "The file is taken back, and counts for nothing in open billing periods."));
+    };
+    try {
+      for (const code of codes) await ask(`${loadPath(code, name)}/apply`, {}, { method: "POST", document: { version: versions[code] } });
+      this.show(h("p", { class: "row", role: "status" }, `The file counts, as the load ${name} of`, codes.map((code) => link(["metrics", code], code))), h("p", { class: "row tools" }, sure("Take it back", revert)));
+    } catch (error) {
+      this.show(h("p", { class: "bad", role: "alert" }, `The file may count for some of its metrics only: ${error.message}`), h("button", { type: "button", click: () => this.apply(versions) }, "Try again"));
+    }
+  }
+}
+
+/** The place to drop a file, and what becomes of the file. */
+export async function files() {
+  const begin = (file) => {
+    if (!file) return;
+    const fresh = h("section", { class: "wide" });
+    place.replaceWith((place = fresh)); // an earlier file's late answer goes to a section that nobody sees
+    new Loading(fresh, file).look();
+  };
+  let place = h("section", { hidden: true });
+  const over = (isOver) => (event) => {
+    event.preventDefault();
+    zone.classList.toggle("over", isOver);
+    if (event.type === "drop") begin(event.dataTransfer.files[0]);
+  };
+  const zone = h("section", { class: "wide drop", dragover: over(true), dragleave: over(false), drop: over(false) },
+    h("strong", {}, "Drop a file of usage here"),
+    h("span", { class: "soft" }, "CSV, JSON lines, Parquet or a workbook, also compressed. Nothing counts before you have seen the preview."),
+    h("input", { type: "file", "aria-label": "Choose a file", change: (event) => begin(event.target.files[0]) }));
+  return ["Files", h("h1", {}, "Files", h("small", {}, "An export becomes a load, which can be replaced and taken back.")), zone, place];
+}

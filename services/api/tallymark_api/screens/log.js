@@ -1,0 +1,58 @@
+// The live log: has an event arrived, and why not?
+
+import { allMetrics, ask } from "./api.js";
+import { address, badge, h, link, moment } from "./elements.js";
+import { day, number, time } from "./format.js";
+import { live } from "./parts.js";
+import { testEvent } from "./sending.js";
+
+const [LINES, LIVE_MS] = [50, 2_000];
+const OUTCOMES = { accepted: ["stored", ""], duplicate: ["duplicate", "plain"], repeat: ["duplicate", "plain"] };
+
+const when = (instant) => h("span", { class: "soft" }, moment(instant, time(instant, "UTC")));
+
+function eventLine({ event, outcome, detail }, metrics) {
+  const [word, kind] = OUTCOMES[outcome] ?? ["refused", "bad"];
+  const properties = Object.entries(event.properties).map(([name, value]) => `${name}=${value}`).join(" ");
+  const zone = metrics.find(({ code }) => code === event.metric)?.time_zone;
+  return h("details", { class: "arrival", "data-key": event.place },
+    h("summary", {}, when(event.stored_at), badge(word, kind), h("bdi", {}, event.account), h("span", {}, event.metric), h("span", { class: "number" }, /^-?[\d.]+$/.test(event.value) ? number(event.value) : event.value),
+      h("span", { class: kind === "bad" ? "soft bad" : "soft" }, kind === "bad" ? detail : properties)),
+    outcome !== "accepted" && h("p", {}, `Not counted: ${detail}.`),
+    h("pre", {}, h("code", {}, JSON.stringify(event, null, 2))),
+    h("p", { class: "row tools" }, link(["accounts", event.account], "The account"),
+      zone && link(["events"], "Its events of that day, to correct one", { account: event.account, metric: event.metric, period: day(event.time, zone) })));
+}
+
+const requestLine = ({ at, path, status, detail }) => h("details", { class: "arrival", "data-key": at },
+  h("summary", {}, when(at), badge("refused", "bad"), h("span", { class: "long bad" }, detail)),
+  h("p", {}, `The answer to POST ${path} had the status ${status}.`));
+
+/** Returns the section with the events that came last. `choice` has parameters of /v1/events/latest. */
+export const latestEvents = (title, choice) => live(title, async () => {
+  const [{ events, requests }, metrics] = await Promise.all([ask("/v1/events/latest", { limit: LINES, ...choice }), allMetrics()]);
+  const lines = [...events.map((one) => [one.event.stored_at, eventLine(one, metrics)]), ...requests.map((one) => [one.at, requestLine(one)])];
+  lines.sort(([one], [other]) => Date.parse(other) - Date.parse(one));
+  return lines.length ? lines.map(([, line]) => line) : [h("p", { class: "soft" }, "No such event has come lately. New events appear here by themselves.")];
+}, { class: "wide" }, LIVE_MS);
+
+/** The events of all accounts as they come, the refused ones among them. */
+export async function log(_, settings) {
+  const metrics = await allMetrics();
+  const choice = Object.fromEntries(["account", "metric", "refused"].map((name) => [name, settings.get(name) ?? ""]));
+  const filter = (event) => {
+    event.preventDefault();
+    location.hash = address(["log"], Object.fromEntries(new FormData(event.currentTarget)));
+  };
+  return ["Events",
+    h("h1", {}, "Events", h("small", {}, "As they arrive, the newest first. Times are UTC. ", choice.account && link(["events"], "All stored events of this account", { account: choice.account, metric: choice.metric }))),
+    h("form", { class: "row wide", submit: filter },
+      h("label", {}, "Account", h("input", { name: "account", value: choice.account, autocomplete: "off" })),
+      h("label", {}, "Metric", h("input", { name: "metric", value: choice.metric, list: "codes", autocomplete: "off" })),
+      h("datalist", { id: "codes" }, metrics.map(({ code }) => h("option", { value: code }))),
+      h("label", {}, h("input", { type: "checkbox", name: "refused", value: "true", checked: choice.refused === "true" }), "Only those that weren't stored"),
+      h("button", {}, "Show")),
+    (choice.account || choice.metric) && h("p", { class: "soft" }, "A request that the HTTP API has refused, as for a misspelt metric, is listed ", link(["log"], "without an account and a metric", { refused: "true" }), "."),
+    testEvent(metrics, "Send a test event", true),
+    latestEvents("", choice)];
+}

@@ -1,0 +1,52 @@
+// A test event for this very server: as a line for a shell or a program, or by a click.
+
+import { key } from "./api.js";
+import { h, link } from "./elements.js";
+import { asking, changing } from "./parts.js";
+
+const ACCOUNT = "test-customer";
+const FIRST = { code: "api_calls", aggregation: "count", period: "calendar" };
+
+/** Returns the requests that make an event, each a path and a document. The first one creates a metric where there is none. */
+const requestsOf = (code) => [...(code ? [] : [["/v1/metrics", FIRST]]), ["/v1/events", { account: ACCOUNT, metric: code || FIRST.code, value: 1 }]];
+
+const spaced = (body) => JSON.stringify(body, null, 1).replace(/\n */g, " ").replace("{ ", "{").replace(" }", "}");
+
+// The documents have codes of metrics and no other text of users, and a code has no quotes. The key itself is never shown.
+const LANGUAGES = {
+  curl: (requests, hasKey) => requests.map(([path, body]) => `curl ${location.origin}${path}${hasKey ? ' -H "Authorization: Bearer $TALLYMARK_KEY"' : ""} -d '${spaced(body)}'`),
+  Python: (requests, hasKey) => [`import json${hasKey ? ", os" : ""}`, "from urllib.request import Request, urlopen", "",
+    ...requests.map(([path, body]) => `urlopen(Request("${location.origin}${path}", json.dumps(${spaced(body)}).encode()${hasKey ? ', {"Authorization": "Bearer " + os.environ["TALLYMARK_KEY"]}' : ""}))`)],
+  JavaScript: (requests, hasKey) => requests.map(([path, body]) =>
+    `await fetch("${location.origin}${path}", {method: "POST", ${hasKey ? 'headers: {Authorization: "Bearer " + process.env.TALLYMARK_KEY}, ' : ""}body: JSON.stringify(${spaced(body)})});`),
+};
+
+/** Returns the question whether to send the event. */
+function planOf(code) {
+  const [id, metric] = [`test ${Date.now()}`, code || FIRST.code];
+  return {
+    says: `${code ? "One" : `The metric ${metric} is created, and one`} event of ${metric} with the value 1 counts for the account ${ACCOUNT}.`,
+    work: async () => {
+      for (const [path, body] of requestsOf(code)) await changing("POST", path, body.metric ? { ...body, id } : body);
+    },
+    done: () => ["The event is stored: ", link(["accounts", ACCOUNT], "see its total"), ". "],
+    undo: () => changing("POST", "/v1/events/void", { account: ACCOUNT, metric, id, reason: "a test" }),
+  };
+}
+
+/** Returns the section that says how to send an event. With `isFolded` it opens at a click. */
+export function testEvent(metrics, title, isFolded = false) {
+  const codes = metrics.filter((one) => !one.source?.metric && one.unique_type !== "string").map(({ code }) => code);
+  const text = h("code");
+  let language = "curl";
+  const choices = Object.keys(LANGUAGES).map((name) => h("button", { type: "button", class: "chip", click: () => write(name) }, name));
+  const send = asking(codes.length ? [["code", "Metric", { options: codes, input: () => write(language) }]] : [], "Send it from here", ({ code }) => planOf(code));
+  function write(name) {
+    language = name;
+    choices.forEach((one) => one.setAttribute("aria-pressed", one.textContent === name));
+    text.replaceChildren(LANGUAGES[name](requestsOf(send.elements.code?.value), Boolean(key.get())).join("\n"));
+  }
+  write(language);
+  const content = [h("div", { class: "row chips" }, choices), h("pre", {}, text), send];
+  return isFolded ? h("section", { class: "wide line" }, h("div", {}, h("details", { class: "action" }, h("summary", {}, title), content))) : h("section", { class: "wide" }, h("h2", {}, title), content);
+}

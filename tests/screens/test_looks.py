@@ -1,0 +1,142 @@
+"""Every screen, full and empty, at four widths and in both themes: nothing is cut, overlaps, is faint, or scrolls sideways."""
+
+import asyncio
+import itertools
+import subprocess
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+
+from tallymark import AsyncClient
+from tallymark_node import demo, dev, history
+from tallymark_node.config import Settings
+from tallymark_protocol.periods import ALL_TIME
+
+from . import sample, screenshots
+from .browser import browser
+
+ADMIN = "an administrator's key for tests"
+FLAWS = Path(__file__).with_name("flaws.js").read_text()
+LOOKS = list(itertools.product((360, 768, 1_280, 2_560), ("light", "dark")))
+ACCOUNT = sample.ACCOUNTS[0]
+SCREENS = [
+    "overview",
+    "customers",
+    "log",
+    "alerts",
+    "plans",
+    "files",
+    "senders",
+    "webhooks",
+    "keys",
+    "cluster",
+    f"accounts/{ACCOUNT}",
+]
+OF_USAGE = ["metrics/tokens", f"accounts/{ACCOUNT}/tokens", f"events?account={ACCOUNT}"]
+UNFOLD = "document.querySelectorAll('details:not(.arrival), .arrival:first-child').forEach((one) => { one.open = true; })"
+
+
+async def flaws_of(page):
+    """Return the flaws of the page that is open, each with the width and the theme."""
+    found = []
+    await page.run(UNFOLD)
+    async with asyncio.timeout(60):
+        while await page.run("document.querySelector('.action > div:empty') !== null"):
+            await page.settled()
+    for width, theme in LOOKS:
+        await page.resize(width, theme=theme)
+        found += [f"{width} px, {theme}: {flaw}" for flaw in await page.run(FLAWS)]
+    return found
+
+
+async def check_looks(page, node, addresses):
+    """Check that some pages have neither flaws nor errors."""
+    flaws = []
+    for address in addresses:
+        await page.load(f"http://{node.api_address}/{address}")
+        await page.settled()
+        assert not await page.run("document.querySelector('main p.bad:not(:empty)')?.textContent"), address
+        flaws += [f"{address:.40}, {flaw}" for flaw in await flaws_of(page)]
+    assert not flaws, "\n".join(flaws)
+    assert page.errors == []
+
+
+@pytest.fixture
+async def world(tmp_path):
+    """Return a server, a client and a tab."""
+    settings = Settings(port=0, data_dir=str(tmp_path / "data"), admin_key=ADMIN, webhook_allow_private=True)
+    async with (
+        dev.running(settings) as node,
+        AsyncClient(node.address, key=ADMIN) as client,
+        browser() as page,
+    ):
+        yield node, client, page
+
+
+async def test_every_empty_screen_looks_right(world):
+    node, client, page = world
+    await check_looks(page, node, [f"#/{screen}" for screen in SCREENS])
+    await client.keys.require()
+    await page.call("Page.reload")
+    await page.text_with("Sign in")
+    assert await flaws_of(page) == []
+
+
+async def test_every_full_screen_looks_right(world, unused_tcp_port):
+    node, client, page = world
+    nobody = f"http://127.0.0.1:{unused_tcp_port}/a-long-path-of-a-receiver/that/does/not/answer"
+    hook = await client.webhooks.create(nobody)
+    await sample.fill(client)
+    sender = await client.senders.create("tokens", url=nobody, kind="cloudevents")
+    async with AsyncClient(node.address, key=(await client.keys.create("site", ["read"])).secret) as site:
+        own = f"customer#token={await site.keys.token(ACCOUNT)}&metrics=tokens&features=included_tokens,included_calls"
+    screens = [*SCREENS, *OF_USAGE, f"webhooks/{hook.id}", f"senders/{sender.id}"]
+    await check_looks(page, node, [*(f"#/{screen}" for screen in screens), own])
+
+
+def early_changes(folder):
+    """Return the changes of this repository up to its first release."""
+    subprocess.run(["git", "clone", "-q", "--bare", "--shared", demo.repository(None), folder], check=True)
+    subprocess.run(["git", "-C", folder, "update-ref", "HEAD", "b82e97c"], check=True)
+    return list(history.read(folder))
+
+
+async def test_the_screens_of_the_demo_look_right(world, tmp_path):
+    """Its accounts are addresses of mail, and its dimensions are folders."""
+    node, client, page = world
+    changes = await asyncio.to_thread(early_changes, tmp_path / "bare.git")
+    for schema in demo.metric_schemas(changes):
+        await client.metrics.create(schema)
+    await demo._load(client, iter(changes), asyncio.Event())
+    [best] = await client.top_accounts(demo.LINES, ALL_TIME, limit=1)
+    account = f"accounts/{quote(best.account)}"
+    screens = [
+        "overview",
+        "customers",
+        "log",
+        "plans",
+        f"metrics/{demo.LINES}",
+        account,
+        f"{account}/{demo.LINES}",
+    ]
+    await check_looks(page, node, [f"#/{screen}" for screen in screens])
+
+
+async def test_the_check_finds_flaws():
+    async with browser() as page:
+        await page.run(
+            """document.body.style.background = "white";
+            document.body.innerHTML = '<main style="width: 99px"><p style="color: #888">faint</p><p style="margin: -34px 0 0">above</p>'
+              + '<p style="width: 9999px; text-align: right">far</p></main>'"""
+        )
+        found = " ".join(await page.run(FLAWS))
+        for words in ("scrolls sideways", '"faint" has a contrast of 3.54', "overlaps", '"far" is cut'):
+            assert words in found
+
+
+async def test_the_screenshots_of_the_readme_can_be_taken(tmp_path):
+    await screenshots.take(tmp_path)
+    assert {path.name for path in tmp_path.glob("*.png")} == {
+        path.name for path in screenshots.FOLDER.iterdir()
+    }

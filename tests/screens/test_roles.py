@@ -1,0 +1,439 @@
+"""The questions that developers, support, finance, product and customers come with, and what they do about the answers."""
+
+import asyncio
+import datetime as dt
+import json
+import os
+import sys
+
+import msgspec
+import pytest
+
+from tallymark import (
+    AggType,
+    Allowance,
+    AsyncClient,
+    Draw,
+    Event,
+    Feature,
+    InvalidRequestError,
+    MetricSchema,
+    PeriodType,
+)
+from tallymark_api.screen_files import screen_files
+from tallymark_node import dev
+from tallymark_node.config import Settings
+from tallymark_protocol.periods import ALL_TIME
+from tallymark_store.calls.status import StatusCalls
+
+from . import sample
+from .browser import SAVED, browser
+from .test_looks import ADMIN, flaws_of
+
+SCRIPT = "<img src=x onerror=alert(1)>"
+MARCH, APRIL = (dt.datetime(2025, month, 10, tzinfo=dt.UTC) for month in (3, 4))
+GB = MetricSchema(code="gb", agg_type=AggType.SUM, decimals=1, period_type=PeriodType.CALENDAR)
+LOGO = '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 3 1" width="120" height="40"><rect width="3" height="1"/></svg>'
+
+
+@pytest.fixture
+async def world(tmp_path):
+    """Return a client, a tab, and the address of the screens."""
+    (tmp_path / "logo.svg").write_text(LOGO)
+    brand = {"api_brand_color": "#0b57d0", "api_brand_logo": str(tmp_path / "logo.svg")}
+    async with (
+        dev.running(
+            Settings(
+                port=0, data_dir=str(tmp_path / "data"), admin_key=ADMIN, webhook_allow_private=True, **brand
+            )
+        ) as node,
+        AsyncClient(node.address, key=ADMIN) as client,
+        browser() as page,
+    ):
+        yield client, page, f"http://{node.api_address}/"
+
+
+async def without(page, words):
+    """Return the page's text once some words have left it."""
+    async with asyncio.timeout(60):
+        while words in (text := await page.settled()):
+            pass
+    return text
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+async def test_an_empty_server_says_how_to_send_the_first_event(world, has_key):
+    """Each of the lines runs as it is shown, and the event appears without a click."""
+    client, page, base = world
+    if has_key:
+        await client.keys.require()
+        await page.go(base)
+        await page.fill(
+            "key", secret := (await client.keys.create("mine", ["ingest", "read", "manage", "admin"])).secret
+        )
+        await page.click("Sign in")
+    else:
+        secret = ""
+        await page.go(base)
+    await page.text_with("Send the first event")
+    for language, program in (
+        ("curl", ["sh", "-ec"]),
+        ("Python", [sys.executable, "-c"]),
+        ("JavaScript", None),
+    ):
+        await page.click(language)
+        lines = await page.run("document.querySelector('pre').textContent")
+        assert not secret or secret not in lines
+        if program is None:
+            await page.run(
+                f"(async (process) => {{ {lines} }})({{ env: {{ TALLYMARK_KEY: {json.dumps(secret)} }} }})"
+            )
+            continue
+        process = await asyncio.create_subprocess_exec(
+            *program, lines, env=os.environ | {"TALLYMARK_KEY": secret, "no_proxy": "*"}
+        )
+        assert await process.wait() == 0
+    assert (await client.query_realtime("test-customer", "api_calls")).total == 3
+    await page.text_with("stored")
+    await page.click("Send it from here")
+    await page.click("Yes, send it from here")
+    await page.text_with("The event is stored")
+    assert (await client.query_realtime("test-customer", "api_calls")).total == 4
+    await page.click("Undo it")
+    await page.click("Yes, undo it")
+    await page.text_with("It is undone")
+    assert (await client.query_realtime("test-customer", "api_calls")).total == 3
+
+
+async def test_the_live_log_says_why_an_event_is_missing(world):
+    client, page, base = world
+    await client.metrics.create(GB)
+    await page.go(f"{base}#/events")
+    await client.ingest(
+        [Event(SCRIPT, "gb", 15, id="a"), Event(SCRIPT, "gb", 16, id="a"), Event("acme", "gb", 70)]
+    )
+    assert SCRIPT in await page.text_with("other content is stored already")
+    await page.run("""fetch("/v1/events", {method: "POST", body: '{"account": "acme", "metric": "gbs"}'})""")
+    await page.text_with("no metric has the code 'gbs'")
+    await page.run("document.querySelector('[name=refused]').click()")
+    await page.click("Show")
+    await page.text_with("other content")
+    assert (
+        await page.run("[...document.querySelectorAll('.arrival .badge')].map((one) => one.textContent)")
+        == ["refused"] * 2
+    )
+    await page.run("document.querySelectorAll('.arrival summary')[1].click()")
+    assert '"value": "1.6"' in await page.settled()
+    assert all("422" in error for error in page.errors)
+
+
+async def test_the_first_page_shows_the_latest_month_with_usage(world):
+    """Finance sees the largest changes and what is open; support finds a customer by a part of the name."""
+    client, page, base = world
+    await client.metrics.create(GB)
+    usage = {"Big Steady": (9_000, 9_010), "Small Riser": (10, 4_000), "Gone": (700, 0)}
+    await client.ingest(
+        [
+            Event(name, "gb", value, at)
+            for name, both in usage.items()
+            for at, value in zip((MARCH, APRIL), both, strict=True)
+            if value
+        ]
+    )
+    await client.ingest(Event("Gone", (await client.loads.create("gb", "late")).code, 1, APRIL))
+    text = await page.go(base)
+    for words in (
+        "April 2025, the latest month with usage",
+        "1,301",
+        "+34 % from 971",
+        "1 without usage any more",
+        "late events still count\tnone\t1 load not applied yet",
+    ):
+        assert words in text
+    assert (
+        text.index("Small Riser\t400\t399") < text.index("Gone\t0\t-70") < text.index("Big Steady\t901\t1\t")
+    )
+    text = await page.click("Customers")
+    assert text.index("Big Steady") < text.index("Small Riser")
+    await page.fill("search", "riser")
+    await without(page, "Big Steady")
+    assert "gb\t400\t1\t399" in await page.click("Small Riser")
+    await page.run("history.back()")
+    assert "Big Steady" not in await page.text_with("1 account")
+    assert page.errors == []
+
+
+async def test_finance_sees_what_is_unusual_and_saves_the_months_files(world):
+    client, page, base = world
+    await client.metrics.create(GB)
+    await client.metrics.create(MetricSchema(code="calls", agg_type=AggType.COUNT))
+    days = [APRIL.replace(day=day) for day in range(1, 31)]
+    await client.ingest(
+        [Event("=acme", "gb", 500 if at.day == 17 else 100, at, id=f"{at:%d}") for at in days]
+    )
+    await client.ingest([Event("globex", "calls", 1, at) for at in days if at.day != 9])
+    await client.corrections.apply(await client.corrections.preview("gb", (days[1], days[2])), "test day")
+    await client.accounts.set_billing("own", day=5, time_zone="UTC", since="2025-01-05")
+    await client.ingest(
+        [Event("own", "gb", 70, MARCH), Event("own", "gb", 1, APRIL), Event("wrong", "gb", 9, MARCH)]
+    )
+    await client.corrections.apply(
+        await client.corrections.preview("gb", (MARCH, days[0]), account="wrong"), "march"
+    )
+    await client.metrics.update(msgspec.structs.replace(GB, grace_seconds=0))
+    text = await page.go(base)
+    for words in (
+        "2025-04-17: 5 times a usual day",
+        "2025-04-09: no usage",
+        "gb\tsealed\ttest day (1 event); in the month before: march (1 event)",
+    ):
+        assert words in text
+    await page.run(SAVED)
+    await page.click("Export every account's totals of April 2025")
+    await page.text_with("April 2025: done")
+    lines = (await page.run("saved[0].text()")).splitlines()
+    totals = {line.split(",")[0]: line.split(",")[-2] for line in lines}
+    assert totals == {"account": "total", "globex": "29", "'=acme": "330", "own": "7"}
+    await page.click("An account's statement")
+    await page.text_with("Save the statement")
+    await page.fill("account", "=acme", ".action")
+    await page.click("Save the statement")
+    async with asyncio.timeout(60):
+        while await page.run("saved.length") < 2:
+            await page.settled()
+    assert json.loads(await page.run("saved[1].text()"))["total"] == "3300"
+    await page.fill("account", "own", ".action")
+    await page.click("Save the statement")
+    async with asyncio.timeout(60):
+        while await page.run("saved.length") < 3:
+            await page.settled()
+    assert json.loads(await page.run("saved[2].text()"))["total"] == "70"
+    assert page.errors == []
+
+
+async def test_support_finds_the_customers_with_the_least_left(world):
+    client, page, base = world
+    await client.metrics.create(GB)
+    await client.features.create(Feature("storage", [Draw("gb")], default=Allowance(1_000)))
+    await client.grant("Big", "storage", 9_000)
+    await client.ingest([Event("Big", "gb", 5_000), Event("Spent", "gb", 1_100), Event("Careful", "gb", 900)])
+    await page.go(f"{base}#/customers")
+    await page.fill("order", "left:storage")
+    text = await page.text_with("3 accounts · 1 refused now")
+    assert text.index("Spent") < text.index("Careful") < text.index("Big")
+    assert await flaws_of(page) == []
+    await page.go(f"{base}#/accounts/ful")
+    await page.text_with("No usage of an account with this name")
+    assert "Careful" in await page.click("Look for names like it")
+    assert page.errors == []
+
+
+async def test_an_operator_is_told_that_a_disk_has_little_room(world, monkeypatch):
+    client, page, base = world
+    await client.metrics.create(GB)
+    await client.ingest(Event("acme", "gb", 1))
+    monkeypatch.setattr(StatusCalls, "_free_bytes", lambda _: 50 * 10**9)
+    text = await page.go(f"{base}#/cluster")
+    assert "Free on the fullest disk\n\n50 GB" in text
+    assert "only" not in text
+    monkeypatch.setattr(StatusCalls, "_free_bytes", lambda _: 1_500_000_000)
+    assert "needs attention" in await page.text_with("has only 1.5 GB left")
+    assert page.errors == []
+
+
+async def test_plans_are_made_after_a_preview_and_undone(world):
+    client, page, base = world
+
+    titles = {
+        "Create the metric": "New metric",
+        "Change the metric": "Change a metric",
+        "Add the threshold": "New threshold",
+        "Set the feature": "New or changed feature",
+        "Grant the amount": "New grant",
+        "Create the sender": "New sender",
+    }
+
+    async def submit(text, **values):
+        """Close all forms, open one anew, and fill it in."""
+        await page.run("document.querySelectorAll('.action').forEach((one) => { one.open = false; })")
+        async with asyncio.timeout(60):
+            while await page.run("document.querySelector('.action form') !== null"):
+                await page.settled()
+        await page.click(titles[text])
+        await page.text_with(text)
+        for name, value in values.items():
+            await page.fill(name, value, ".action[open]")
+        await page.click(text)
+        return await page.text_with(f"Yes, {text.lower()}")
+
+    async def confirm(text):
+        await page.click(f"Yes, {text.lower()}")
+        await page.text_with("It is done")
+
+    async def undo():
+        await page.click("Undo it")
+        await page.click("Yes, undo it")
+        await page.text_with("It is undone")
+
+    await page.go(f"{base}#/plans")
+    assert "by 2 dimensions" in await submit(
+        "Create the metric", code="gb", aggregation="sum", decimals="1", dimensions="region, disk"
+    )
+    assert await client.metrics.list() == []
+    assert await flaws_of(page) == []
+    await confirm("Create the metric")
+    await client.ingest([Event("acme", "gb", 1_200), Event("globex", "gb", 300)])
+    await page.click("Undo it")
+    await page.click("Yes, undo it")
+    await page.text_with("2 events would be lost")
+    assert "1 of 2 accounts have that much" in await submit("Add the threshold", name="budget", value="100.5")
+    await confirm("Add the threshold")
+    await undo()
+    assert [(one.value, one.retired) for one in (await client.metrics.get("gb")).thresholds] == [
+        (1_005, True)
+    ]
+    assert "2 of 2 accounts have used" in await submit("Set the feature", code="storage", amount="20")
+    await confirm("Set the feature")
+    await undo()
+    await client.features.create(
+        Feature("storage", [Draw("gb")], default=Allowance(200, limit="soft", max_overage=70))
+    )
+    asked = await submit("Set the feature", code="storage", amount="50", limit="soft")
+    assert "50 each month, soft limit with up to 7 over, in place of 20 each month" in asked
+    await confirm("Set the feature")
+    assert (await client.entitlement("new", "storage")).left == 500
+    await undo()
+    await submit("Change the metric", description="Storage")
+    await confirm("Change the metric")
+    assert (await client.metrics.get("gb")).description == "Storage"
+    await undo()
+    assert "2 events of 2 accounts. This can't be undone" in await submit("Change the metric", days="3")
+    await confirm("Change the metric")
+    changed = await client.metrics.get("gb")
+    assert (changed.description, changed.grace_seconds) == ("", 3 * 86_400)
+    await page.go(f"{base}#/accounts/new")
+    assert "It has 20 left now, and up to 95 then" in await submit("Grant the amount", amount="75", every="")
+    assert "default. It has 20 left now, and up to 75 then" in await submit("Grant the amount", amount="75")
+    await confirm("Grant the amount")
+    await page.text_with("75 left")
+    await undo()
+    assert (await client.entitlement("new", "storage")).left == 200
+    await page.go(f"{base}#/senders")
+    assert "2 accounts have some" in await submit(
+        "Create the sender", kind="cloudevents", url="http://127.0.0.1:9/"
+    )
+    await confirm("Create the sender")
+    assert len(await client.senders.list()) == 1
+    await undo()
+    assert await client.senders.list() == []
+    assert page.errors == []
+
+
+async def drop(page, rows):
+    await page.run(f"""{{ const dataTransfer = new DataTransfer();
+        dataTransfer.items.add(new File([{json.dumps(chr(10).join(rows))}], "gb.csv"));
+        document.querySelector(".drop").dispatchEvent(new DragEvent("drop", {{ dataTransfer, cancelable: true }})); }}""")
+
+
+async def test_a_file_that_would_lose_usage_asks_first(world):
+    """The store refuses a row that the preview has passed, and the file has the name of an earlier load with two metrics."""
+    client, page, base = world
+    await page.go(f"{base}#/files")
+    header = "account,metric,value,time"
+    await drop(page, [header, "acme,a,10,2025-04-03T00:00:00Z", "acme,b,20,2025-04-03T00:00:00Z"])
+    await page.text_with("Count 2 events")
+    await page.click("Count 2 events")
+    await page.text_with("The file counts")
+    await drop(page, [header, "acme,a,11,2025-04-03T00:00:00Z", "acme,a,5,2205-04-03T00:00:00Z"])
+    await page.text_with("Count 2 events")
+    await page.click("Count 2 events")
+    text = await page.text_with("doesn't count yet")
+    for words in (
+        "1 further event could not be stored",
+        "In a, its 1 event (11) replace the 1 event (10)",
+        "In b, its 0 events (0) replace",
+    ):
+        assert words in text
+    assert [(await client.query("acme", code, ALL_TIME)).total for code in "ab"] == [10, 20]
+
+
+async def test_a_dropped_file_is_corrected_counted_and_taken_back(world):
+    client, page, base = world
+    await client.metrics.create(GB)
+    rows = [
+        "customer,date,gb",
+        "acme,03/04/2025,1.5",
+        "globex,05/04/2025,2",
+        "Müller,06/04/2025,4",
+        "initech,07/04/2025,lots",
+    ]
+    await page.go(f"{base}#/files")
+    await drop(page, rows)
+    await page.text_with("dmy")
+    await page.run(
+        "[...document.querySelectorAll('button')].find((one) => one.textContent.startsWith('dmy')).click()"
+    )
+    await page.text_with("Count 3 events, without 1 row")
+    assert await flaws_of(page) == []
+    assert await page.run("document.querySelector('.mend input').value") == rows[-1]
+    await page.fill("5", "initech,07/04/2025,8")
+    await page.click("Check the corrected rows")
+    assert "2025-04\t15.5\t4" in await page.text_with("Count 4 events")
+    assert (await client.query(None, "gb", ALL_TIME)).count == 0
+    await page.click("Count 4 events")
+    await page.text_with("The file counts, as the load gb.csv")
+    assert (await client.query(None, "gb", ALL_TIME)).sum == 155
+    await page.click("Take it back")
+    await page.click("Yes, take it back")
+    await page.text_with("is taken back")
+    assert (await client.query(None, "gb", ALL_TIME)).count == 0
+
+
+async def test_a_file_of_distinct_values_counts_for_good(world):
+    client, page, base = world
+    await client.metrics.create(MetricSchema(code="users", agg_type=AggType.COUNT_UNIQUE))
+    await page.go(f"{base}#/files")
+    await drop(
+        page,
+        [
+            "account,metric,value,time",
+            *(f"acme,users,{user},2025-04-0{day}T00:00:00Z" for day, user in enumerate((7, 8, 7), 1)),
+        ],
+    )
+    await page.text_with("this file can't be taken back")
+    await page.click("Count 3 events")
+    await page.text_with("3 events stored")
+    assert (await client.query("acme", "users", ALL_TIME)).total == 2
+    await drop(
+        page,
+        ["account,metric,value,time", "acme,users,9,2025-04-09T00:00:00Z", "acme,gb,1,2025-04-09T00:00:00Z"],
+    )
+    await page.text_with("put its rows into a file of their own")
+
+
+async def test_a_customers_page_has_the_brand_the_language_and_no_token(world):
+    client, page, base = world
+    await sample.fill(client)
+    await client.ingest(Event("kiwi", "tokens", 1_234_567))
+    await page.load(f"{base}#/overview")
+    secret = (await client.keys.create("site", ["read"])).secret
+    issue = json.dumps(
+        {"method": "POST", "headers": {"Authorization": f"Bearer {secret}"}, "body": '{"account": "kiwi"}'}
+    )
+    token = await page.run(
+        f"fetch('/v1/tokens', {issue}).then((answer) => answer.json()).then((found) => found.token)"
+    )
+    await page.load(f"{base}customer#token={token}&metrics=tokens&features=included_tokens&lang=de")
+    assert "3.765.433 left" in await page.text_with("1.234.567 of 5.000.000 used")
+    assert token not in await page.run("location.href")
+    assert await page.run("getComputedStyle(document.querySelector('.bar')).fill") == "rgb(11, 87, 208)"
+    assert await page.run("document.querySelector('.logo').offsetHeight") == 40
+    await page.call("Page.reload")
+    await page.text_with("1.234.567")
+    assert page.errors == []
+
+
+@pytest.mark.parametrize(("name", "said"), [("logo.gif", "ends with .png"), ("missing.png", "can't be read")])
+def test_a_logo_that_cant_be_shown_is_refused(tmp_path, name, said):
+    with pytest.raises(InvalidRequestError, match=said):
+        screen_files([], logo=str(tmp_path / name))
