@@ -1,0 +1,216 @@
+// The client. index.d.ts describes each method.
+
+import { entriesOf, isObject, newId, sumOf } from "./documents.js";
+import { IngestError, invalid, LimitReachedError } from "./errors.js";
+import { Queue } from "./queue.js";
+import { pause, Requests } from "./requests.js";
+
+const POLL_MS = 1_000;
+
+const listOf = (events) => (typeof events?.[Symbol.iterator] === "function" && typeof events !== "string" ? [...events] : [events]);
+
+/** Refuses options that a method doesn't have: a misspelt one would be ignored. */
+function checkNone(others) {
+  const [name] = Object.keys(others);
+  if (name !== undefined) throw invalid(`there is no option ${name}`);
+}
+
+/** Refuses options that are no numbers, such as the text of a variable of the environment. */
+function checkNumbers(options) {
+  for (const [name, value] of Object.entries(options)) if (typeof value !== "number" || !(value >= 0)) throw invalid(`${name} must be a number, 0 or more`);
+}
+
+/** Returns the properties of a take or a settlement, which are texts. */
+const textsOf = (properties) => properties && Object.fromEntries(entriesOf(properties).filter(([, value]) => value !== undefined).map(([name, value]) => [name, ["number", "boolean"].includes(typeof value) ? String(value) : value]));
+
+/** Returns the parameters of /v1/usage. */
+function usageQuery({ period, from, to, filters = {}, ...others }) {
+  checkNone(others);
+  for (const [key, values] of Object.entries(filters)) {
+    if (![values].flat().length || [values].flat().some((one) => one === undefined || one === null)) throw invalid(`the filter ${key} has no value`);
+  }
+  return { period, from, to, ...Object.fromEntries(Object.entries(filters).map(([key, values]) => [`filter.${key}`, values])) };
+}
+
+/** Returns an account, or null for all. An account that is missing by mistake must not stand for all accounts. */
+function named(account) {
+  if (account !== null && !["string", "number", "bigint"].includes(typeof account)) throw invalid("an account is a name or a number: null asks for all accounts, or for the account of a customer's token");
+  return account;
+}
+
+export class Client {
+  #requests;
+  #queue;
+  #timeoutMs;
+  #recordTimeoutMs;
+  #onError;
+  #isClosed = false;
+  #hasFailed = false; // whether a recorded event has failed since the last flush
+
+  constructor(addresses, { key, fetch, timeoutMs = 30_000, recordTimeoutMs = 600_000, lingerMs = 5, pendingBytesMax = 64 * 2 ** 20, onError = console.error, ...others } = {}) {
+    checkNone(others);
+    checkNumbers({ timeoutMs, recordTimeoutMs, lingerMs, pendingBytesMax });
+    this.#requests = new Requests(addresses, { key, fetch });
+    this.#queue = new Queue(this.#requests, { lingerMs, pendingBytesMax });
+    this.#timeoutMs = timeoutMs;
+    this.#recordTimeoutMs = recordTimeoutMs;
+    this.#onError = onError;
+  }
+
+  async request(method, path, { query, document, timeoutMs = this.#timeoutMs, signal, ...others } = {}) {
+    checkNone(others);
+    checkNumbers({ timeoutMs });
+    return this.#requests.call(method, path, { query, document, timeoutMs, signal });
+  }
+
+  #get = (path, query) => this.request("GET", path, { query });
+  #post = (path, document) => this.request("POST", path, { document });
+
+  // Events
+
+  async ingest(events, { timeoutMs = this.#timeoutMs, ...others } = {}) {
+    checkNone(others);
+    checkNumbers({ timeoutMs });
+    if (this.#isClosed) throw new IngestError("the client is closed", { events: listOf(events), code: "closed" });
+    return this.#queue.add(listOf(events), timeoutMs);
+  }
+
+  record(events) {
+    const fail = (error) => {
+      this.#hasFailed = true;
+      this.#onError(error);
+    };
+    const report = ({ rejected }) => rejected.length && fail(new IngestError(`${rejected.length} events are refused: ${rejected[0].message}`, { events: [], rejected, code: "events_refused" }));
+    this.ingest(events, { timeoutMs: this.#recordTimeoutMs }).then(report, fail);
+  }
+
+  async flush({ timeoutMs = Infinity, ...others } = {}) {
+    checkNone(others);
+    checkNumbers({ timeoutMs });
+    const isStored = await this.#queue.flush(timeoutMs);
+    await pause(0); // `onError` has been called
+    const hasFailed = this.#hasFailed;
+    this.#hasFailed = false;
+    return isStored && !hasFailed;
+  }
+
+  async close({ timeoutMs = 10_000, ...others } = {}) {
+    this.#isClosed = true;
+    return this.flush({ timeoutMs, ...others });
+  }
+
+  // Totals
+
+  async query(account, metric, options = {}) {
+    const { rows, ...usage } = await this.#get("/v1/usage", { account: named(account), metric, limit: 0, ...usageQuery(options) });
+    return usage;
+  }
+
+  async queryRealtime(account, metric) {
+    return this.query(account, metric);
+  }
+
+  async series(account, metric, { unit = "day", timeZone, ...options } = {}) {
+    return (await this.#get("/v1/usage", { account: named(account), metric, by: unit, time_zone: timeZone, ...usageQuery(options) })).rows;
+  }
+
+  async breakdown(account, metric, { groupBy, unit, timeZone, ...options } = {}) {
+    if (!groupBy?.length) throw invalid("a breakdown needs groupBy");
+    return (await this.#get("/v1/usage", { account: named(account), metric, group_by: [groupBy].flat().join(","), by: unit, time_zone: timeZone, ...usageQuery(options) })).rows;
+  }
+
+  async topAccounts(metric, { limit = 10, ...options } = {}) {
+    return (await this.#get("/v1/usage", { metric, limit, ...usageQuery(options) })).rows;
+  }
+
+  // Limits
+
+  async take(account, metric, value = 1, options = {}) {
+    return this.#post("/v1/take", { ...options, id: options.id ?? newId(), account, metric, value, properties: textsOf(options.properties) });
+  }
+
+  async entitlement(account, feature) {
+    return this.#get("/v1/entitlements", { account: named(account), feature });
+  }
+
+  async grant(account, feature, amount, options = {}) {
+    await this.#post("/v1/grants", { ...options, id: options.id ?? newId(), account, feature, amount });
+  }
+
+  async hold(account, feature, amount, options = {}) {
+    const id = options.id ?? newId();
+    const { allowed, left, expiresAt } = await this.#post("/v1/reservations", { ...options, id, account, feature, amount });
+    if (!allowed) throw new LimitReachedError(`${account} has ${left} of ${feature} left, too little for ${amount}`, left);
+    return { id, left, expiresAt };
+  }
+
+  async settle(account, feature, id, used, options = {}) {
+    await this.#post("/v1/reservations/settle", { ...options, account, feature, id, used, properties: textsOf(options.properties) });
+  }
+
+  async release(account, feature, id) {
+    await this.settle(account, feature, id, {});
+  }
+
+  async reserve(account, feature, amount, work, { properties, ...options } = {}) {
+    if (typeof work !== "function") throw invalid("reserve takes a function that does the work; hold reserves without one");
+    const held = await this.hold(account, feature, amount, options);
+    const used = new Map();
+    let isOver = false;
+    const use = (amounts) => {
+      if (isOver) throw invalid("the reservation is settled: store later usage by ingest");
+      if (!isObject(amounts)) throw invalid("use takes amounts by metric, such as { tokens: 812 }");
+      for (const [metric, one] of entriesOf(amounts)) used.set(metric, sumOf(used.get(metric) ?? 0, one));
+    };
+    let cause;
+    try {
+      return await work({ ...held, use });
+    } catch (error) {
+      cause = error;
+      throw error;
+    } finally {
+      isOver = true;
+      const usage = Object.fromEntries(used);
+      // The error has the arguments for another call of `settle`, and the work's own error as its cause.
+      await this.settle(account, feature, held.id, usage, { properties }).catch((error) => Promise.reject(Object.assign(error, { reservation: { id: held.id, used: usage } }, cause && { cause })));
+    }
+  }
+
+  // Alerts
+
+  async listAlerts({ signal, ...query } = {}) {
+    return this.request("GET", "/v1/alerts", { query, signal });
+  }
+
+  alerts = { subscribe: (options) => this.#subscribe(options) };
+
+  async* #subscribe({ cursor, signal, ...choice } = {}) {
+    while (!signal?.aborted && !this.#isClosed) {
+      const page = await this.listAlerts({ ...choice, cursor, signal }).catch((error) => (signal?.aborted || error.code === "unavailable" ? undefined : Promise.reject(error)));
+      // The cursor of a page's last alert goes on behind the page; that of the others repeats the page.
+      if (page) yield* page.alerts.map((alert, place) => ({ ...alert, cursor: place === page.alerts.length - 1 ? page.cursor : cursor }));
+      cursor = page?.cursor ?? cursor;
+      if (!page?.more) await pause(POLL_MS, signal);
+    }
+  }
+
+  // Definitions
+
+  metrics = this.#definitions("metrics");
+  features = this.#definitions("features");
+  keys = { token: async (account, options = {}) => (await this.#post("/v1/tokens", { ...options, account: named(account) === null ? null : String(account) })).token };
+
+  #definitions(kind) {
+    const pathOf = (code) => {
+      if (typeof code !== "string" || /^\.{0,2}$/.test(code)) throw invalid(`${JSON.stringify(code)} is no code`);
+      return `/v1/${kind}/${encodeURIComponent(code)}`;
+    };
+    return {
+      create: async (definition) => this.#post(`/v1/${kind}`, definition),
+      get: async (code) => this.#get(pathOf(code)),
+      list: async () => (await this.#get(`/v1/${kind}`))[kind],
+      update: async (definition) => this.request("PUT", pathOf(definition.code), { document: definition }),
+      delete: async (code) => void await this.request("DELETE", pathOf(code)),
+    };
+  }
+}

@@ -1,0 +1,47 @@
+// The errors of the client. Programs decide by the class, or by `code`.
+
+/** A request that the server has refused, or an argument that no server would take. */
+export class TallymarkError extends Error {
+  name = "TallymarkError";
+
+  constructor(message, { code, status, problem, cause } = {}) {
+    super(message, { cause });
+    this.code = code;
+    this.status = status;
+    this.problem = problem;
+  }
+}
+
+/** No server has answered in time. A write may have happened, so its repeat needs the same id. */
+export class UnavailableError extends TallymarkError {
+  name = "UnavailableError";
+}
+
+/** Events whose outcome is not known. `events` has them with their ids, so that they can be sent again. */
+export class IngestError extends TallymarkError {
+  name = "IngestError";
+
+  constructor(message, { events, rejected = [], ...details }) {
+    super(message, details);
+    this.events = events;
+    this.rejected = rejected;
+  }
+}
+
+/** Too many events wait in the client, which has taken none of `events`. */
+export class BackpressureError extends IngestError {
+  name = "BackpressureError";
+}
+
+/** The account has too little left for a reservation. */
+export class LimitReachedError extends TallymarkError {
+  name = "LimitReachedError";
+
+  constructor(message, left) {
+    super(message, { code: "limit_reached" });
+    this.left = left;
+  }
+}
+
+/** Returns the error for a wrong argument. */
+export const invalid = (message) => new TallymarkError(message, { code: "invalid_argument" });

@@ -1,0 +1,311 @@
+/** An account's name, such as "acme", or its number. */
+export type Account = string | number | bigint;
+
+/** An amount in the metric's units. A number is rounded to the metric's decimals; text and BigInts are exact, and must fit. */
+export type Amount = number | string | bigint;
+
+/** An amount in an answer: text such as "45.5", which is never rounded. */
+export type Exact = string;
+
+/** A Date, or text such as "2026-11-03T10:00:00Z". */
+export type Instant = Date | string;
+
+export type Properties = Record<string, string | number | boolean>;
+
+export interface ClientOptions {
+  /** A key, or a customer's token. */
+  key?: string;
+  /** For a call, with its repeats. Default: 30 seconds. */
+  timeoutMs?: number;
+  /** For how long `record` tries to store an event. Default: 10 minutes. */
+  recordTimeoutMs?: number;
+  /** For how long an event waits for others to share its request. Default: 5. */
+  lingerMs?: number;
+  /** The memory for waiting events. Default: 64 MiB, some 100,000 events. */
+  pendingBytesMax?: number;
+  /** Gets each failure of `record`. Default: `console.error`. */
+  onError?: (error: IngestError) => void;
+  /** In place of the global `fetch`. */
+  fetch?: typeof fetch;
+}
+
+/** One fact of usage. */
+export interface Event {
+  account: Account;
+  metric: string;
+  /** A count needs none. For distinct values it is the value itself. */
+  value?: Amount;
+  /** Default: the time of the call; for an event with an id, the time of storing. */
+  time?: Instant;
+  /** An id counts once for an account and a metric, within 35 days. Without one, only the client's own repeats are recognised. */
+  id?: string;
+  properties?: Properties;
+  /** For metrics that count distinct values. */
+  operation?: "add" | "remove";
+}
+
+/** An event that is not stored. Sending it again can't help. */
+export interface Rejection {
+  /** Its place among the call's events. */
+  index: number;
+  /** Such as "unknown_metric", "period_sealed" or "conflict". */
+  code: string;
+  message: string;
+  event: Event;
+}
+
+export interface Receipt {
+  /** Whether every event is on disk, from this call or an earlier one. A rejection throws nothing. */
+  ok: boolean;
+  nEvents: number;
+  rejected: Rejection[];
+}
+
+/** From `start` to `end`, which is excluded; null: for ever. */
+export interface Period {
+  start: string;
+  end: string | null;
+}
+
+export interface Range {
+  /** The "current" (default) or "last" billing period, "month", "last-month", "all", or a month such as "2026-11". */
+  period?: "current" | "last" | "month" | "last-month" | "all" | `${number}-${number}`;
+  /** In place of a period: an instant, or a date in the metric's zone. */
+  from?: Instant;
+  /** The end, excluded. */
+  to?: Instant;
+  /** Only events with one of these values of each dimension. */
+  filters?: Record<string, string | string[]>;
+}
+
+export type Unit = "minute" | "hour" | "day" | "month";
+
+export interface Totals {
+  /** Null without events, for max, min, latest and average. */
+  total: Exact | null;
+  /** Of events. */
+  count: number;
+  /** Of a metric over time: the amount at the end, or now. */
+  amount?: Exact;
+  average?: Exact;
+}
+
+export interface Usage extends Totals {
+  metric: string;
+  account?: string;
+  period: Period;
+  /** Of all accounts together: how many have usage. */
+  accounts?: number;
+  lastEventAt: string | null;
+}
+
+export interface BreakdownRow extends Totals {
+  /** By dimension the value; null: the property is missing; `{other: true}`: values that the metric doesn't declare. */
+  group: Record<string, string | null | { other: true }>;
+  period?: Period;
+}
+
+export interface Taken {
+  /** Whether the event is stored. */
+  allowed: boolean;
+  /** Null: as much as the account likes. */
+  left: Exact | null;
+  over: Exact;
+  resetsAt: string | null;
+  reason: "limit_reached" | "no_feature" | null;
+}
+
+export type Limit = "hard" | "soft";
+export type Every = "day" | "month" | "year";
+
+export interface Entitlement {
+  account: string;
+  feature: string;
+  allowed: boolean;
+  /** Null: as much as the account likes. */
+  left: Exact | null;
+  used: Exact;
+  /** By reservations. */
+  held: Exact;
+  overage: Exact;
+  resetsAt: string | null;
+  asOf: string;
+  limit: Limit;
+  maxOverage: Exact | null;
+}
+
+export interface HoldOptions {
+  /** Any process can settle the reservation by its id. */
+  id?: string;
+  /** After which the reservation ends by itself. Default: 600. */
+  seconds?: number;
+}
+
+export interface Held {
+  id: string;
+  /** Beside the reservation. */
+  left: Exact | null;
+  expiresAt: string | null;
+}
+
+export interface Reservation extends Held {
+  /** Reports usage by metric. Several reports add up. */
+  use(used: Record<string, Amount>): void;
+}
+
+/** A total that has reached a threshold, or an account that has reached a mark of a feature. */
+export interface Alert {
+  id: string;
+  account: string;
+  metric: string;
+  threshold: string;
+  thresholdValue: Exact;
+  value: Exact;
+  period: Period;
+  triggeredAt: string;
+  feature?: string;
+  used?: Exact;
+  included?: Exact | null;
+  left?: Exact | null;
+}
+
+export interface AlertChoice {
+  account?: Account;
+  metric?: string;
+  /** Only alerts that were raised from then on. */
+  from?: Instant;
+  /** Where an earlier page or subscription has ended. Default: at the first alert. */
+  cursor?: string;
+  signal?: AbortSignal;
+}
+
+export interface Metric {
+  code: string;
+  /** Default: "count". */
+  aggregation?: "count" | "sum" | "max" | "min" | "latest" | "average" | "count_unique" | "time_sum" | "time_average";
+  decimals?: number | null;
+  dimensions?: { key: string; values?: string[] }[];
+  thresholds?: { code: string; value: Amount; recurring?: boolean; retired?: boolean }[];
+  /** Default: "30-days". */
+  period?: "30-days" | "calendar" | "day" | "year" | "lifetime";
+  billingCycleDay?: number;
+  timeZone?: string;
+  uniqueType?: "uint64" | "int64" | "string";
+  /** So long after its end a billing period is sealed. */
+  graceSeconds?: number | null;
+  retainRawDays?: number | null;
+  description?: string;
+  source?: { type?: string; value?: string | null; dimensions?: Record<string, string>; metric?: string; account?: string } | null;
+  timeUnit?: "second" | "minute" | "hour" | "day" | "calendar_day" | "calendar_month";
+  endsWithPeriod?: boolean;
+}
+
+export interface Feature {
+  code: string;
+  /** The metrics whose events use the feature up. */
+  draws?: { metric: string; rate?: number; by?: string; rates?: Record<string, number>; otherwise?: number }[];
+  /** The allowance of accounts without a grant. An amount of null has no limit. */
+  default?: { amount: Amount | null; every?: Every | null; limit?: Limit; maxOverage?: Amount | null } | null;
+  timeZone?: string;
+  description?: string;
+  alertAtPercent?: number[];
+  alertBelow?: Amount[];
+}
+
+export interface Definitions<T> {
+  /** The same definition again is no error. */
+  create(definition: T): Promise<T>;
+  get(code: string): Promise<T>;
+  list(): Promise<T[]>;
+  update(definition: T): Promise<T>;
+  delete(code: string): Promise<void>;
+}
+
+/** One client serves a whole process. A failed request is repeated, at the next address if there are several, and counts once. */
+export class Client {
+  /** Takes the address of the HTTP API, such as "http://localhost:7080", or several. */
+  constructor(addresses: string | string[], options?: ClientOptions);
+
+  /** Stores events, and resolves once they are on disk. Throws IngestError where that is not known in time. */
+  ingest(events: Event | Iterable<Event>, options?: { timeoutMs?: number }): Promise<Receipt>;
+  /** Stores events in the background. It never throws: `onError` gets the failures. */
+  record(events: Event | Iterable<Event>): void;
+  /** Waits for the events that are waiting now, and tells whether they, and all that were recorded since the last flush, are stored. After `timeoutMs` it gives them up. */
+  flush(options?: { timeoutMs?: number }): Promise<boolean>;
+  /** Flushes, by default within 10 seconds, and takes no further events. */
+  close(options?: { timeoutMs?: number }): Promise<boolean>;
+
+  /** Returns the total of an account. Null stands for all accounts, or for the account of a customer's token. */
+  query(account: Account | null, metric: string, range?: Range): Promise<Usage>;
+  /** Returns the total of the present billing period. */
+  queryRealtime(account: Account | null, metric: string): Promise<Usage>;
+  /** Returns a row for each day, or other unit, empty ones included. */
+  series(account: Account | null, metric: string, options?: Range & { unit?: Unit; timeZone?: string }): Promise<(Totals & { period: Period })[]>;
+  /** Returns a row for each value of some dimensions. */
+  breakdown(account: Account | null, metric: string, options: Range & { groupBy: string | string[]; unit?: Unit; timeZone?: string }): Promise<BreakdownRow[]>;
+  /** Returns the accounts with the largest totals, the largest first. */
+  topAccounts(metric: string, options?: Range & { limit?: number }): Promise<(Totals & { account: string })[]>;
+
+  /** Stores an event only if the account has enough left for it. */
+  take(account: Account, metric: string, value?: Amount, options?: { id?: string; time?: Instant; properties?: Properties }): Promise<Taken>;
+  /** Returns what an account may use of a feature now. Null stands for the account of a customer's token. */
+  entitlement(account: Account | null, feature: string): Promise<Entitlement>;
+  /** Gives an account an amount, once or again in each day, month or year. An amount of null has no limit. */
+  grant(account: Account, feature: string, amount: Amount | null,
+    options?: { id?: string; every?: Every; startsAt?: Instant; expiresAt?: Instant; limit?: Limit; maxOverage?: Amount }): Promise<void>;
+  /** Reserves an amount while `work` runs, and stores the usage that `work` has reported, also if it throws. Throws LimitReachedError. */
+  reserve<T>(account: Account, feature: string, amount: Amount, work: (reservation: Reservation) => T | Promise<T>,
+    options?: HoldOptions & { properties?: Properties }): Promise<T>;
+  /** Reserves an amount until `settle` or `release`. Throws LimitReachedError. */
+  hold(account: Account, feature: string, amount: Amount, options?: HoldOptions): Promise<Held>;
+  /** Stores the usage under a reservation, by metric, and ends the reservation. A repeat stores nothing again. */
+  settle(account: Account, feature: string, id: string, used: Record<string, Amount>, options?: { properties?: Properties }): Promise<void>;
+  release(account: Account, feature: string, id: string): Promise<void>;
+
+  /** Returns a page of alerts, the oldest first. */
+  listAlerts(choice?: AlertChoice & { to?: Instant; limit?: number }): Promise<{ alerts: Alert[]; cursor: string; more: boolean }>;
+  readonly alerts: {
+    /** Yields each alert, until the signal is aborted. A subscription from the `cursor` of a handled alert misses none, and may repeat some. */
+    subscribe(choice?: AlertChoice): AsyncIterable<Alert & { cursor: string | undefined }>;
+  };
+
+  readonly metrics: Definitions<Metric>;
+  readonly features: Definitions<Feature>;
+  readonly keys: {
+    /** Returns a token with which a customer's browser reads one account, by default for an hour. `expiresIn` is in seconds. */
+    token(account: Account, options?: { expiresIn?: number }): Promise<string>;
+  };
+
+  /** Makes any other request of the HTTP API. Documents have the names of JavaScript, and `query` those of the API. */
+  request<T = unknown>(method: "GET" | "POST" | "PUT" | "DELETE", path: string,
+    options?: { query?: Record<string, unknown>; document?: object; timeoutMs?: number; signal?: AbortSignal }): Promise<T>;
+}
+
+/** A request that the server has refused, or an argument that no server would take. */
+export class TallymarkError extends Error {
+  /** Such as "unknown_metric", "not_allowed" or "invalid_argument". */
+  readonly code: string;
+  /** Of HTTP, where a server has answered. */
+  readonly status?: number;
+  /** Where the settlement of `reserve` has failed: the arguments for `settle`. */
+  readonly reservation?: { id: string; used: Record<string, Amount> };
+}
+
+/** No server has answered in time. A write may have happened, so its repeat needs the same id. */
+export class UnavailableError extends TallymarkError {}
+
+/** Events that are not known to be stored. */
+export class IngestError extends TallymarkError {
+  /** With their ids: sent again, each counts once. */
+  readonly events: Event[];
+  /** The call's events that can't be stored. */
+  readonly rejected: Rejection[];
+}
+
+/** Too many events wait in the client, which has taken none of `events`. */
+export class BackpressureError extends IngestError {}
+
+/** The account has too little left for a reservation. */
+export class LimitReachedError extends TallymarkError {
+  readonly left: Exact;
+}

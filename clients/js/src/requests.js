@@ -1,0 +1,100 @@
+// Requests to the HTTP API, repeated at the next address until one has an answer or its time is over.
+
+import { fromDocument, newId, toDocument } from "./documents.js";
+import { invalid, TallymarkError, UnavailableError } from "./errors.js";
+
+const REPEATED = new Set([408, 429, 500, 502, 503, 504]);
+const [FIRST_PAUSE_MS, LONGEST_PAUSE_MS] = [25, 2_000];
+export const TIMER_MS_MAX = 2 ** 31 - 1; // a longer timer fires at once
+export const ATTEMPT_MS = 10_000; // after which a write's answer counts as lost
+
+/** Waits, but not beyond the abort of a signal. */
+export const pause = (ms, signal) => new Promise((done) => {
+  const end = () => {
+    clearTimeout(timer);
+    signal?.removeEventListener("abort", end);
+    done();
+  };
+  const timer = setTimeout(end, signal?.aborted ? 0 : ms);
+  signal?.addEventListener("abort", end);
+});
+
+/** Returns how long to wait after some failures in a row. */
+export const pauseMs = (failures, error) => Math.max(error.retryAfterMs ?? 0, Math.min(LONGEST_PAUSE_MS, FIRST_PAUSE_MS * 2 ** failures) * (0.5 + Math.random() / 2));
+
+function parsed(text) {
+  try {
+    return JSON.parse(text);
+  } catch {
+    return undefined; // a proxy's page
+  }
+}
+
+export class Requests {
+  #addresses;
+  #headers;
+  #fetch;
+  #place = 0;
+
+  constructor(addresses, { key, fetch }) {
+    this.#addresses = [addresses].flat().map((address) => {
+      if (typeof address !== "string" || !address) throw invalid('an address is a text such as "http://localhost:7080"');
+      return new URL(address.includes("://") ? address : `http://${address}`).href.replace(/\/+$/, "");
+    });
+    if (!this.#addresses.length) throw invalid("the client needs an address");
+    if (key && !/^[ -~]+$/.test(key.trim())) throw invalid("the key has characters that no key has");
+    this.#headers = key ? { Authorization: `Bearer ${key.trim()}` } : {};
+    this.#fetch = fetch ?? ((...request) => globalThis.fetch(...request));
+  }
+
+  /** Makes one attempt, and returns the answer's document. Throws UnavailableError where another attempt may help. */
+  async attempt(method, path, { body, headers, timeoutMs, signal }) {
+    const place = this.#place;
+    const address = this.#addresses[place];
+    const aborting = new AbortController();
+    const abort = () => aborting.abort();
+    const timer = setTimeout(abort, Math.min(timeoutMs, TIMER_MS_MAX));
+    signal?.addEventListener("abort", abort);
+    const unavailable = (message, details) => {
+      this.#place = (place + 1) % this.#addresses.length;
+      return new UnavailableError(`${address}: ${message}`, { code: "unavailable", ...details });
+    };
+    let answer, text;
+    try {
+      const type = body === undefined ? {} : { "Content-Type": "application/json" };
+      answer = await this.#fetch(address + path, { method, body, headers: { ...this.#headers, ...type, ...headers }, redirect: "manual", signal: aborting.signal });
+      text = await answer.text();
+    } catch (cause) {
+      throw unavailable(aborting.signal.aborted ? "no answer came in time" : cause.cause?.message || cause.message, { cause });
+    } finally {
+      clearTimeout(timer);
+      signal?.removeEventListener("abort", abort);
+    }
+    const { status } = answer;
+    const document = parsed(text);
+    if (status === 204 || (answer.ok && document instanceof Object)) return document;
+    const message = document?.detail ?? `the answer has the status ${status}, and is not Tallymark's`;
+    if (!REPEATED.has(status)) throw new TallymarkError(message, { code: document?.code ?? "foreign_answer", status, problem: document });
+    throw Object.assign(unavailable(message, { status, problem: document }), { retryAfterMs: 1_000 * Number(answer.headers.get("Retry-After")) || 0 });
+  }
+
+  /** Makes a request, and returns its answer with the names of JavaScript. All attempts of a write have the effect of one. */
+  async call(method, path, { query = {}, document, timeoutMs, signal }) {
+    const pairs = Object.entries(query).flatMap(([name, values]) => [values].flat().filter((one) => one !== undefined && one !== null).map((one) => [name, toDocument(one)]));
+    const whole = pairs.length ? `${path}?${new URLSearchParams(pairs)}` : path;
+    const isRead = method === "GET";
+    const request = { body: document && JSON.stringify(toDocument(document)), headers: isRead ? {} : { "Idempotency-Key": newId() }, signal };
+    const deadline = Date.now() + timeoutMs;
+    const attemptMs = Math.min(timeoutMs / this.#addresses.length, isRead ? Infinity : ATTEMPT_MS); // a silent address leaves time for the others
+    for (let failures = 0; ; failures++) {
+      signal?.throwIfAborted();
+      try {
+        return fromDocument(await this.attempt(method, whole, { ...request, timeoutMs: Math.min(deadline - Date.now(), attemptMs) }));
+      } catch (error) {
+        const ms = pauseMs(failures, error);
+        if (!(error instanceof UnavailableError) || Date.now() + ms >= deadline) throw error;
+        await pause(ms, signal);
+      }
+    }
+  }
+}

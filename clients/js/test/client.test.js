@@ -1,0 +1,159 @@
+// The client against a server, whose address and key are in the environment. tests/clients/test_javascript.py starts it.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { BackpressureError, Client, IngestError, LimitReachedError, UnavailableError } from "tallymark";
+
+const { TALLYMARK_URL: url, TALLYMARK_KEY: key } = process.env;
+const admin = new Client(url, { key });
+let metrics = 0;
+
+async function newMetric(more = {}) {
+  return (await admin.metrics.create({ code: `m${metrics++}`, aggregation: "sum", ...more })).code;
+}
+
+const totalOf = async (account, metric) => (await admin.query(account, metric, { period: "all" })).total;
+
+/** Returns a `fetch` that loses the first answers. */
+function losing(count) {
+  return async (...request) => {
+    const answer = await fetch(...request);
+    if (count-- > 0) throw new TypeError(`lost ${await answer.text()}`);
+    return answer;
+  };
+}
+
+const unreachable = async () => Promise.reject(new TypeError("fetch failed"));
+
+test("calls of a short time share a request, and each has its own receipt", async () => {
+  const metric = await newMetric();
+  let requests = 0;
+  const client = new Client(url, { key, fetch: (...request) => (requests++, fetch(...request)) });
+  const receipts = await Promise.all([
+    client.ingest({ account: "a", metric, value: 1 }),
+    client.ingest([{ account: "a", metric, value: 2 }, { account: "a", metric: "misspelt" }, { account: "a", metric, value: 2 ** 53 }, null]),
+    client.ingest([]),
+    client.ingest({ account: "a", metric, valeu: 4 }),
+  ]);
+  assert.deepEqual(receipts.map(({ rejected }) => rejected.map(({ index, code }) => `${index} ${code}`)),
+    [[], ["1 unknown_metric", "2 invalid_argument", "3 invalid_argument"], [], ["0 malformed"]]);
+  assert.deepEqual([requests, receipts[0].ok, receipts[1].ok, await totalOf("a", metric)], [1, true, false, "3"]);
+});
+
+test("an event that earns a whole request a refusal costs no other event", async () => {
+  const metric = await newMetric();
+  const { secret } = await admin.request("POST", "/v1/keys", { document: { name: "bound", allow: ["ingest"], accounts: ["mine"] } });
+  const events = Array.from({ length: 9 }, (_, place) => ({ account: place === 5 ? "other" : "mine", metric, value: 1, properties: { text: place === 2 ? "\ud800" : "" } }));
+  const { rejected } = await new Client(url, { key: secret }).ingest(events);
+  assert.deepEqual(rejected.map(({ index }) => index), [2, 5]);
+  assert.equal(await totalOf(null, metric), "7");
+});
+
+test("requests whose answers are lost count once", async () => {
+  const metric = await newMetric();
+  await new Client(url, { key, fetch: losing(1) }).features.create({ code: "lost", draws: [{ metric }], default: { amount: 100 } });
+  assert.ok((await new Client(url, { key, fetch: losing(2) }).ingest({ account: "a", metric, value: 5 })).ok);
+  assert.equal((await new Client(url, { key, fetch: losing(2) }).take("a", metric, 10)).left, "85");
+  await new Client(url, { key, fetch: losing(2) }).grant("a", "lost", 7);
+  assert.deepEqual([await totalOf("a", metric), (await admin.entitlement("a", "lost")).left], ["15", "92"]);
+});
+
+test("the events of an error can be sent again", async () => {
+  const metric = await newMetric();
+  const client = new Client(url, { key, fetch: losing(Infinity) });
+  const properties = { model: "small" };
+  const sending = client.ingest([{ account: "a", metric, value: 5, properties }, 7], { timeoutMs: 300 });
+  properties.model = "changed";
+  const error = await sending.catch((found) => found);
+  assert.ok(error instanceof IngestError);
+  assert.deepEqual([error.events.length, error.rejected.length], [1, 1]);
+  assert.ok((await admin.ingest(JSON.parse(JSON.stringify(error.events)))).ok);
+  assert.equal(await totalOf("a", metric), "5");
+  await assert.rejects(new Client(url, { fetch: unreachable, timeoutMs: 50 }).query("a", metric), UnavailableError);
+});
+
+test("the next address is tried, and another program's answer is no receipt", async () => {
+  const metric = await newMetric();
+  const atOne = (answer) => (address, request) => (address.startsWith("http://one") ? answer() : fetch(address, request));
+  assert.ok((await new Client(["one", url], { key, fetch: atOne(unreachable) }).ingest({ account: "a", metric, value: 1 })).ok);
+  const silent = (address, request) => (address.startsWith("http://one") ? new Promise((_, fail) => request.signal.addEventListener("abort", () => fail(new Error("aborted")))) : fetch(address, request));
+  assert.equal((await new Client(["one", url, url, url], { key, fetch: silent, timeoutMs: 6_000 }).query("a", metric)).total, "1");
+  for (const answer of [() => new Response("Welcome"), () => new Response("{}"), () => new Response(null, { status: 204 }), () => new Response("Too long", { status: 403 })]) {
+    await assert.rejects(new Client("one", { fetch: atOne(answer) }).ingest({ account: "a", metric, value: 1 }), IngestError);
+  }
+});
+
+test("memory is bounded, and every recorded event is stored or reported", async () => {
+  const errors = [];
+  const client = new Client(url, { fetch: unreachable, pendingBytesMax: 5_000, onError: (error) => errors.push(error) });
+  for (let value = 0; value < 50; value++) client.record({ account: "a", metric: "m", value });
+  assert.equal(await client.close({ timeoutMs: 50 }), false);
+  client.record({ account: "a", metric: "m", value: 50 });
+  assert.equal(await client.flush(), false);
+  assert.ok(errors.filter((error) => error instanceof BackpressureError).length > 35);
+  assert.deepEqual(errors.flatMap(({ events }) => events.map(({ value }) => value)).sort((one, other) => one - other), [...Array(51).keys()]);
+});
+
+test("recorded events keep their order, and a rejected one is reported", async () => {
+  const [metric, errors] = [await newMetric({ aggregation: "latest" }), []];
+  const client = new Client(url, { key, lingerMs: 60_000, fetch: losing(1), onError: (error) => errors.push(error) });
+  for (let value = 1; value <= 6_000; value++) client.record({ account: "a", metric, value });
+  client.record({ account: "a", metric: "misspelt" });
+  assert.equal(await client.flush(), false);
+  assert.deepEqual(errors.map(({ rejected }) => rejected[0].code), ["unknown_metric"]);
+  const { total, count } = await admin.query("a", metric, { period: "all" });
+  assert.deepEqual([total, count], ["6000", 6_000]);
+});
+
+test("no number is rounded, and no key of a user is renamed", async () => {
+  const metric = await newMetric({ decimals: 2, timeZone: "Europe/Berlin", dimensions: [{ key: "plan_name" }, { key: "userType" }] });
+  const [account, time, properties] = [2n ** 63n + 1n, new Date("2025-03-31T22:30:00Z"), { plan_name: "a&b", userType: "x" }];
+  const forms = [properties, Object.assign(Object.create(null), properties), new Map(Object.entries(properties))];
+  assert.ok((await admin.ingest([90_071_992_547_409_930n, "0.01", 0.1 + 0.2].map((value, place) => ({ account, metric, value, time, properties: forms[place] })))).ok);
+  const [row] = await admin.breakdown(account, metric, { period: "2025-04", groupBy: ["plan_name", "userType"], filters: { plan_name: ["a&b"] } });
+  assert.deepEqual([row.group, row.total], [properties, "90071992547409930.31"]);
+  assert.equal((await admin.topAccounts(metric, { from: time, to: "2025-05-01T00:00:00Z" }))[0].account, String(account));
+  assert.equal((await admin.series(account, metric, { period: "2025-04" })).length, 30);
+  assert.equal((await admin.metrics.update({ ...await admin.metrics.get(metric), description: "new" })).timeZone, "Europe/Berlin");
+});
+
+test("a mistake in a question is refused, and never widens it", async () => {
+  for (const asked of [[undefined, "m0"], [[], "m0"], ["a", "m0", { periode: "all" }], ["a", "m0", { filters: { model: [] } }], ["a", "m0", { filters: { model: undefined } }]]) {
+    await assert.rejects(admin.query(...asked), { code: "invalid_argument" });
+  }
+  await assert.rejects(admin.query("a", "misspelt"), { code: "unknown_metric", status: 404 });
+  assert.throws(() => new Client(url, { timeout: 5 }), /no option timeout/);
+  assert.throws(() => new Client(url, { timeoutMs: "5000" }), /must be a number/);
+  await assert.rejects(admin.keys.token(null), { status: 400 });
+  assert.equal((await new Client(url, { key, timeoutMs: Infinity }).query("nobody", "m0")).count, 0);
+});
+
+test("a reservation stores the reported usage, also after an exception", async () => {
+  const metric = await newMetric({ decimals: 3 });
+  await admin.features.create({ code: "credits", draws: [{ metric }], default: { amount: 10 } });
+  const failing = async ({ use, left }) => {
+    assert.equal(left, "4");
+    await assert.rejects(admin.reserve("a", "credits", 5, assert.fail), (error) => error instanceof LimitReachedError && error.left === "4");
+    for (const amount of [0.1, 0.2, "1.001", 1n, -0.05]) use({ [metric]: amount });
+    assert.throws(() => use(10), /by metric/);
+    throw new RangeError("the work has failed");
+  };
+  await assert.rejects(admin.reserve("a", "credits", 6, failing, { properties: { attempt: 1 } }), RangeError);
+  assert.equal(await admin.reserve("a", "credits", 1, () => "unused"), "unused");
+  const { used, held } = await admin.entitlement("a", "credits");
+  assert.deepEqual([used, held], ["2.251", "0"]);
+});
+
+test("a subscription goes on from the cursor of an alert", async () => {
+  const metric = await newMetric({ thresholds: [{ code: "any", value: 1 }] });
+  const first = async (cursor) => {
+    for await (const alert of admin.alerts.subscribe({ metric, cursor })) return alert;
+    return undefined;
+  };
+  await admin.ingest({ account: "a", metric, value: 1 });
+  const alert = await first();
+  const next = first(alert.cursor);
+  await admin.ingest({ account: "b", metric, value: 2 });
+  assert.deepEqual([alert.thresholdValue, (await next).account], ["1", "b"]);
+  for await (const one of admin.alerts.subscribe({ metric, signal: AbortSignal.abort() })) assert.fail(one);
+});
