@@ -15,7 +15,7 @@ os.environ["TC_HOST"] = "127.0.0.1"
 import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))
-pytest.register_assert_rewrite("engine", "smoke")
+pytest.register_assert_rewrite("engine", "manifests", "pods", "rollouts", "smoke")
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -19,12 +19,15 @@ from msgspec import msgpack
 from testcontainers.core.container import DockerContainer
 from testcontainers.core.network import Network
 
+from tallymark_runtime.clock import RealClock
 from tallymark_runtime.cluster_records import LEADERS, Leader
 from tallymark_runtime.coordinator.etcd import PREFIX
 
 ROOT = Path(__file__).resolve().parents[2]
 COMPOSE_FILE = ROOT / "deploy" / "compose" / "compose.yaml"
 IMAGE = "tallymark-test:latest"
+EARLIER_IMAGE = "tallymark-test-earlier:f14e689"
+EARLIER_SOURCES = ROOT / ".tools" / "f14e689"
 ETCD_IMAGE = "tallymark-test-etcd:bookworm"
 BASE_IMAGE = "tallymark-test-base:bookworm"
 PROJECT = "tallymark-test"  # of compose, which labels what it makes
@@ -37,6 +40,11 @@ HEALTHY_SECONDS_MAX = 120.0
 STOP_SECONDS_MAX = 30
 POLL_SECONDS = 0.1
 LOG_CHARACTERS = 4_000
+
+
+def now_s() -> float:
+    """Return the monotonic time in seconds."""
+    return RealClock().monotonic_ns() / 1e9
 
 
 def free_ports(count: int) -> list[int]:

@@ -1,0 +1,11 @@
+# A cluster with an etcd of its own. docs/kubernetes.md has the steps.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+namespace: tallymark
+resources:
+  - roles
+  - etcd
+images:
+  - name: tallymark
+    newName: tallymark # with your registry
+    newTag: 0.1.0
