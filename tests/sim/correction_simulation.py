@@ -87,10 +87,6 @@ class CorrectionSimulation(CallSimulation):
         self._sent: dict[str, Event] = {}  # by id
         self._voided: list[Event] = []  # that callers have tried to void
         self._sealed: dict[tuple[Any, str], Any] = {}  # the totals of the day that is sealed from the start
-        self._seal_ns = 0  # when yesterday becomes sealed
-        # Names of corrections whose amended events of yesterday may have come too late for the seal.
-        self._near_the_seal: set[str] = set()
-        self._refused: set[Fix] = set()  # corrections whose callers were told to revert them
         self._busy = set(METRICS)
         self._deaths_left = 2 if self.options.kinds == DEATHS_IN_AMENDMENTS.kinds else 0
         self._unlisted: set[int] = set()  # numbers of accounts that the checks of lists pass over
@@ -117,9 +113,6 @@ class CorrectionSimulation(CallSimulation):
 
         async def replace_or_die(work: Work, reader: Any, step: Any, events: list[Any]) -> None:
             """Have a leader die between a committed step and its amended events, a moment that drawn faults rarely meet."""
-            is_late = work._partition.judged.stamp(work._store.clock.now_ns()) > self._seal_ns - SECOND // 2
-            if is_late and any(held.event.event_time_ns < TODAY_NS for held in events):
-                self._near_the_seal.add(f"{step.terms.metric_code} {step.terms.name}")
             if events and self._deaths_left and self._busy:
                 self._deaths_left -= 1
                 await work._wait_folded()
@@ -193,7 +186,6 @@ class CorrectionSimulation(CallSimulation):
             await client.loads.apply(code, "file", timeout=TIMEOUT_S)
         assert (await client.ingest(events, timeout=TIMEOUT_S)).ok
         grace_seconds = (EPOCH_NS + self.world.now_ns - TODAY_NS) // SECOND + self.rng.choice((2, 3))
-        self._seal_ns = TODAY_NS + grace_seconds * SECOND
         for schema in schemas:
             if schema.code != "spent":
                 await client.metrics.update(
@@ -243,12 +235,11 @@ class CorrectionSimulation(CallSimulation):
     def _next_step(self, code: str) -> None:
         steps, rng = self.steps[code], self.rng
         in_force = [fix for fix, _ in steps if (fix, True) not in steps and fix.until]
-        refused = [fix for fix in in_force if fix in self._refused]
-        if len(steps) >= _STEPS and not refused:
+        if len(steps) >= _STEPS:
             self._busy.remove(code)
             return
-        if refused or (in_force and rng.random() < 0.4):
-            steps.append((rng.choice(refused or in_force), True))
+        if in_force and rng.random() < 0.4:
+            steps.append((rng.choice(in_force), True))
             self._insist(
                 lambda client, seconds, step=steps[-1]: self._make(client, *step, seconds),
                 lambda: self._pause(code),
@@ -269,21 +260,10 @@ class CorrectionSimulation(CallSimulation):
         self._insist(look, lambda: self.world.after(rng.choice((1, 200)) * MILLISECOND, apply))
 
     async def _make(self, client: AsyncClient, fix: Fix, is_revert: bool, seconds: float) -> None:
-        """Apply or revert a correction. A seal between its step and its amended events refuses these, and a revert is the remedy."""
-        try:
-            if is_revert:
-                await client.corrections.revert(fix.code, fix.name, timeout=seconds)
-            elif fix.until:
-                await client.corrections.apply(fix.terms, fix.name, timeout=seconds)
-        except InvalidRequestError as error:
-            if (
-                "amended events were refused" not in error.message
-                or f"{fix.code} {fix.name}" not in self._near_the_seal
-            ):
-                raise
-            self._refused.add(fix)
-            if is_revert:  # the revert has met amended events that were still due
-                await self._make(client, fix, is_revert, seconds)
+        if is_revert:
+            await client.corrections.revert(fix.code, fix.name, timeout=seconds)
+        elif fix.until:
+            await client.corrections.apply(fix.terms, fix.name, timeout=seconds)
 
     def _pause(self, code: str) -> None:
         self.world.after(self.rng.randint(1, 600) * MILLISECOND, self._next_step, code)
@@ -341,13 +321,9 @@ class CorrectionSimulation(CallSimulation):
                 for fix, is_revert in self.steps[code]
                 if fix.name in known and (known[fix.name].reverted_at or not is_revert)
             ]
-            self._refused.clear()
-            for fix, is_revert in list(steps[code]):
+            for fix, is_revert in steps[code]:
                 if is_revert or not known[fix.name].reverted_at:
                     await self._make(client, fix, is_revert, TIMEOUT_S)
-            for fix in self._refused:
-                steps[code].append((fix, True))
-                await self._make(client, fix, True, TIMEOUT_S)
         await self._check(client, steps)
 
     async def _check(self, client: AsyncClient, steps: dict[str, list[tuple[Fix, bool]]]) -> None:

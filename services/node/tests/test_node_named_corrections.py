@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import csv
 import io
 import json
@@ -32,7 +33,7 @@ from tallymark import (
     last_month,
 )
 from tallymark.history.corrections import copy_of
-from tallymark_protocol.messages import LoadsResult, VoidsOpen
+from tallymark_protocol.messages import Amendment, LoadsResult, VoidsOpen
 from tallymark_protocol.periods import ALL_TIME, DAY_NS
 from tallymark_store.correcting import work
 
@@ -322,6 +323,69 @@ def test_refused_amended_events_are_reported_to_each_repeat(client, make, month,
             client.corrections.apply(terms, "tenfold")
     client.corrections.revert(code, "tenfold")
     assert total(client, code) == 3
+
+
+@pytest.fixture
+def seal_in_between(server, monkeypatch):
+    """Have the metric's past periods sealed between a correction's step and its amended events."""
+    replace = work.Work._replace
+
+    def seal_now(code):
+        with Client([server]) as other:
+            seal(other, code)
+
+    async def seal_first(self, reader, step, events):
+        if events:
+            await asyncio.to_thread(seal_now, step.terms.metric_code)
+            await self._begin()
+        await replace(self, reader, step, events)
+
+    monkeypatch.setattr(work.Work, "_replace", seal_first)
+
+
+@pytest.mark.usefixtures("seal_in_between")
+def test_an_adjustment_stands_for_amended_events_that_a_seal_has_refused(client, make, month):
+    """Later corrections and reverts go on from the amended values, and the account ends as if the seal had come first."""
+    code = make()
+    client.features.create(Feature("late", [Draw(code)]))
+    client.grant("acme", "late", 1_000, starts_at=month.start_ns)
+    client.ingest([Event("acme", code, value, month.start_ns, id=str(value)) for value in (1, 2, 40)])
+    left = client.entitlement("acme", "late").left
+    assert left == 957
+    terms = client.corrections.preview(code, month, id_prefix="4", factor=10).terms
+
+    def billed():
+        adjusted = sum(one.change.difference for one in client.adjustments.list(code))
+        assert (total(client, code, period=month), client.entitlement("acme", "late").left) == (3, left)
+        return 3 + adjusted
+
+    for _ in range(2):
+        client.corrections.apply(terms, "tenfold")
+        assert billed() == 403
+    correct(client, code, "double", month, factor=2)
+    assert billed() == 806
+    correct(client, code, "void", month, id_prefix="4")
+    assert billed() == 6
+    for name, wanted in (("void", 806), ("double", 403), ("tenfold", 43)):
+        client.corrections.revert(code, name)
+        assert billed() == wanted
+
+
+@pytest.mark.usefixtures("seal_in_between")
+@pytest.mark.parametrize("case", ["time", "second"])
+def test_no_adjustment_stands_for_another_time_or_an_open_second_metric(client, make, month, case):
+    code = make()
+    second = make(suffix=".second", source=EventSource(metric=code)) if case == "second" else None
+    client.ingest(Event("acme", code, 5, month.start_ns, id="five"))
+    (event,) = client.list_events("acme", month.start_ns, month.end_ns, metric_code=code)
+    terms = client.corrections.preview(code, event, value=7).terms
+    if case == "time":
+        terms = msgspec.structs.replace(terms, amendment=Amendment(time_ns=month.start_ns + 1))
+    with pytest.raises(InvalidRequestError, match=r"1 amended events were refused \(period sealed\)"):
+        client.corrections.apply(terms, "late")
+    client.corrections.revert(code, "late")
+    assert [one.change.difference for one in client.adjustments.list(code)] == [5]
+    assert second is None or total(client, second) == 5
 
 
 def test_a_sealed_total_stays_and_its_adjustments_are_settled_once(client, make, month, tally):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence
+from itertools import compress
 from typing import NamedTuple
 
 import msgspec
@@ -20,7 +21,14 @@ from tallymark_protocol.voids import id_of_amended
 from tallymark_store.correcting.metrics import Concerned, Held
 from tallymark_store.fold.cells import signed
 from tallymark_store.fold.correction_steps import Ints, SealedValue, Use
-from tallymark_store.fold.corrections import NO_OFFSETS, Correction, Corrections, are_among, wanted_out
+from tallymark_store.fold.corrections import (
+    NO_OFFSETS,
+    Correction,
+    Corrections,
+    are_among,
+    wanted_out,
+    without,
+)
 from tallymark_store.fold.rules import LogRules
 from tallymark_store.partition.ledger.given_back import cost_at
 
@@ -119,7 +127,7 @@ class Planner:
         )
 
     def _cover(self, change: Change, held: Held, original: Held) -> list[list[int]]:
-        """Note that an event is covered; `original` is the event itself, or the one that it copies. Return the event that is due."""
+        """Note that an event is covered; `original` is the event itself, or the event that it copies. Return the event that is due."""
         amendment, event = self._terms.amendment, held.event
         time_ns = event.event_time_ns if amendment is None or amendment.time_ns is None else amendment.time_ns
         self._metrics.check_adjustable(held.slot, min(time_ns, event.event_time_ns))
@@ -136,11 +144,7 @@ class Planner:
             raise InvalidRequestError(
                 "of events that count as distinct values only properties are amended: void them, and send the right ones"
             )
-        value = self._values[event.offset][SealedValue.VALUE] if event.offset in self._values else event.value
-        if isinstance(value, int) and self._metrics.aggregation(held.slot).has_units:
-            value = amended_value(amendment, value)
-        else:
-            value = 0
+        row = self._amended_row(held, amendment, time_ns)
         is_sealed = any(
             self._metrics.is_sealed(one.slot, at)
             for one in (held, original)
@@ -156,10 +160,7 @@ class Planner:
             raise InvalidRequestError(
                 "the period is sealed for only one of two metrics that count the events: void them, or wait until both are sealed"
             )
-        row = [event.offset, held.slot, signed(event.account_id), time_ns, time_ns, value]
         if is_sealed:
-            if event.offset >= self._rules.ordered_from:
-                row[SealedValue.ORDER_TIME] = min(time_ns, event.append_time_ns)
             change.values.append(row)
             return []
         change.covered.append(event.offset)
@@ -169,7 +170,40 @@ class Planner:
             self._same.append(event.offset)
             return []
         row[SealedValue.OFFSET] += 2**62  # the new event is stored after all others
+        row[SealedValue.ORDER_TIME] = time_ns
         return [row]
+
+    def _amended_row(self, held: Held, amendment: Amendment, time_ns: int) -> list[int]:
+        """Return the `SealedValue` of an amended event."""
+        event = held.event
+        value = self._values[event.offset][SealedValue.VALUE] if event.offset in self._values else event.value
+        if isinstance(value, int) and self._metrics.aggregation(held.slot).has_units:
+            value = amended_value(amendment, value)
+        else:
+            value = 0
+        order_ns = min(time_ns, event.append_time_ns) if event.offset >= self._rules.ordered_from else time_ns
+        return [event.offset, held.slot, signed(event.account_id), time_ns, order_ns, value]
+
+    def sealed_meanwhile(self, refused: Sequence[Held], copies: Mapping[int, list[Held]]) -> Plan:
+        """Return the plan that counts amended events by adjustments, because their period was sealed before they were stored.
+
+        `refused` are the covered events. The plan leaves out the events that an adjustment can't stand for.
+        """
+        changes: defaultdict[int, Change] = defaultdict(Change)
+        amendment = self._terms.amendment or Amendment()
+        for held in refused:
+            events, time_ns = [held, *copies.get(held.event.offset, ())], held.event.event_time_ns
+            events = list(compress(events, _are_among(events, self._covered)))  # a voided copy stays voided
+            if amendment.time_ns is None and all(
+                self._metrics.is_sealed(slot, time_ns) and not self._metrics.aggregation(slot).counts_distinct
+                for slot, _ in events
+            ):
+                change = changes[held.event.account_id]
+                change.events += events
+                change.values += [self._amended_row(one, amendment, time_ns) for one in events]
+        values = {row[SealedValue.OFFSET]: row for change in changes.values() for row in change.values}
+        covered = without(self._covered, np.array(list(values), np.int64))
+        return Plan(changes, self.standing, _standing(self._wanted, covered, self._values | values))
 
     def _cover_parents(self, offsets: Iterable[int], found: list[int]) -> list[Correction]:
         """Add to `found` the events in whose place some events came: these stand for the same usage. Return the corrections concerned."""
@@ -205,10 +239,9 @@ class Planner:
             change, offset = changes[held.event.account_id], held.event.offset
             self._metrics.check_adjustable(held.slot, held.event.event_time_ns)
             change.chosen = correction.accounts.get(held.event.account_id, 0)
-            if is_covered:
-                change.covered.append(offset)
-            elif offset in own_values:
-                change.values.append(own_values[offset])
+            if is_covered or offset in own_values:
+                change.covered += [offset] if is_covered else []
+                change.values += [own_values[offset]] if offset in own_values else []
             elif offset not in voided:
                 change.kept_out.append(offset)
             else:  # its copy subtracts it, and the void holds for the event in whose place it came
@@ -297,7 +330,9 @@ def _values_of(corrections: Iterable[Correction]) -> dict[int, list[int]]:
 
 
 def _covered_by(corrections: Iterable[Correction]) -> Ints:
-    return np.unique(np.concatenate([NO_OFFSETS, *(one.covered for one in corrections)]))
+    """Return the events that some correction has covered without giving them a sealed value."""
+    covered = [without(one.covered, one.sealed_values[:, SealedValue.OFFSET]) for one in corrections]
+    return np.unique(np.concatenate([NO_OFFSETS, *covered]))
 
 
 def _standing(wanted: Ints, covered: Ints, values: Mapping[int, list[int]]) -> Standing:

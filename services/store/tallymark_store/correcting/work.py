@@ -6,8 +6,9 @@ is sealed. Work that was cut off goes on with the accounts that have no step yet
 
 from __future__ import annotations
 
+import contextlib
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -29,6 +30,7 @@ from tallymark_protocol.messages import (
     CorrectionEffect,
     CorrectionPreview,
     CorrectionRevert,
+    CorrectionTerms,
     EventRecord,
     TotalChange,
 )
@@ -45,6 +47,7 @@ from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.correction_steps import Ints, Step, packed
 from tallymark_store.fold.corrections import Correction, merged, without
+from tallymark_store.fold.rules import LATE_AMENDMENTS
 from tallymark_store.partition.named_records import named
 from tallymark_store.queries.raw_reads import Window
 from tallymark_store.queries.scan.erased_events import check_not_erased
@@ -160,10 +163,10 @@ class Work:
     def _uid(reader: Reader) -> int:
         return reader.metrics.schemas.record(reader.metrics.slots[0]).uid
 
-    async def _planner(self, reader: Reader) -> Planner:
+    async def _planner(self, reader: Reader, terms: CorrectionTerms) -> Planner:
         fold = self._partition.fold
         planner: Planner = await reader.offload(
-            Planner, self._terms, reader.metrics, fold.corrections.as_now(), fold.rules
+            Planner, terms, reader.metrics, fold.corrections.as_now(), fold.rules
         )
         return planner
 
@@ -177,7 +180,7 @@ class Work:
         offsets = (0, until) if choice.offset < 0 else (choice.offset, min(choice.offset + 1, until))
         window = Window(choice.account_id, (choice.start_ns, choice.end_ns), offsets)
         voided = await reader.voided(window)
-        planner = await self._planner(reader)
+        planner = await self._planner(reader, terms)
         out = await reader.offload(planner.standing.out)
         chooser = Chooser(choice, metrics, voided, out)
         for slot in (
@@ -226,7 +229,9 @@ class Work:
         slots = [reader.metrics.schemas.slot_of_uid(uid) for uid in known.uids]
         events = await reader.at(slots, window, await reader.offload(left_of, known))
         voided = await reader.voided(window)
-        plan = await reader.offload((await self._planner(reader)).reverted, known, events, voided)
+        plan = await reader.offload(
+            (await self._planner(reader, known.terms)).reverted, known, events, voided
+        )
         changes = await changes_of(reader, plan)
         await self._write(reader, plan, changes)
         backfilled = reader.metrics.slots[1:] if events else ()
@@ -277,26 +282,24 @@ class Work:
             events = [held for change in own for held in change.events]
             counted = await self._reach_log_end(reader, recounts, events, counted)
             cells, members = tables_of(recounts, accounts, partition.log_end)
-            refunded = [
-                (*key, amount)
-                for key, amount in partition.fold.corrections.refunded.items()
-                if key[0] in step.accounts
-            ]
             step = msgspec.structs.replace(
-                step,
-                cells=packed(cells),
-                members=packed(members),
-                refunded=refunded,
-                is_last=accounts is batches[-1],
+                step, cells=packed(cells), members=packed(members), is_last=accounts is batches[-1]
             )
-            self._store.control_records.append_correction(partition, step)
-            if refunds := partition.judged.refunds:
-                self._store.control_records.append_correction(partition, _following(step, refunds=refunds))
-            if partition.judged.ledger.features:
-                self._store.bookkeeper.post(partition)
+            self._append(step, step.accounts)
             due = {offset for change in own for offset in change.due}
             await self._replace(reader, step, [held for held in events if held.event.offset in due])
             await self._wait_folded()
+
+    def _append(self, step: Step, accounts: Container[int]) -> None:
+        """Write a step that concerns some accounts, and its effect on their grants."""
+        partition, records = self._partition, self._store.control_records
+        refunded = partition.fold.corrections.refunded
+        own = [(*key, amount) for key, amount in refunded.items() if key[0] in accounts]
+        records.append_correction(partition, msgspec.structs.replace(step, refunded=own))
+        if refunds := partition.judged.refunds:
+            records.append_correction(partition, _following(step, refunds=refunds))
+        if partition.judged.ledger.features:
+            self._store.bookkeeper.post(partition)
 
     def _step(
         self,
@@ -385,7 +388,7 @@ class Work:
         """Store events in place of those that a step has covered, and write where they lie. Their ids let them be stored once.
 
         Raises:
-            InvalidRequestError: the leader has refused some of them.
+            InvalidRequestError: the leader has refused some of them, and no adjustment stands for these.
         """
         if not events:
             return
@@ -414,20 +417,51 @@ class Work:
                 lambda event: id_text(event) in parents,
             )
         ]
-        pairs = _pairs(parents, stored, await later.copies(events), await later.copies(stored))
+        copies = await later.copies(events)
+        pairs = _pairs(parents, stored, copies, await later.copies(stored))
         uids = [later.metrics.schemas.record(slot).uid for slot in later.metrics.slots]
+        link = _following(step, replaced=packed(pairs), times=window.times, uids=uids)
+        lacking = {old for old, new in pairs if new < 0}
+        adjusted: list[Held] = []
+        if lacking and self._partition.judged.rules.version >= LATE_AMENDMENTS:
+            # Without the period's raw events there is no adjustment, and the caller learns of the refusal.
+            with contextlib.suppress(InvalidRequestError):
+                refused = [held for held in events if held.event.offset in lacking]
+                link, adjusted = await self._with_adjustments(link, refused, copies)
+        lacking -= {held.event.offset for held in adjusted}
         self._check_leading()
         if self._partition.judged.erased.end != reader.erased.end:
             raise _DisturbedError  # the record would bring the texts of the terms back
-        store.control_records.append_correction(
-            self._partition, _following(step, replaced=packed(pairs), times=window.times, uids=uids)
-        )
-        if len(stored) < len(events):
+        self._append(link, {held.event.account_id for held in adjusted})
+        if lacking:
             await self._wait_folded()
             why = ", ".join(
                 sorted(reason.name.lower().replace("_", " ") for reason in refusals if reason.rejected)
             )
-            raise _refused_error(len(events) - len(stored), why, name)
+            raise _refused_error(len(lacking), why, name)
+
+    async def _with_adjustments(
+        self, link: Step, refused: list[Held], copies: Mapping[int, list[Held]]
+    ) -> tuple[Step, list[Held]]:
+        """Add adjustments to a step for the amended events that a seal has refused. Also return the events that the adjustments stand for.
+
+        The accounts end as if the correction had come after the seal: they have used of their grants what the covered events had used.
+        """
+        reader = await self._begin()
+        if reader is None:
+            return link, []
+        plan = await reader.offload(
+            (await self._planner(reader, link.terms)).sealed_meanwhile, refused, copies
+        )
+        events = [held for change in plan.changes.values() for held in change.events]
+        features = list(self._partition.judged.ledger.feature_log)
+        link = msgspec.structs.replace(
+            link,
+            values=packed([row for change in plan.changes.values() for row in change.values]),
+            adjustments=await changes_of(reader, plan),
+            used_again=packed(await reader.offload(uses_of, events, reader.metrics, features)),
+        )
+        return link, events
 
 
 def _refused_error(count: int, why: str, name: str) -> InvalidRequestError:

@@ -52,8 +52,9 @@ class Correction(msgspec.Struct, frozen=True):
 
     @property
     def refused(self) -> int:
-        """The number of covered events whose replacement was refused."""
-        return int(np.count_nonzero(self.replaced[1::2] < 0))
+        """The number of covered events whose replacement was refused, and for which no adjustment stands."""
+        pairs = self.replaced.reshape(-1, 2)
+        return len(np.setdiff1d(pairs[pairs[:, 1] < 0, 0], self.sealed_values[:, SealedValue.OFFSET]))
 
     def after(self, step: Step, append_ns: int) -> Correction:
         """Return the correction after a step."""

@@ -18,7 +18,8 @@ are, and a grant ends no earlier than the change that says so. From that of vers
 depend on a dimension. From that of version 9 on, a SCHEMA record may have retired thresholds, a FEATURE record may have books
 (`partition.ledger`), and the log may have LEDGER records. From that of version 10 on it may have CORRECTION records
 (`fold.correction_steps`), and a NAMES record may erase accounts (`fold.erased`). From that of version 11 on a metric may have the
-aggregations from MIN on, and the log may have THRESHOLDS records (`fold.reached_totals`).
+aggregations from MIN on, the log may have THRESHOLDS records (`fold.reached_totals`), and a correction may give a sealed value to an
+event that it has covered (`correcting.plans`).
 
 When an earlier state of a log was restored, the log begins a new **history** (`engine.histories`): its alerts get
 names and positions that no alert of the lost part had. After the restore of a backup, the periods that were open at
@@ -50,6 +51,9 @@ PLANS: Final = 9  # the first version that knows books, billing days and retired
 CORRECTIONS: Final = 10  # the first version that knows corrections
 ERASURES: Final = 10  # the first version that knows erasures
 AMOUNTS: Final = 11  # the first version that knows minima, averages and amounts over time
+LATE_AMENDMENTS: Final = (
+    11  # the first version by which adjustments stand for amended events that a seal has refused
+)
 VERSION: Final = 11  # the newest rules that this software knows
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
 
