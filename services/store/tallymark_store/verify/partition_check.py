@@ -321,6 +321,7 @@ class PartitionCheck:
             PeriodTotals,
             compare,
             leave_erased_sets,
+            period_cell_count,
             running_totals,
         )
 
@@ -360,7 +361,7 @@ class PartitionCheck:
             gone = Gone(
                 running.fold.schemas, manifest.dropped, running.applied, len(running.fold.corrections.out)
             )
-            passes = max(1, -(-running.fold.state.cell_count // _PASS_CELLS))
+            passes = max(1, -(-period_cell_count(running.fold) // _PASS_CELLS))
             for part in range(passes):
                 report.progress(
                     f"partition {number}: counting again from the archive, {part + 1} of {passes}"

@@ -322,11 +322,10 @@ def running_totals(fold: Fold, share: tuple[int, int] = (0, 1)) -> npt.NDArray[A
     Raises:
         DamagedError: a file is damaged.
     """
-    parts = []
-    for cells in all_cells(fold):
-        chosen = (cells[:, Cell.KEY] >> 32) & 0xFFFFFFFF == c.PERIOD
-        chosen &= is_share(cells[:, Cell.ACCOUNT].view(np.uint64), share)
-        parts.append(cells[chosen])
+    parts = [
+        cells[_are_of_periods(cells) & is_share(cells[:, Cell.ACCOUNT].view(np.uint64), share)]
+        for cells in all_cells(fold)
+    ]
     cells = np.concatenate(parts)
     totals = np.zeros(len(cells), TOTAL)
     totals["slot"] = cells[:, Cell.KEY] & 0xFFFFFFFF
@@ -341,6 +340,16 @@ def running_totals(fold: Fold, share: tuple[int, int] = (0, 1)) -> npt.NDArray[A
         for name in ignored:
             totals[name][aggs == agg] = 0
     return _ordered(totals)
+
+
+def period_cell_count(fold: Fold) -> int:
+    """Return the number of a fold's period cells, in memory and in files. Raises DamagedError."""
+    return sum(int(np.count_nonzero(_are_of_periods(cells))) for cells in all_cells(fold))
+
+
+def _are_of_periods(cells: Ints) -> npt.NDArray[np.bool_]:
+    found: npt.NDArray[np.bool_] = (cells[:, Cell.KEY] >> 32) & 0xFFFFFFFF == c.PERIOD
+    return found
 
 
 def all_cells(fold: Fold) -> Iterator[Ints]:

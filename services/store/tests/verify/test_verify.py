@@ -22,7 +22,7 @@ from tallymark_store.archive.parquet_files import open_file, write_file
 from tallymark_store.fold.cells import PERIOD
 from tallymark_store.partition.account_names import NamesChange
 from tallymark_store.replication.promises import SLOT_BYTES
-from tallymark_store.verify import Scratch, advice, differences
+from tallymark_store.verify import Scratch, advice, differences, partition_check, verify_store
 from tallymark_store.wal import RECORD_HEADER_BYTES
 
 from ..payload_builder import event
@@ -76,6 +76,18 @@ async def test_nothing_is_found_where_nothing_is_wrong(recycled: bool, spilled: 
     assert report.counted.get("files of cells and alerts", 0) > (3 if spilled else -1)
     assert report.counted["archived events compared with the log"] > 60
     assert directory.disk.write_count == writes
+
+
+async def test_passes_over_the_archive_go_by_the_totals_of_periods(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Day cells aren't recounted, so they cause no pass. Several passes compare the same totals as one."""
+    directory = await small(recycled=True, spilled=True, partitions=1)
+    totals = directory.verify().counted["totals compared"]
+    for most, passes in ((totals, 1), (totals - 1, 2)):
+        monkeypatch.setattr(partition_check, "_PASS_CELLS", most)
+        said: list[str] = []
+        report = verify_store(directory.disk, cluster=directory.cluster, progress=said.append)
+        assert (report.findings, report.counted["totals compared"]) == ([], totals)
+        assert sum("counting again from the archive" in line for line in said) == passes
 
 
 async def test_names_of_accounts_are_no_part_of_the_comparison() -> None:
