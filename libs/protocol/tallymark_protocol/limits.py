@@ -55,7 +55,10 @@ TIME_FUTURE_NS_MAX = 3_600 * 10**9  # beyond the leader's clock
 CHUNK_RETRY_NS_MAX = 15 * 60 * 10**9  # how long a chunk may be retried under its identity
 PRODUCER_RETENTION_NS = 20 * 60 * 10**9  # how long a partition remembers a chunk; longer than that
 PRODUCER_WINDOW = 1_024  # sequences of a producer that a partition remembers
-FRESH_EVENTS_MAX = 64  # of a payload that one call of the core judges
+# Of a payload that one call of the core judges; such a payload is `bytes`, and a larger one an array.
+FRESH_EVENTS_MAX = 2_048
+FRESH_CHUNKS_MAX = 256
+FRESH_BYTES_MAX = 32 * 1024
 DEDUP_WINDOW_NS = 35 * 24 * 3_600 * 10**9  # default time for which event ids are remembered
 
 PAGE_EVENTS_MAX = 10_000

@@ -20,6 +20,7 @@ from __future__ import annotations
 import heapq
 import random
 from collections import deque
+from operator import attrgetter
 from typing import Any, Final
 
 import google_crc32c
@@ -84,6 +85,9 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True):
     # events gained nothing, and cutting rounds at 8,192 halved the throughput of 64 callers with 1,000 events each.
     full_round_events: int = 8_192
     full_round_bytes: int = 256 * 1024
+    full_round_partitions: int = (
+        16  # a round makes a record in each partition, so more partitions need a larger round
+    )
     # How long a request waits for others at most, and a quarter of its timeout.
     coalesce_ns_max: int = 20_000_000
     pending_bytes_max: int = 64 * 1024 * 1024  # of requests and appends together; more is refused
@@ -139,6 +143,7 @@ class Gateway(AppendSender):
         self._release_ns = 0  # when the waiting requests are split at the latest, if there are any
         self._waiting_events = 0  # of the waiting requests
         self._waiting_bytes = 0  # of their bodies
+        self._spread = 0  # the number of the last round's partitions
         self._open: dict[Request, None] = {}  # every request that has no answer yet, in order of arrival
         # Heap of (deadline, tie, request) with every open request, and some that have been answered since.
         self._deadlines: list[tuple[int, int, Request]] = []
@@ -281,16 +286,13 @@ class Gateway(AppendSender):
                 return
         if append.kind == _TAKE:
             self._take_rooms(append, appended)
-        base = appended.base_offset
-        for number, request in enumerate(append.requests):
-            count = append.counts[number]
-            if partition in request.left:
-                if outcomes is None:
-                    request.runs.append(PartitionRun(partition, base, count))
-                else:
+        if outcomes is None:
+            self._take_stored(append, appended.base_offset)
+        else:
+            for number, request in enumerate(append.requests):
+                if partition in request.left:
                     self._take_outcome(append, number, request, outcomes[number])
-                self._resolve(request, partition)
-            base += count
+                    self._resolve(request, partition)
         self._done(append, now_ns)
 
     # ------------------------------------------------------------ splitting
@@ -306,7 +308,11 @@ class Gateway(AppendSender):
             return False
         if self.rounds >= config.appends_in_flight_max:
             return True
-        if self._waiting_events >= config.full_round_events or self._waiting_bytes >= config.full_round_bytes:
+        scale = max(self._spread // config.full_round_partitions, 1)
+        if (
+            self._waiting_events >= scale * config.full_round_events
+            or self._waiting_bytes >= scale * config.full_round_bytes
+        ):
             return False
         return self.rounds >= config.small_rounds_max or self._waiting_count < self._round_requests
 
@@ -366,6 +372,7 @@ class Gateway(AppendSender):
             appends.append(
                 Append(partition, header, data, size, chunks, counts, members, members[0].kind, round_)
             )
+        self._spread = len(appends)
         # Only now: queueing can fail an append at once, and a request must know by then what else it waits for.
         for append in appends:
             self._queue(append, now_ns)
@@ -375,6 +382,17 @@ class Gateway(AppendSender):
             self._round_requests += len(requests)
 
     # ------------------------------------------------------------ a request's end
+
+    def _take_stored(self, append: Append, base: int) -> None:
+        """Add the offsets of an append whose events are all stored to the receipts. The loop runs for each request and partition."""
+        partition = append.partition
+        for request, count in zip(append.requests, append.counts, strict=True):
+            left = request.left
+            if left.pop(partition, 0):
+                request.runs.append(PartitionRun(partition, base, count))
+                if not left:
+                    self._answer(request)
+            base += count
 
     def _take_outcome(self, append: Append, number: int, request: Request, outcome: ChunkOutcome) -> None:
         """Add the leader's outcome of one chunk to its request's receipt."""
@@ -497,13 +515,8 @@ class Gateway(AppendSender):
             self._answer(request)
 
 
-def _partition_of_run(run: PartitionRun) -> int:
-    return run.partition
-
-
-def _index_of_outcome(outcome: EventOutcome) -> int:
-    return outcome.index
-
+_partition_of_run: Final = attrgetter("partition")
+_index_of_outcome: Final = attrgetter("index")
 
 # Leaders decide alone, so no event may wait for the verdict of another partition.
 _SPREAD: Final = WireError(

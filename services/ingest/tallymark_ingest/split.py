@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import itertools
 import struct
-from collections.abc import Callable
 from typing import Any, Final
 
 import google_crc32c
@@ -166,17 +165,18 @@ class Splitter:
             bounds = None if count == 1 else _bounds_of(bodies)
             used = core.split_few(self._native.address, data, size, bounds, count)
             if used > 0:  # else the payloads repeat long tables
+                # The next split writes this memory again, so no payload may be a view of it.
                 facts = self._facts[:used].tolist()
-                return _read(facts, count, bytes(self._part[: 2 * events]), self._out, bytes)
+                return _read(facts, count, bytes(self._part[: 2 * events]), self._out, len(self._out))
         room = _SplitMemory(size, events, count, self._partition_count)
         used = room.split(data, _bounds_of(bodies), self._partition_count, self._seed)
         if used == NO_MEMORY:
             raise MemoryError("there is no memory to split the request")
-        return _read(room.facts[:used].tolist(), count, room.part, room.out, np.asarray)
+        return _read(room.facts[:used].tolist(), count, room.part, room.out, limits.FRESH_BYTES_MAX)
 
 
-def _read(facts: list[int], count: int, part: Parts, out: Any, keep: Callable[[Any], Any]) -> Split:
-    """Return what the core says of a split of `count` chunks; `keep` makes a payload of a part of `out`."""
+def _read(facts: list[int], count: int, part: Parts, out: Any, copied_bytes_max: int) -> Split:
+    """Return the core's result of a split of `count` chunks. Payloads above `copied_bytes_max` are views of `out`, and the others are copies."""
     at = 2 * count + 2
     payload_count = facts[at - 1]
     chunks_at = at + 5 * payload_count
@@ -186,7 +186,9 @@ def _read(facts: list[int], count: int, part: Parts, out: Any, keep: Callable[[A
         partition, events, entries, start, end = facts[at : at + 5]
         chunks = facts[chunks_at : chunks_at + entries]
         counts = facts[counts_at : counts_at + entries]
-        payloads.append(Payload(partition, keep(out[start:end]), events, chunks, counts))
+        data = out[start:end]
+        data = bytes(data) if end - start <= copied_bytes_max else np.asarray(data)
+        payloads.append(Payload(partition, data, events, chunks, counts))
         at += 5
         chunks_at += entries
         counts_at += entries

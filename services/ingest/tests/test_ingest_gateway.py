@@ -162,6 +162,22 @@ def test_a_full_round_goes_out_at_once(full):
     assert sorted(_receipts(gateway)) == [1, 2, 3, 4]
 
 
+@pytest.mark.parametrize(("spread", "waits"), [(2, False), (P, True)])
+def test_a_round_of_many_partitions_is_full_later(spread, waits):
+    """Each partition costs a record, so more events have to share these records."""
+    gateway = _gateway(full_round_events=10, full_round_partitions=2, small_rounds_max=1)
+
+    def send(number, count):
+        events = [Ev(account=_account(k % spread), value=k + 2) for k in range(count)]
+        gateway.ingest("c", number, encode_chunk(events, sequence=number), 0, 0)
+        gateway.tick(0)
+        return gateway.take_appends()
+
+    assert len(send(1, 10)) == spread
+    assert (send(2, 10) == []) == waits
+    assert len(send(3, 10)) == spread
+
+
 def test_async_and_sync_never_share_an_append():
     """Each kind has payloads of its own, and its header names the kind."""
     gateway, leaders = _gateway(), _leaders()

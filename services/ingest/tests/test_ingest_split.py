@@ -256,3 +256,16 @@ def test_the_seed_changes_no_payload():
     for seed in (1, 2**62, 2**63 - 1):
         again = split(bodies, 3, seed)
         assert [bytes(p.data) for p in again.payloads] == [bytes(p.data) for p in first.payloads]
+
+
+def test_a_later_split_changes_no_payload():
+    """A small chunk is split in memory that the splitter keeps, and its payload may be larger than the chunk."""
+    splitter, sizes = Splitter(1), set()
+    for count in range(805, 825):
+        chunks = [encode_chunk([Ev(account=k, id=b"\x01" + b"%027d" % k) for k in range(count)])]
+        (payload,) = splitter.split(chunks).payloads
+        before = bytes(payload.data)
+        splitter.split([encode_chunk([Ev(account=7)])])
+        assert bytes(payload.data) == before
+        sizes.add((sum(map(len, chunks)) <= limits.FRESH_BYTES_MAX, len(before) > limits.FRESH_BYTES_MAX))
+    assert (True, True) in sizes

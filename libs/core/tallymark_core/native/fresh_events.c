@@ -22,10 +22,10 @@ int64_t tm_judge_fresh(const tm_judge *judge, const tm_payload_metrics *metrics,
     const int64_t *slots = metrics->slots;
     if (tm_validate_payload(payload, length, 0, length, columns) != OK) return 0;
     int64_t n = columns->events, count = columns->chunks;
-    if (n > FRESH_EVENTS_MAX) return 0;
-    tm_sent_chunk sent[FRESH_EVENTS_MAX];
+    if (n > FRESH_EVENTS_MAX || count > FRESH_CHUNKS_MAX) return 0;
+    tm_sent_chunk sent[FRESH_CHUNKS_MAX];
     uint8_t verdicts[FRESH_EVENTS_MAX], is_sealed[FRESH_EVENTS_MAX];
-    int64_t first_offsets[FRESH_EVENTS_MAX], record_bases[FRESH_EVENTS_MAX];
+    int64_t first_offsets[FRESH_CHUNKS_MAX], record_bases[FRESH_CHUNKS_MAX];
     for (int64_t c = 0; c < count; c++) {
         const uint8_t *entry = payload + columns->chunk_table + c * CHUNK_ENTRY_BYTES;
         sent[c] = (tm_sent_chunk){get_u64(entry), get_u64(entry + 8), get_u64(entry + 24), get_i64(entry + 16)};
@@ -39,7 +39,7 @@ int64_t tm_judge_fresh(const tm_judge *judge, const tm_payload_metrics *metrics,
     if (columns->encoding[COLUMN_ID] == PLAIN &&
         !remember_ids(payload, columns, slots, metrics->schemas, judge->ids, moment, verdicts))
         return 0;
-    tm_chunk remembered[FRESH_EVENTS_MAX];
+    tm_chunk remembered[FRESH_CHUNKS_MAX];
     for (int64_t c = 0; c < count; c++)
         remembered[c] = (tm_chunk){sent[c].producer, sent[c].sequence, sent[c].packed, (uint64_t)first_offsets[c],
             moment->base_offset, moment->append_ns};

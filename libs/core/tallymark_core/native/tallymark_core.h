@@ -411,7 +411,9 @@ TM_LONG void tm_digest_chunks(const tm_chunk *entries, int64_t count, uint64_t *
 
 /* ---------------------------------------------------------------- small payloads that are simply stored: fresh_events.c */
 
-#define FRESH_EVENTS_MAX 64
+/* The judge's tables of a payload lie on the stack. */
+#define FRESH_EVENTS_MAX 2048
+#define FRESH_CHUNKS_MAX 256
 
 /* The log's end, and what follows from it for the judge. */
 typedef struct {
@@ -438,7 +440,7 @@ typedef struct {
 
 /* Check and judge a payload, and remember its chunks and ids: most payloads take this one call. Return the number of events.
  *
- * Return 0 where the payload has more than FRESH_EVENTS_MAX events, or a chunk or an event isn't simply new and accepted, or a
+ * Return 0 where the payload has too many events or chunks, or a chunk or an event isn't simply new and accepted, or a
  * table is full: then nothing has changed, and the functions above have to judge the payload.
  *
  * `metrics` are those of a payload with the same metric table. */

@@ -6,7 +6,7 @@ from tallymark_protocol.errors import WireError
 from tallymark_protocol.messages.base import Consistency, Message
 
 
-class PartitionRun(Message, frozen=True):
+class PartitionRun(Message, frozen=True, gc=False):
     """Where a chunk's events for one partition lie: in chunk order at offsets [base, base + count)."""
 
     partition: int

@@ -70,7 +70,6 @@ _log = logging.getLogger(__name__)
 MARKER_DELAY_S: Final = 0.05  # an idle log is marked within 100 ms of its last sync
 _EVENTS = int(FrameType.APPEND)
 _EVENT_RECORD = int(RecordKind.EVENTS)
-_FRESH_BYTES_MAX = 32 * 1024  # of a payload that `judge.prepare_fresh` is asked for
 _TAKES = int(FrameType.APPEND_TAKES)
 _LOOK_UPS = int(FrameType.APPEND_LOOK_UPS)
 _REPEAT = int(Reason.REPEAT)
@@ -102,7 +101,7 @@ class _Framed:
         body = frame.body
         start = 2 + int.from_bytes(body[:2], "little")
         self.header = decode(AppendHeader, body[2:start])
-        is_small = len(body) <= _FRESH_BYTES_MAX
+        is_small = len(body) <= limits.FRESH_BYTES_MAX
         self.payload = body[start:] if is_small else np.frombuffer(body, np.uint8, offset=start)
         if google_crc32c.value(self.payload) != self.header.checksum:
             raise RemoteProtocolError("malformed payload: its checksum does not match")
@@ -187,7 +186,7 @@ class Appends:
             and isinstance(payload, bytes)
             and is_current
             and not self._second_metrics.are_possible
-            and PAYLOAD_HEADER_BYTES <= len(payload) <= _FRESH_BYTES_MAX
+            and PAYLOAD_HEADER_BYTES <= len(payload) <= limits.FRESH_BYTES_MAX
             and self._judge(request, partition, None)
         ):
             return
@@ -246,7 +245,7 @@ class Appends:
         number = partition.partition
         header, payload = request.header, request.payload
         # Judging first and finding no room then would mean to take every id out of the index again.
-        n = limits.FRESH_EVENTS_MAX if placed is None else int(placed.columns[C_EVENTS])
+        n = 0 if placed is None else int(placed.columns[C_EVENTS])  # a fresh record has no verdicts
         most = batch_bytes_max(len(payload), n)
         self._wal.check_room(most if placed is None else most * (1 + len(placed.second)))
         now_ns = self.wall_ns(number)

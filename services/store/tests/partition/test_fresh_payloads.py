@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tallymark_protocol.identifiers import encode_event_id
-from tallymark_protocol.limits import FRESH_EVENTS_MAX
+from tallymark_protocol.limits import FRESH_CHUNKS_MAX, FRESH_EVENTS_MAX
 from tallymark_protocol.model import AggType, AlertThreshold, PeriodType
 from tallymark_protocol.payload import COLUMNS
 from tallymark_store.partition import judge
@@ -106,19 +106,24 @@ def _event(rng: random.Random, now: int, *, some_ids: int) -> dict[str, Any]:
     )
 
 
-def test_more_events_take_the_long_way() -> None:
-    """One call of the core has room for a few; nothing has changed after it refuses more."""
+@pytest.mark.parametrize(("most", "are_chunks"), [(FRESH_EVENTS_MAX, False), (FRESH_CHUNKS_MAX, True)])
+def test_more_events_or_chunks_take_the_long_way(most: int, are_chunks: bool) -> None:
+    """One call of the core has bounded room; nothing has changed after it refuses more."""
     driver = Driver()
     for record in METRICS:
         driver.schema(0, record, BASE)
-    for number, count in enumerate([FRESH_EVENTS_MAX, FRESH_EVENTS_MAX + 1] * 2):
-        data = payload_of([event(metric="sum", value=1)] * count, [(1, number + 1, BASE, count, 5)])
+    short = set()
+    for number, count in enumerate([most + 1, most] * 8):  # a table that has to grow means the long way, too
+        events = [event(metric="sum", value=1)] * count
+        sizes = [1] * count if are_chunks else [count]
+        chunks = [(1, 1 + number * 300 + at, BASE, size, 5) for at, size in enumerate(sizes)]
         partition = driver.partitions[0]
-        fresh = judge.prepare_fresh(partition, partition.index, data, 0, BASE)
-        assert (fresh is not None) == (number >= 2 and count == FRESH_EVENTS_MAX)
+        fresh = judge.prepare_fresh(partition, partition.index, payload_of(events, chunks), 0, BASE)
         if fresh is None:
-            driver.append(0, [event(metric="sum", value=1)] * count, [(1, number + 1, BASE, count, 5)], BASE)
+            driver.append(0, events, chunks, BASE)
         else:
             driver.take(0, fresh)
+            short.add(count)
+    assert short == {most}
     driver.sync()
     driver.check_digests()
