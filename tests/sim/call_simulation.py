@@ -51,6 +51,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     count: int = 16  # of scripts
     kinds: tuple[str, ...] | None = None  # the kinds of the stores' faults; None: drawn
     stores: int = 0  # 0: drawn
+    partitions: int = 0  # 0: drawn
     faults: bool = True  # False: nothing goes wrong
     early: bool | None = None  # whether faults begin with the cluster, and end before the calls; None: drawn
     backup: bool | None = None  # whether a backup is taken meanwhile, and restored; None: drawn
@@ -91,7 +92,7 @@ class CallSimulation:
         self.cluster = cluster = Cluster(
             self,
             self._new_rng(),
-            partitions=rng.choice((1, 2)),
+            partitions=options.partitions or rng.choice((1, 2)),
             stores=options.stores or rng.choice((1, 3)),
             gateways=rng.choice((1, 2)),
             callers=rng.randint(2, 4),

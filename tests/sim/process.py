@@ -121,6 +121,7 @@ class Process:
         # Counts of all ended lives.
         self.recycled_bytes = 0  # dropped bytes of the log
         self.installed = 0  # installed snapshots
+        self.bundles = 0  # sent to other stores
         self.archived = 0  # archived events
         self.merges = 0  # merges of archived files
         self.spilled = 0  # units of cells, and alert records, that left memory
@@ -380,6 +381,7 @@ class Process:
         if target is None or target is self:
             return False
         data = b"".join(bytes(part) for part in parts)
+        self.bundles += 1
         self._network.send(self.name, node_id, target.take_bundle, self.name, data)
         return True
 

@@ -8,6 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from tallymark_store.replication.leased_keys import CREATING_MAX
+
+from .many_partitions import costs_of
 from .seeds import check
 from .simulation import Options, run_seed
 
@@ -21,6 +24,14 @@ for seed in (11, 12, 13):
         simulation.run()
         print(hashlib.sha256(simulation.trace.text().encode()).hexdigest())
 """
+
+
+def test_sim_many_partitions() -> None:
+    """Heartbeats share bundles, and a failover creates each leader key once, a bounded number at a time."""
+    few, many = costs_of(6), costs_of(64)
+    assert many.bundles <= 1.5 * few.bundles
+    assert many.attempts == many.orphaned > CREATING_MAX
+    assert many.attempts_at_once == CREATING_MAX
 
 
 @pytest.mark.exhaustive

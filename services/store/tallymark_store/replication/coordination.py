@@ -204,6 +204,10 @@ class Coordination:
         """Return whether somebody has the partition's leader key, as far as this store knows."""
         return self._leaders.item(leader_key(partition)) is not None
 
+    async def know_leaders(self) -> None:
+        """Know every leader key that there is now. Raises TallymarkError."""
+        await self._leaders.catch_up()
+
     def tell_leader(self, partition: int) -> None:
         """Tell again who holds the leader key: for a replica that has just been made."""
         item = self._leaders.item(leader_key(partition))

@@ -554,11 +554,13 @@ class Replicating:
         self._timer = None
         self._timer_ns = 0  # nothing is armed while this goes on
         now_ns = self._clock.monotonic_ns()
+        # Replicas that are due soon tick along. So all replicas fall into step, and their heartbeats share bundles.
+        soon_ns = now_ns + self._config.heartbeat_ns // 4
         self.fitness.consider(now_ns)
         for number in sorted(self.replicas):
             replica = self.replicas[number]
             self._note_outdated(number)
-            if replica.next_deadline() <= now_ns or number in self._reset_due:
+            if replica.next_deadline() <= soon_ns or number in self._reset_due:
                 self.call(number, replica.tick)
             if replica.role is Role.LEADER and self._partitions[number].judged.rules.version < RULES_VERSION:
                 self._leadership.raise_rules(self._partitions[number])

@@ -29,6 +29,8 @@ _log = logging.getLogger(__name__)
 
 RETRY_S: Final = 0.2  # between attempts
 CALL_S: Final = 5.0  # for one call
+# Leader keys that are being created at once. More calls would delay the news of other stores' keys, and replicas without that news ask again.
+CREATING_MAX: Final = 16
 
 
 class KeyNews(Protocol):
@@ -86,6 +88,7 @@ class LeasedKeys:
         self._requests = requests
         self._news = news
         self._background = Background()
+        self._creating = asyncio.Semaphore(CREATING_MAX)
         self._deleting: dict[int, int] = {}  # epochs of leader keys that are being deleted, by partition
 
     async def start(self) -> None:
@@ -151,7 +154,7 @@ class LeasedKeys:
     # ------------------------------------------------------------ leader keys
 
     async def _carry_out(self) -> None:
-        """Begin with each request as it comes; none waits for the one before."""
+        """Begin with each request as it comes."""
         while True:
             request = await self._requests.next()
             if isinstance(request, CreateKey):
@@ -168,6 +171,14 @@ class LeasedKeys:
             await asyncio.sleep(RETRY_S)
             if self._coordination.has_leader(partition):
                 return
+        has_waited = self._creating.locked()
+        async with self._creating:
+            if has_waited and self._coordination.has_leader(partition):
+                self._news.on_created(partition, 0, 0)
+            else:
+                await self._create_now(partition)
+
+    async def _create_now(self, partition: int) -> None:
         lease = self._lease.lease
         epoch = 0
         seen = self._news.seen(partition)  # before the call: the log may get later epochs while it lasts
@@ -176,9 +187,12 @@ class LeasedKeys:
             try:
                 async with asyncio.timeout(CALL_S):
                     created = await create_leader_key(self._coordinator, partition, leader, lease)
-                    # The leader before knew from some offset on which events count for a second metric. None may count for one
-                    # metric only because a new leader has yet to hear of it.
-                    await self._sources.renew()
+                    if created:
+                        # The leader before knew from some offset on which events count for a second metric. No event may count
+                        # for one metric only because a new leader has yet to hear of the second.
+                        await self._sources.renew()
+                    else:
+                        await self._coordination.know_leaders()  # else the replica would ask again
                     epoch = created
             except (TallymarkError, TimeoutError) as error:
                 # The key may be there all the same. Then this store sees it and deletes it, or it ends with its lease.

@@ -11,6 +11,7 @@ from tallymark_store.replication.progress import Progress
 from tallymark_store.replication.replica_state import NEVER, ReplicaState
 from tallymark_store.wal import RecordKind
 
+_TURN_NS = 20_000_000  # between the hand-overs of two partitions to their preferred leaders
 _CAUGHT_UP_BYTES = 1024 * 1024  # a learner that lacks no more than this may become a member
 
 
@@ -167,7 +168,9 @@ def consider_preference(replica: ReplicaState, now_ns: int) -> None:
         replica.preferred_since_ns = NEVER
         return
     replica.preferred_since_ns = min(replica.preferred_since_ns, now_ns)
-    if now_ns - replica.preferred_since_ns >= replica.config.preference_ns:
+    # Partitions take turns: among many hand-overs at once, other members would get the keys before the preferred leader.
+    wait_ns = replica.config.preference_ns + replica.partition * _TURN_NS
+    if now_ns - replica.preferred_since_ns >= wait_ns:
         hand_over(replica, preferred.node_id, now_ns)
 
 
