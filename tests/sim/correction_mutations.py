@@ -75,6 +75,16 @@ def _lose_amended_events_at_a_failover() -> list[Patch]:
     return [(work.Work, "_store_due", store_due)]
 
 
+def _adjust_nothing_after_a_seal() -> list[Patch]:
+    original = work.Work._with_adjustments
+
+    async def with_adjustments(self: Any, *arguments: Any) -> Any:
+        link, events = await original(self, *arguments)
+        return replace(link, adjustments=[]), events
+
+    return [(work.Work, "_with_adjustments", with_adjustments)]
+
+
 def _use_nothing_up_again() -> list[Patch]:
     original = Ledger.take_correction
     return [
@@ -123,6 +133,12 @@ ALL = [
         "amended events are stored after a failover",
         DEATHS_IN_AMENDMENTS,
         _lose_amended_events_at_a_failover,
+    ),
+    Mutation(
+        "adjust_nothing_after_a_seal",
+        "an adjustment stands for amended events that a seal has refused",
+        DEATHS_IN_AMENDMENTS,
+        _adjust_nothing_after_a_seal,
     ),
     Mutation(
         "use_nothing_up_again",
