@@ -1,6 +1,6 @@
 """The one judge: what becomes of each event of a payload, decided once, at append, by the leader.
 
-`prepare_fresh` judges most payloads, in one call of the core: those with a few events that are simply new. `prepare` judges all
+`prepare_fresh` judges most payloads, in one call of the core: small payloads whose events are simply new. `prepare` judges all
 others. Read it from top to bottom. Chunks come first: one that the log has already is answered as it was (`repeats`). Events of
 erased accounts are refused (`late_events`), and changes of amounts are moved out of sealed periods (`sealed_changes`).
 Then each event of a new chunk is judged by its own fields and its metric's schema,
@@ -92,7 +92,7 @@ def prepare_fresh(
     now_ns: int,
     room: Room | None = None,
 ) -> Prepared | None:
-    """Judge a payload of a few events whose chunks and events are all new, as most payloads are, by one call of the core.
+    """Judge a small payload whose chunks and events are all new, as most payloads are, by one call of the core.
 
     Returns None, with nothing changed, for any other payload: `prepare` judges that. The chunks are remembered as well.
 
