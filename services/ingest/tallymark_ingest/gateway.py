@@ -85,9 +85,8 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True):
     # events gained nothing, and cutting rounds at 8,192 halved the throughput of 64 callers with 1,000 events each.
     full_round_events: int = 8_192
     full_round_bytes: int = 256 * 1024
-    full_round_partitions: int = (
-        16  # a round makes a record in each partition, so more partitions need a larger round
-    )
+    # Both bounds hold for each so many partitions of a round, because each partition costs a record.
+    full_round_partitions: int = 16
     # How long a request waits for others at most, and a quarter of its timeout.
     coalesce_ns_max: int = 20_000_000
     pending_bytes_max: int = 64 * 1024 * 1024  # of requests and appends together; more is refused

@@ -51,9 +51,8 @@ PLANS: Final = 9  # the first version that knows books, billing days and retired
 CORRECTIONS: Final = 10  # the first version that knows corrections
 ERASURES: Final = 10  # the first version that knows erasures
 AMOUNTS: Final = 11  # the first version that knows minima, averages and amounts over time
-LATE_AMENDMENTS: Final = (
-    11  # the first version by which adjustments stand for amended events that a seal has refused
-)
+# The first version by which adjustments stand for amended events that a seal has refused.
+LATE_AMENDMENTS: Final = 11
 VERSION: Final = 11  # the newest rules that this software knows
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
 
