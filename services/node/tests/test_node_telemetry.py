@@ -88,6 +88,11 @@ async def test_telemetry_counts_events_and_queries_exactly(tmp_path):
     async with dev.running(_settings(tmp_path)) as node:
         monitor = node.monitor
         await _ready(monitor)
+        # A ready store may still have to commit and fold the records that begin its logs.
+        store = node._store.store
+        for number, partition in store.partitions.items():
+            await store.wait_committed(partition, partition.log_end, store.generation(number))
+            await store.wait_applied(partition)
         before = _figures(monitor)
         async with AsyncClient([node.address]) as client:
             await client.metrics.create(MetricSchema(code="calls", agg_type=AggType.SUM))
