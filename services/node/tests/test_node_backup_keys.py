@@ -7,10 +7,21 @@ import pytest
 
 from tallymark_node.backup.keys import write_keys
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+from tallymark_protocol.features import Feature, FeatureRecord, encode_feature
 from tallymark_protocol.model import AggType, MetricSchema
 from tallymark_protocol.schema import encode_record, make_record
 from tallymark_runtime.clock import RealClock
-from tallymark_runtime.cluster_records import CLUSTER, EPOCH_BASE, METRICS, Cluster, metric_key, metric_of
+from tallymark_runtime.cluster_records import (
+    CLUSTER,
+    EPOCH_BASE,
+    FEATURES,
+    METRICS,
+    Cluster,
+    feature_key,
+    feature_of,
+    metric_key,
+    metric_of,
+)
 from tallymark_runtime.coordinator import KeyValue, MemoryCoordinator, Put
 
 
@@ -30,6 +41,17 @@ async def test_metrics_keep_their_uids_from_one_restore_to_the_next() -> None:
         items = (await coordinator.range(b"")).items
         assert [metric_of(item).uid for item in items if item.key.startswith(METRICS)] == [5]
         await coordinator.close()
+
+
+async def test_features_keep_their_uids() -> None:
+    """The ledger knows a feature by its uid: under another one, every grant would be gone."""
+    clock = RealClock()
+    record = FeatureRecord(0, 1, Feature("seats"), [], make_record(0, MetricSchema(code="m")).zone)
+    items = [*cluster_keys("c"), KeyValue(feature_key("seats"), encode_feature(record), 50, 50, 1)]
+    coordinator = MemoryCoordinator(clock)
+    await write_keys(coordinator, items, seen=50, now_ns=clock.now_ns())
+    assert [feature_of(item).uid for item in (await coordinator.range(FEATURES)).items] == [50]
+    await coordinator.close()
 
 
 def cluster_keys(cluster_id: str) -> list[KeyValue]:

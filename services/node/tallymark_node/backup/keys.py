@@ -1,7 +1,7 @@
 """A restored cluster's keys in a coordinator that runs already, such as etcd.
 
-The logs refer to metrics by their uids. A metric's uid is its key's create revision, which can't be chosen, plus a number that is
-stored with the metric (`catalog.metric_of`). So each metric is written twice: once to get a revision, and then with the number that
+The logs refer to metrics and features by their uids. A uid is the key's create revision, which can't be chosen, plus a number that is
+stored with the record (`cluster_records.metric_of`). So each of them is written twice: once to get a revision, and then with the number that
 makes its uid the old one. The epoch base is raised above all epochs in the logs, as after a loss of etcd.
 
 The cluster's own key is written last: without it there is no cluster, and a second try begins anew. It removes the keys that the
@@ -10,13 +10,15 @@ first one has left, but only keys that a restore writes: others may belong to a 
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Callable
+from typing import Any, Final
 
 import msgspec
 
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+from tallymark_protocol.features import encode_feature
 from tallymark_protocol.schema import encode_record
-from tallymark_runtime.cluster_records import CLUSTER, EPOCH_BASE, METRICS, metric_of
+from tallymark_runtime.cluster_records import CLUSTER, EPOCH_BASE, FEATURES, METRICS, feature_of, metric_of
 from tallymark_runtime.coordinator import Coordinator, Delete, KeyValue, Put, absent, unchanged
 from tallymark_runtime.epochs import raise_base
 
@@ -63,7 +65,7 @@ async def write_keys(coordinator: Coordinator, items: list[KeyValue], *, seen: i
 
     Args:
         coordinator: of the restored cluster; nobody else uses the prefix meanwhile.
-        items: the keys, with the revisions that metrics' uids come from.
+        items: the keys, with the revisions that uids come from.
         seen: the highest epoch or uid in a log.
         now_ns: the time since 1970, which the epoch base is raised to.
 
@@ -86,13 +88,8 @@ async def write_keys(coordinator: Coordinator, items: list[KeyValue], *, seen: i
             count += 1
         batch, others = others[:count], others[count:]
         await coordinator.txn([], [Put(item.key, item.value) for item in batch])
-    # The stored number makes another uid with the revision here, perhaps one below 0.
-    metrics = {item.key: metric_of(item) for item in items if item.key.startswith(METRICS)}
-    for item in (await coordinator.range(METRICS)).items:
-        record = metrics[item.key]
-        stored = msgspec.structs.replace(record, uid=record.uid - item.create_revision)
-        if not (await coordinator.txn([unchanged(item)], [Put(item.key, encode_record(stored))])).succeeded:
-            raise UnavailableError("somebody else changes the coordinator's keys")
+    await _keep_uids(coordinator, items, METRICS, metric_of, encode_record)
+    await _keep_uids(coordinator, items, FEATURES, feature_of, encode_feature)
     await raise_base(coordinator, now_ns, seen=seen)
     try:
         founded = await coordinator.txn([absent(CLUSTER)], [Put(CLUSTER, cluster.value)])
@@ -103,3 +100,19 @@ async def write_keys(coordinator: Coordinator, items: list[KeyValue], *, seen: i
         return  # only the answer was lost: no other cluster has this id
     if not founded.succeeded:
         raise UnavailableError("somebody else has founded a cluster meanwhile")
+
+
+async def _keep_uids(
+    coordinator: Coordinator,
+    items: list[KeyValue],
+    prefix: bytes,
+    read: Callable[[KeyValue], Any],
+    encode: Callable[[Any], bytes],
+) -> None:
+    """Write the records under a prefix again, each with the number that makes its old uid of its new revision; it may be below 0."""
+    records = {item.key: read(item) for item in items if item.key.startswith(prefix)}
+    for item in (await coordinator.range(prefix)).items:
+        record = records[item.key]
+        stored = encode(msgspec.structs.replace(record, uid=record.uid - item.create_revision))
+        if not (await coordinator.txn([unchanged(item)], [Put(item.key, stored)])).succeeded:
+            raise UnavailableError("somebody else changes the coordinator's keys")
