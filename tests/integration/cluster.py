@@ -21,6 +21,7 @@ from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import PartitionStatus, StatusResult, StoreDigest, StoreStatus
 from tallymark_runtime.cluster_records import LEADERS, Leader, epoch_of
 from tallymark_runtime.coordinator import KeyValue, open_remote
+from tallymark_runtime.coordinator.opening import DEFAULT_PREFIX
 from tallymark_runtime.peer import PeerClient
 
 PARTITIONS = 6
@@ -79,6 +80,7 @@ class Cluster:
         place = where.get("etcd", rest)
         self.etcd = Etcd(place.host, folder / "etcd", log=folder / "etcd.log", namespace=place.namespace)
         self.embedded = embedded
+        self.prefix = DEFAULT_PREFIX  # of its keys in etcd
         self.coordinator = f"etcd://{self.etcd.address}"
         if embedded:
             self.coordinator = f"tcp://{rest.host}:7101"
@@ -214,7 +216,7 @@ class Cluster:
 
     async def coordinated(self, prefix: bytes) -> list[KeyValue]:
         """Return all of the cluster's keys in etcd under a prefix."""
-        coordinator = open_remote(self.coordinator, random.Random(1))
+        coordinator = open_remote(self.coordinator, random.Random(1), prefix=self.prefix)
         try:
             return (await coordinator.range(prefix)).items
         finally:

@@ -37,6 +37,7 @@ class Sealed(msgspec.Struct):
     data: bytes
     entries: list[Entry]
     answers: dict[int, object] = {}
+    partition_count: int = 0  # of these answers
 
 
 class Repeater:
@@ -48,6 +49,7 @@ class Repeater:
         self._producer = ledger.rng.getrandbits(64)
         self._addresses = cluster.addresses
         self._chunks: list[Sealed] = []
+        self.partition_counts = {PARTITIONS}  # that the cluster has had
         self.refused = 0  # the number of attempts without a complete answer
         self.refusal: object = None  # the last of these answers
 
@@ -89,15 +91,15 @@ class Repeater:
             self.refusal = error
             return False
         receipt = decode_receipt(frame.body)
-        assert receipt.partition_count == PARTITIONS
+        count = receipt.partition_count
+        assert count == sealed.partition_count if sealed.answers else count in self.partition_counts
+        sealed.partition_count = count
         if receipt.failures:
             self.refusal = receipt.failures
         for failure in receipt.failures:
             assert failure.error.retriable, f"no way to go on: {failure}"
         failed = {failure.partition for failure in receipt.failures}
-        for partition in sorted(
-            {partition_of(e.event.account_id, PARTITIONS) for e in sealed.entries} - failed
-        ):
+        for partition in sorted({partition_of(e.event.account_id, count) for e in sealed.entries} - failed):
             answer = self._answer(sealed, receipt, partition)
             if partition not in sealed.answers:
                 sealed.answers[partition] = answer
@@ -115,16 +117,18 @@ class Repeater:
         answer = []
         passed = 0
         for index, entry in enumerate(sealed.entries):
-            if partition_of(entry.event.account_id, PARTITIONS) != partition:
+            if partition_of(entry.event.account_id, receipt.partition_count) != partition:
                 continue
             outcome = outcomes.get(index)
             if outcome is None:
                 assert base is not None, f"partition {partition} is missing in {receipt}"
                 answer.append((entry, Outcome.STORED, (partition, base + passed)))
+            elif outcome.is_stored:
+                answer.append((entry, Outcome.STORED, (outcome.stored_in, outcome.offset)))
             elif outcome.reason == Reason.DUPLICATE:
-                answer.append((entry, Outcome.DUPLICATE, (outcome.partition, outcome.offset)))
+                answer.append((entry, Outcome.DUPLICATE, (outcome.stored_in, outcome.offset)))
             elif outcome.reason == Reason.CONFLICT:
-                answer.append((entry, Outcome.CONFLICT, (outcome.partition, outcome.offset)))
+                answer.append((entry, Outcome.CONFLICT, (outcome.stored_in, outcome.offset)))
             else:
                 answer.append((entry, Outcome.REJECTED, None))
             passed += 1

@@ -26,6 +26,7 @@ from tallymark_alerts.window import Window
 from tallymark_protocol.codec import decode, encode
 from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableError
 from tallymark_protocol.messages import AlertRecord, AlertsBatch, AlertsFetch, Call
+from tallymark_protocol.partitioning import Partitioning
 
 from .alerts import Crossings
 from .clients import ACCOUNTS
@@ -152,7 +153,9 @@ class Instance:
         def on_news(partition: int) -> None:
             tail.on_news(partition)
 
-        stores = AskedStores(SimCoordinator(self._s.etcd, self.name, loop), self.name, rng, on_news)
+        stores = AskedStores(
+            SimCoordinator(self._s.etcd, self.name, loop), self.name, rng, on_news, Partitioning(count)
+        )
         pool = _Pool(self)
         connections = stores._asking._stores
         pool.on_connected = connections._connected

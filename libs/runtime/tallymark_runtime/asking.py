@@ -28,6 +28,7 @@ from tallymark_protocol.messages import (
     Message,
     StoreAlerts,
     StoreEvents,
+    StoreNameList,
     StoreRealtime,
     StoreTotals,
 )
@@ -37,7 +38,7 @@ from tallymark_runtime.store_connections import StoreConnections
 from tallymark_runtime.transport import call_deadline
 
 T = TypeVar("T")
-Question = StoreTotals | StoreRealtime | StoreEvents | StoreAlerts
+Question = StoreTotals | StoreRealtime | StoreEvents | StoreAlerts | StoreNameList
 
 RETRY_S: Final = 0.02  # between attempts to reach a partition's leader; doubled up to ...
 RETRY_MAX_S: Final = 0.5

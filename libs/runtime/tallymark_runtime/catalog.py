@@ -324,6 +324,7 @@ async def register(
             knows_erasures=True,
             knows_joins=True,
             knows_amounts=True,
+            knows_moves=True,
         )
         value = msgspec.msgpack.encode(node)
         await coordinator.put(node_key(role, node_id), value, lease=lease)

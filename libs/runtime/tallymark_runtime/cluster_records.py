@@ -12,7 +12,8 @@
     epoch_base             `EpochBase`: the number that revisions count from; see `epochs`
     zone_data              the version of the time zone data that metrics follow; see `zone_data`
 
-`assignments` has the records of copies and of the nodes that shall hold them, `placement` a new cluster's first ones.
+`assignments` has the records of copies and of the nodes that shall hold them, `placement` a new cluster's first ones, and
+`moving` the record of a move to more partitions.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from tallymark_protocol.errors import (
 )
 from tallymark_protocol.features import FeatureRecord, decode_feature
 from tallymark_protocol.model import EventSource
+from tallymark_protocol.partitioning import Move
 from tallymark_protocol.schema import MetricRecord, shared_record
 from tallymark_runtime.coordinator import (
     Coordinator,
@@ -50,6 +52,9 @@ NODES = b"nodes/"
 CLUSTER = b"cluster"
 EPOCH_BASE = b"epoch_base"
 FORMAT_VERSION = 1
+MOVED_VERSION = (
+    2  # of a cluster that has come from a move: earlier releases would give its events other places
+)
 
 
 class Leader(msgspec.Struct, frozen=True):
@@ -79,6 +84,7 @@ class Node(msgspec.Struct, frozen=True):
     knows_erasures: bool = False  # whether its release erases accounts
     knows_joins: bool = False  # whether its release adds the usage of joined accounts
     knows_amounts: bool = False  # whether its release knows minima, averages and amounts over time
+    knows_moves: bool = False  # whether its release stops for a move to more partitions
 
 
 class Units(msgspec.Struct, frozen=True):
@@ -135,6 +141,7 @@ class Cluster(msgspec.Struct, frozen=True):
     cluster_id: str = ""
     # How long event ids are remembered: verdicts depend on it, so it is the same for every copy of a partition.
     dedup_window_ns: int = limits.DEDUP_WINDOW_NS
+    moves: tuple[Move, ...] = ()  # that the cluster has come from, the oldest first
 
 
 def metric_key(code: str) -> bytes:
@@ -283,8 +290,8 @@ async def read_cluster(coordinator: Coordinator) -> Cluster:
     if item is None:
         raise UnavailableError("no store has made the cluster yet")
     found = decode_value(Cluster, item)
-    if found.format_version != FORMAT_VERSION:
+    if found.format_version not in (FORMAT_VERSION, MOVED_VERSION):
         raise RemoteProtocolError(
-            f"the cluster has format version {found.format_version}; this software knows {FORMAT_VERSION}"
+            f"the cluster has format version {found.format_version}; this software knows versions up to {MOVED_VERSION}"
         )
     return found

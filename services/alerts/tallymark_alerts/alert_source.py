@@ -27,6 +27,7 @@ from tallymark_alerts.window import Window
 from tallymark_protocol.alert_offsets import offset_ahead
 from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_protocol.messages import AlertRecord, AlertsBatch, Consistency, StoreAlerts
+from tallymark_protocol.partitioning import Move, Partitioning
 from tallymark_protocol.zones import TIME_END_NS
 
 T = TypeVar("T")
@@ -76,6 +77,7 @@ class AlertSource:
         stores: the stores that have the records before the windows.
         windows: the newest records, by partition; a partition without one was never reached.
         partition_count: the cluster's number of partitions.
+        moves: that the cluster has come from.
         counters: the instance's counters.
         is_lost: returns whether a partition's leader hasn't answered for long.
         answers_per_s: the rate beyond which answers are paced.
@@ -87,11 +89,13 @@ class AlertSource:
         windows: Mapping[int, Window],
         *,
         partition_count: int,
+        moves: tuple[Move, ...] = (),
         counters: AlertsCounters,
         is_lost: Callable[[int], bool] = lambda _: False,
         answers_per_s: float = ANSWERS_PER_S,
     ) -> None:
         self.partition_count = partition_count
+        self._partitioning = Partitioning(partition_count, moves)
         self.partitions = tuple(range(partition_count))
         self.beginning = dict.fromkeys(self.partitions, 0)
         self.counters = counters
@@ -99,7 +103,7 @@ class AlertSource:
         self.stores = stores
         self.is_lost = is_lost
         self.is_closed = False
-        self.pages = Pages(stores, partition_count=partition_count, counters=counters, is_lost=is_lost)
+        self.pages = Pages(stores, partitioning=self._partitioning, counters=counters, is_lost=is_lost)
         self._loop = asyncio.get_running_loop()
         self._matching: Matching[Waiter] = Matching()
         self._pacer = Pacer(answers_per_s, ANSWERS_BURST, self._loop.time())
@@ -245,7 +249,7 @@ class AlertSource:
         key = tuple(account_ids), tuple(metric_codes)
         found = self._filters.get(key)
         if found is None:
-            found = Filter(account_ids, metric_codes, self.partition_count)
+            found = Filter(account_ids, metric_codes, self._partitioning)
             self._filter_names += len(key[0]) + len(key[1])
             if len(self._filters) >= _FILTERS_MAX or self._filter_names > _FILTER_NAMES_MAX:
                 self._filters.clear()

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, Generic, TypeVar
 
 from tallymark_protocol.errors import BackpressureError
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import AlertRecord
+from tallymark_protocol.partitioning import Partitioning
 
 W = TypeVar("W")
 
@@ -25,19 +25,21 @@ class Filter:
     """A filter by accounts and metric codes; an empty kind means all.
 
     Attributes:
-        partitions: the partitions of the accounts, in order; empty, for all partitions, if the filter has no
+        partitions: the partitions with alerts of the accounts, in order; empty, for all partitions, if the filter has no
             accounts.
         is_all: whether every record matches.
     """
 
     __slots__ = ("accounts", "is_all", "key", "metrics", "partitions")
 
-    def __init__(self, accounts: Iterable[int], metrics: Iterable[str], partition_count: int) -> None:
+    def __init__(self, accounts: Iterable[int], metrics: Iterable[str], partitioning: Partitioning) -> None:
         self.accounts = frozenset(accounts)
         self.metrics = frozenset(metrics)
         self.is_all = not self.accounts and not self.metrics
         self.key = self.accounts, self.metrics
-        self.partitions = tuple(sorted({partition_of(account, partition_count) for account in self.accounts}))
+        self.partitions = tuple(
+            sorted({home for account in self.accounts for home in partitioning.homes(account)})
+        )
 
     def matches(self, record: AlertRecord) -> bool:
         """Return whether a record matches."""

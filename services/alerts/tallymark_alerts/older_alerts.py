@@ -20,8 +20,8 @@ from tallymark_alerts.counters import AlertsCounters
 from tallymark_alerts.matching import Filter
 from tallymark_alerts.stores import Stores
 from tallymark_protocol.errors import TallymarkError, UnavailableError
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import AlertsResult, StoreAlerts
+from tallymark_protocol.partitioning import Partitioning
 from tallymark_runtime.instruments import count_in
 
 PAGE_RECORDS: Final = 1_000  # records per read from a store
@@ -100,7 +100,7 @@ class Pages:
 
     Args:
         stores: the stores to read from.
-        partition_count: the cluster's number of partitions.
+        partitioning: of the cluster.
         counters: the instance's counters.
         is_lost: returns whether a partition's leader hasn't answered for long.
         kept_weight_max: the largest weight of all pages without readers.
@@ -110,22 +110,22 @@ class Pages:
         self,
         stores: Stores,
         *,
-        partition_count: int,
+        partitioning: Partitioning,
         counters: AlertsCounters,
         is_lost: Callable[[int], bool],
         kept_weight_max: int = KEPT_WEIGHT_MAX,
     ) -> None:
         self._stores = stores
-        self._partition_count = partition_count
+        self._partitioning = partitioning
         self._counters = counters
         self._is_lost = is_lost
         self._kept_weight_max = kept_weight_max
         self._loop = asyncio.get_running_loop()
         self._pages: dict[tuple[int, int, Any], Page] = {}  # by key, without those that are over
         self._lines: list[dict[Page, None]] = [
-            {} for _ in range(partition_count)
+            {} for _ in range(partitioning.partition_count)
         ]  # pages that wait for their read
-        self._read_counts = [0] * partition_count  # reads under way
+        self._read_counts = [0] * partitioning.partition_count  # reads under way
         # Pages without readers, the one left longest ago first.
         self._kept: OrderedDict[Page, None] = OrderedDict()
         self._kept_weight = 0
@@ -275,9 +275,7 @@ class Pages:
     async def _read(self, page: Page) -> None:
         number = page.number
         accounts = [
-            account
-            for account in page.wanted.accounts
-            if partition_of(account, self._partition_count) == number
+            account for account in page.wanted.accounts if number in self._partitioning.homes(account)
         ]
         question = StoreAlerts(
             number,

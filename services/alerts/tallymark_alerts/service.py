@@ -27,6 +27,7 @@ from tallymark_alerts.window import Window
 from tallymark_protocol import limits
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.messages import PROTOCOL_VERSION, AlertsBatch, AlertsFetch, Call, Message, Welcome
+from tallymark_protocol.partitioning import Move, Partitioning
 from tallymark_runtime.access import OPEN, Guard
 from tallymark_runtime.asking import less_margin
 from tallymark_runtime.clock import Clock
@@ -49,6 +50,7 @@ class AlertsConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     node_id: str
     partition_count: int
+    moves: tuple[Move, ...] = ()  # that the cluster has come from
     listen: str = "127.0.0.1:0"
     advertise: str = ""
     lease_ttl_s: float = 2.0  # how long an instance that is cut off keeps its webhooks
@@ -82,13 +84,15 @@ class AlertsService(HandlerBase):
         self._config = config
         self._clock = clock
         self._access = guard.access
-        self._stores = AskedStores(coordinator, config.node_id, rng, self._on_news)
+        partitioning = Partitioning(config.partition_count, config.moves)
+        self._stores = AskedStores(coordinator, config.node_id, rng, self._on_news, partitioning)
         windows: dict[int, Window] = {}
         lost = LostLeaders()
         self.source = AlertSource(
             self._stores,
             windows,
             partition_count=config.partition_count,
+            moves=config.moves,
             counters=self.counters,
             is_lost=lost.is_lost,
         )

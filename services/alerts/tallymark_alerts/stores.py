@@ -7,8 +7,10 @@ from collections.abc import Callable
 from typing import Protocol
 
 from tallymark_protocol.messages import AlertsResult, StoreAlerts, StoreTail, TailResult
+from tallymark_protocol.partitioning import Partitioning
 from tallymark_runtime.asking import Asking
 from tallymark_runtime.coordinator import Coordinator
+from tallymark_runtime.moved_alerts import read_alerts
 
 
 class Stores(Protocol):
@@ -42,8 +44,14 @@ class AskedStores:
     """
 
     def __init__(
-        self, coordinator: Coordinator, node_id: str, rng: random.Random, on_news: Callable[[int], None]
+        self,
+        coordinator: Coordinator,
+        node_id: str,
+        rng: random.Random,
+        on_news: Callable[[int], None],
+        partitioning: Partitioning,
     ) -> None:
+        self._partitioning = partitioning
         self._asking = Asking(coordinator, node_id, rng, on_news)
 
     async def start(self) -> None:
@@ -68,4 +76,4 @@ class AskedStores:
 
     async def read(self, call: StoreAlerts, deadline: float) -> AlertsResult:
         """See `Stores`."""
-        return await self._asking.ask(call.partition, call, AlertsResult, deadline=deadline)
+        return await read_alerts(self._asking, self._partitioning, call, deadline=deadline)

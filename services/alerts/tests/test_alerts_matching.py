@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from tallymark_alerts.matching import Filter, Matching
 from tallymark_protocol.errors import BackpressureError
 from tallymark_protocol.identifiers import partition_of
+from tallymark_protocol.partitioning import Partitioning
 
 from .alerts_fakes import record
 
@@ -35,7 +36,7 @@ def test_everybody_who_wants_a_record_is_found(
     waiting: dict[int, Filter] = {}
     for waiter, (comes, (accounts, metrics)) in enumerate(steps):
         if comes or not waiting:
-            wanted = Filter(accounts, metrics, 4)
+            wanted = Filter(accounts, metrics, Partitioning(4))
             try:
                 matching.add(wanted, waiter)
             except BackpressureError:
@@ -60,14 +61,14 @@ def test_everybody_who_wants_a_record_is_found(
 def test_a_filter_stays_for_those_who_come_back() -> None:
     """The cost of coming and going doesn't grow with the filter."""
     matching: Matching[str] = Matching(names_max=10)
-    wanted = Filter(range(8), (), 4)
+    wanted = Filter(range(8), (), Partitioning(4))
     for _ in range(3):
         matching.add(wanted, "one")
         matching.remove(wanted, "one")
     assert matching.filter_count() == 1
     assert matching.name_count == 8
     # It goes when there is no room for others, the longest idle first.
-    matching.add(Filter(range(20, 25), (), 4), "other")
+    matching.add(Filter(range(20, 25), (), Partitioning(4)), "other")
     assert matching.filter_count() == 1
     assert not list(matching.waiting([record(0, 0, 3)]))
     assert list(matching.waiting([record(0, 0, 22)])) == ["other"]
@@ -76,17 +77,17 @@ def test_a_filter_stays_for_those_who_come_back() -> None:
 def test_those_who_wait_are_never_forgotten() -> None:
     """If the filters have too many names in total, a new reader is refused and the waiting ones stay."""
     matching: Matching[str] = Matching(names_max=10)
-    matching.add(Filter(range(8), (), 4), "one")
+    matching.add(Filter(range(8), (), Partitioning(4)), "one")
     with pytest.raises(BackpressureError):
-        matching.add(Filter(range(3), (), 4), "other")
+        matching.add(Filter(range(3), (), Partitioning(4)), "other")
     assert list(matching.waiting([record(0, 0, 2)])) == ["one"]
 
 
 def test_equal_filters_are_one() -> None:
     """Two filters with the same accounts and codes are equal, in any order."""
     matching: Matching[str] = Matching()
-    matching.add(Filter([2, 1, 1], ["a"], 4), "one")
-    matching.add(Filter([1, 2], ["a"], 4), "other")
+    matching.add(Filter([2, 1, 1], ["a"], Partitioning(4)), "one")
+    matching.add(Filter([1, 2], ["a"], Partitioning(4)), "other")
     assert matching.filter_count() == 1
     assert list(matching.waiting([record(0, 0, 1, "a")])) == ["one", "other"]
     assert not list(matching.waiting([record(0, 0, 1, "b")]))
@@ -95,7 +96,7 @@ def test_equal_filters_are_one() -> None:
 def test_a_filter_knows_the_partitions_of_its_accounts() -> None:
     """A filter's partitions are those of its accounts; a filter without accounts has all partitions."""
     accounts = [3, 4, 2**64 - 1]
-    assert Filter(accounts, (), 12).partitions == tuple(
+    assert Filter(accounts, (), Partitioning(12)).partitions == tuple(
         sorted({partition_of(account, 12) for account in accounts})
     )
-    assert Filter((), ["a"], 12).partitions == ()
+    assert Filter((), ["a"], Partitioning(12)).partitions == ()

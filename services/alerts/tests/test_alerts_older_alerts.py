@@ -12,12 +12,13 @@ from tallymark_alerts.counters import AlertsCounters
 from tallymark_alerts.matching import Filter
 from tallymark_alerts.older_alerts import KEPT_S, LINE_AGAIN_S, READ_AGAIN_S, READS_MAX, RECORD_WEIGHT, Pages
 from tallymark_protocol.errors import ErrorCode, UnavailableError
+from tallymark_protocol.partitioning import Partitioning
 
 from .alerts_fakes import FakeStores
 from .alerts_virtual import run_virtual
 
 COUNT = 2
-ALL = Filter([], [], COUNT)
+ALL = Filter([], [], Partitioning(COUNT))
 
 
 class Reader:
@@ -40,7 +41,7 @@ class Scene:
         self.lost: set[int] = set()
         self.pages = Pages(
             self.stores,
-            partition_count=COUNT,
+            partitioning=Partitioning(COUNT),
             counters=self.counters,
             is_lost=self.lost.__contains__,
             **more,
@@ -93,7 +94,7 @@ def test_a_page_waits_for_its_reader() -> None:
         page = s.pages.find(0, 10, ALL)
         assert page is not None
         assert page.answer is not None
-        assert s.pages.find(0, 10, Filter([], ["m"], COUNT)) is None
+        assert s.pages.find(0, 10, Filter([], ["m"], Partitioning(COUNT))) is None
         s.pages.leave(s.pages.ask(0, 10, ALL, 5, reader), reader)
         await asyncio.sleep(KEPT_S - 1)
         assert s.pages.find(0, 10, ALL) is page
@@ -164,7 +165,9 @@ def test_what_nobody_waits_for_is_bounded() -> None:
         assert kept == [3, 4]
         assert held.answer is not None
         s.stores.gate.clear()
-        names = Filter([], [f"n{number}" for number in range(2 * (10 * RECORD_WEIGHT + 1))], COUNT)
+        names = Filter(
+            [], [f"n{number}" for number in range(2 * (10 * RECORD_WEIGHT + 1))], Partitioning(COUNT)
+        )
         page = s.pages.ask(0, 0, names, 10, reader)
         await asyncio.sleep(0.1)
         s.pages.leave(page, reader)

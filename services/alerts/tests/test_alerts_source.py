@@ -27,6 +27,7 @@ from tallymark_protocol.messages import (
     TailPart,
     TailResult,
 )
+from tallymark_protocol.partitioning import Partitioning
 
 from .alerts_fakes import FakeStores, record, until
 from .alerts_virtual import LoopClock, run_virtual
@@ -744,7 +745,7 @@ def test_cursors_pass_over_nothing(seed: int) -> None:
             own = random.Random(f"{seed} {reader}")
             accounts = own.sample(range(12), own.choice([0, 0, 1, 3]))
             metrics = own.sample(["a", "b"], own.choice([0, 0, 1]))
-            wanted = Filter(accounts, metrics, COUNT)
+            wanted = Filter(accounts, metrics, Partitioning(COUNT))
             since: dict[int, int] = {}
             got: dict[int, list[int]] = {number: [] for number in range(COUNT)}
             while not (done.is_set() and since == s.ends()):

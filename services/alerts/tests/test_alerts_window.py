@@ -9,13 +9,14 @@ from hypothesis import strategies as st
 from tallymark_alerts.matching import Filter
 from tallymark_alerts.window import Window
 from tallymark_protocol.messages import AlertRecord
+from tallymark_protocol.partitioning import Partitioning
 
 from .alerts_fakes import record
 
 ACCOUNTS = st.integers(0, 5)
 METRICS = st.sampled_from(["a", "b", "c"])
 FILTERS = st.builds(
-    lambda accounts, metrics: Filter(accounts, metrics, 4), st.sets(ACCOUNTS), st.sets(METRICS)
+    lambda accounts, metrics: Filter(accounts, metrics, Partitioning(4)), st.sets(ACCOUNTS), st.sets(METRICS)
 )
 
 
@@ -116,7 +117,7 @@ def test_a_window_begins_anew_behind_positions_that_are_left_out() -> None:
     assert (window.reach, window.start) == (3, 100)
     window.append([record(0, 104)])
     assert (window.reach, window.start, window.end) == (101, 101, 105)
-    assert window.find(Filter([1], [], 4), 101, 9) == (
+    assert window.find(Filter([1], [], Partitioning(4)), 101, 9) == (
         [record(0, position) for position in range(101, 105)],
         105,
     )

@@ -28,6 +28,7 @@ from tallymark_protocol.access import EVERYTHING, Grants
 from tallymark_protocol.errors import NotAllowedError, TallymarkError
 from tallymark_protocol.keys import KEY_PREFIX, TOKEN_PREFIX
 from tallymark_runtime.access import ANYBODY, Guard
+from tallymark_runtime.moving import Moving
 
 _CREDENTIALS: Final = (KEY_PREFIX, TOKEN_PREFIX)  # whoever shows one of these is held to it
 _encoder: Final = msgspec.json.Encoder(order="sorted")
@@ -43,6 +44,7 @@ class Executor:
         metrics: the metrics, for errors.
         kept: the answers to earlier requests.
         long_answers: the answers with many rows.
+        moving: says when the cluster takes no requests.
     """
 
     def __init__(
@@ -53,6 +55,7 @@ class Executor:
         metrics: MetricBook,
         kept: KeptAnswers,
         long_answers: LongAnswers,
+        moving: Moving,
     ) -> None:
         self._connected = connected
         self._counters = counters
@@ -60,6 +63,7 @@ class Executor:
         self._metrics = metrics
         self._kept = kept
         self._long_answers = long_answers
+        self._moving = moving
 
     async def answer(
         self, request: web.BaseRequest, checked: CheckedRoute, path: dict[str, str]
@@ -123,6 +127,8 @@ class Executor:
         self, around: Surroundings, request: web.BaseRequest, route: Route, call: Call
     ) -> Answer:
         """Check who makes a request, and have its route's function answer it."""
+        if self._moving.is_draining:
+            raise self._moving.refusal()
         try:
             async with contextlib.AsyncExitStack() as ends:
                 call = await read_and_check(around, call._replace(ends=ends), route.permit)

@@ -19,6 +19,7 @@ from tallymark_runtime.access import OPEN, Guard
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.listening import listen
+from tallymark_runtime.moving import STAYING, Moving
 
 if TYPE_CHECKING:
     from tallymark_api.service import ApiService
@@ -49,7 +50,12 @@ class ApiInstance:
     """
 
     def __init__(
-        self, config: ApiConfig, coordinator: Coordinator, clock: Clock, guard: Guard = OPEN
+        self,
+        config: ApiConfig,
+        coordinator: Coordinator,
+        clock: Clock,
+        guard: Guard = OPEN,
+        moving: Moving = STAYING,
     ) -> None:
         self.address = ""
         self.counters = ApiCounters()
@@ -57,6 +63,7 @@ class ApiInstance:
         self._coordinator = coordinator
         self._clock = clock
         self._guard = guard
+        self._moving = moving
         self._socket: socket.socket | None = None  # until the HTTP server has it
         self._service: ApiService | None = None
         self._loading: asyncio.Task[None] | None = None
@@ -89,7 +96,7 @@ class ApiInstance:
         try:
             module: Any = await asyncio.to_thread(importlib.import_module, "tallymark_api.service")
             service: ApiService = module.ApiService(
-                self._config, self._coordinator, self._clock, self.counters, self._guard
+                self._config, self._coordinator, self._clock, self.counters, self._guard, self._moving
             )
             self._service = service
             await service.start(listening)
@@ -113,14 +120,14 @@ class ApiInstance:
 
 
 async def serve(
-    config: ApiConfig, coordinator: Coordinator, clock: Clock, guard: Guard = OPEN
+    config: ApiConfig, coordinator: Coordinator, clock: Clock, guard: Guard = OPEN, moving: Moving = STAYING
 ) -> ApiInstance:
     """Start an instance; close it at the end.
 
     Raises:
         OSError: the instance can't listen on the address.
     """
-    instance = ApiInstance(config, coordinator, clock, guard)
+    instance = ApiInstance(config, coordinator, clock, guard, moving)
     try:
         await instance.start()
     except BaseException:

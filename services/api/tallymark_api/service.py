@@ -77,6 +77,7 @@ from tallymark_runtime.access import Guard
 from tallymark_runtime.catalog import NodeCatalog
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.coordinator import Coordinator
+from tallymark_runtime.moving import STAYING, Moving
 
 _log = logging.getLogger(__name__)
 
@@ -127,6 +128,7 @@ class ApiService:
         clock: Clock,
         counters: ApiCounters,
         guard: Guard,
+        moving: Moving = STAYING,
     ) -> None:
         self.counters = counters
         self._config = config
@@ -141,7 +143,7 @@ class ApiService:
         self._long_answers = LongAnswers()
         kept = KeptAnswers(coordinator, clock)
         self._executor = Executor(
-            self._surroundings, counters, guard, self._metrics, kept, self._long_answers
+            self._surroundings, counters, guard, self._metrics, kept, self._long_answers, moving
         )
         self._around: Surroundings | None = None  # None until a gateway is connected to
         self._listener: asyncio.Server | None = None

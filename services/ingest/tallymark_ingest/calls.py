@@ -73,6 +73,7 @@ from tallymark_protocol.messages import (
     TakeWithdraw,
     VoidsOpen,
 )
+from tallymark_protocol.partitioning import Partitioning
 from tallymark_runtime.access import ANYBODY, Guard
 from tallymark_runtime.asking import less_margin
 from tallymark_runtime.clock import Clock
@@ -109,6 +110,7 @@ class GatewayCalls:
         core: Gateway,
     ) -> None:
         self._partition_count = config.partition_count
+        self._partitioning = Partitioning(config.partition_count, config.moves)
         self._stores = stores
         self._core = core
         self._admin = MetricsAdmin(coordinator)
@@ -194,7 +196,7 @@ class GatewayCalls:
             )
         if isinstance(call, CorrectionCall):
             covered = self._grants(connection).metrics
-            return await pass_on(call, self._partition_count, self._ask_leader, self._loads, covered)
+            return await pass_on(call, self._partitioning, self._ask_leader, self._loads, covered)
         if isinstance(call, Entitlement):
             partition = partition_of(call.account_id, self._partition_count)
             question = StoreEntitlement(partition, call.account_id, call.feature)

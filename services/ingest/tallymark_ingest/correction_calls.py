@@ -1,18 +1,24 @@
-"""Passing calls about corrections and adjustments on to the leaders of their partitions."""
+"""Passing calls about corrections and adjustments on to the leaders of their partitions.
+
+After a move, the place of an event and the id of an adjustment name the partition of their time. Such a call goes to the successor.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Any
+from collections import defaultdict
+from collections.abc import Mapping
 
 import msgspec
 
+from tallymark_ingest.account_names import Ask
 from tallymark_ingest.load_admin import LoadAdmin
-from tallymark_protocol.correction_terms import check_terms
+from tallymark_protocol.correction_terms import check_terms, subject_of
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
+    AdjustmentInfo,
+    AdjustmentList,
+    AdjustmentSettle,
     AdjustmentsPage,
-    Call,
     CorrectionCall,
     CorrectionEffect,
     CorrectionList,
@@ -21,12 +27,13 @@ from tallymark_protocol.messages import (
     Message,
     StoreCorrections,
 )
+from tallymark_protocol.partitioning import Partitioning
 
 
 async def pass_on(
     call: CorrectionCall,
-    partition_count: int,
-    ask_leader: Callable[[int, Call, type[Any]], Awaitable[Any]],
+    partitioning: Partitioning,
+    ask_leader: Ask,
     loads: LoadAdmin,
     covered: frozenset[str] | None,
 ) -> Message:
@@ -34,7 +41,7 @@ async def pass_on(
 
     Args:
         call: names the partition.
-        partition_count: of the cluster.
+        partitioning: of the cluster.
         ask_leader: asks a partition's leader for an answer of a type.
         loads: knows the second metrics.
         covered: the only metrics that the caller's key covers; None: all.
@@ -42,13 +49,20 @@ async def pass_on(
     Raises:
         InvalidRequestError: there is no such partition, or the terms break a rule.
     """
-    if not 0 <= call.partition < partition_count:
+    if not 0 <= call.partition < partitioning.partition_count:
         raise InvalidRequestError(f"there is no partition {call.partition}")
+    _, account = subject_of(call)
+    if partitioning.moves and account is not None:
+        call = _at_home(call, partitioning, account)
+    elif partitioning.moves and isinstance(call, AdjustmentSettle):
+        return await _settle_anywhere(call, partitioning, ask_leader)
     if not isinstance(call, CorrectionPreview):
         kind = CorrectionsPage if isinstance(call, CorrectionList) else AdjustmentsPage
         page: Message = await ask_leader(call.partition, StoreCorrections(call), kind)
         return page
     check_terms(call.terms, is_preview=type(call) is CorrectionPreview)
+    if account is None and type(call) is not CorrectionPreview:
+        _check_names_successors(call.terms.until, partitioning)
     second = list(await loads.second_metrics(call.terms.metric_code))
     effect: CorrectionEffect = await ask_leader(
         call.partition, StoreCorrections(call, second), CorrectionEffect
@@ -62,3 +76,55 @@ async def pass_on(
         change_count=effect.change_count - len(effect.changes) + len(changes),
         uncorrected=[code for code in effect.uncorrected if code in covered],
     )
+
+
+def _at_home(call: CorrectionCall, partitioning: Partitioning, account: int) -> CorrectionCall:
+    """Return a call about one account for the partition that has the account now."""
+    home = partitioning.home(account)
+    if call.partition == home or call.partition not in partitioning.lineage(home):
+        return call
+    if not isinstance(call, CorrectionPreview) or call.partition not in call.terms.until:
+        return msgspec.structs.replace(call, partition=home)
+    terms = msgspec.structs.replace(call.terms, until={home: call.terms.until[call.partition]})
+    return msgspec.structs.replace(call, partition=home, terms=terms)
+
+
+def _check_names_successors(until: Mapping[int, int], partitioning: Partitioning) -> None:
+    """Refuse the terms of all accounts from before a move: their caller asks the heirs, and leaves the other successors out."""
+    for move in partitioning.moves:
+        if until and all(
+            0 <= partition < move.partition_count and not move.precedes(partition, end - 1)
+            for partition, end in until.items()
+        ):
+            raise InvalidRequestError(
+                "the cluster has moved to more partitions meanwhile: call again, with a new preview unless the correction is listed"
+            )
+
+
+async def _settle_anywhere(call: AdjustmentSettle, partitioning: Partitioning, ask_leader: Ask) -> Message:
+    """Settle adjustments in the partitions that have them now. An unknown id is refused before any is settled."""
+    holders: dict[str, int] = {}
+    for partition in partitioning.successors(call.partition):
+        holders |= dict.fromkeys(await _ids_in(partition, call.metric_code, ask_leader), partition)
+    ids: defaultdict[int | None, list[str]] = defaultdict(list)
+    for name in call.ids:
+        ids[holders.get(name)].append(name)
+    settled: list[AdjustmentInfo] = []
+    for holder in sorted(ids, key=lambda holder: holder is not None):
+        part = msgspec.structs.replace(
+            call, partition=call.partition if holder is None else holder, ids=ids[holder]
+        )
+        page: AdjustmentsPage = await ask_leader(part.partition, StoreCorrections(part), AdjustmentsPage)
+        settled += page.adjustments
+    return AdjustmentsPage(settled)
+
+
+async def _ids_in(partition: int, metric_code: str, ask_leader: Ask) -> list[str]:
+    """Return the ids of all adjustments of a metric in a partition."""
+    call, found = AdjustmentList(partition, metric_code, None), []
+    while True:
+        page: AdjustmentsPage = await ask_leader(partition, StoreCorrections(call), AdjustmentsPage)
+        found += [one.id for one in page.adjustments]
+        if not page.cursor:
+            return found
+        call = msgspec.structs.replace(call, cursor=page.cursor)

@@ -36,11 +36,14 @@ from tallymark_ingest.append_sender import (
     AppendSender,
     Round,
 )
+from tallymark_ingest.earlier_receipts import exception_of, receipt_as_before
 from tallymark_ingest.split import (
     ROUND_BYTES_MAX,
     ROUND_EVENTS_MAX,
     ROUND_METRICS_MAX,
     Splitter,
+    first_sent_ns,
+    partitions_of,
     sizes_of,
 )
 from tallymark_protocol import layout as lay
@@ -58,6 +61,7 @@ from tallymark_protocol.messages import (
     Receipt,
     Room,
 )
+from tallymark_protocol.partitioning import Move, Partitioning
 from tallymark_protocol.payload import OK, explain
 from tallymark_runtime.instruments import count_in
 
@@ -112,6 +116,15 @@ class Answer(msgspec.Struct, frozen=True):
     body: bytes
 
 
+class _Repeatable(msgspec.Struct):
+    """A chunk at a cluster that has come from a move: the old cluster may have seen it (`earlier_receipts`)."""
+
+    first_sent_ns: int
+    round: Round
+    chunk: int  # its number in the round
+    inherited: dict[int, ChunkOutcome] = {}  # by partition, the outcome from before a move
+
+
 class Request(msgspec.Struct, eq=False):
     """One caller's chunk under way."""
 
@@ -128,13 +141,17 @@ class Request(msgspec.Struct, eq=False):
     outcomes: list[EventOutcome] = []
     failures: list[PartitionFailure] = []
     rooms: list[Room] = []
+    repeatable: _Repeatable | None = None  # once split, at a cluster that has come from a move
 
 
 class Gateway(AppendSender):
     """The core. Not thread-safe: one loop calls it."""
 
-    def __init__(self, partition_count: int, config: GatewayConfig, rng: random.Random) -> None:
+    def __init__(
+        self, partition_count: int, config: GatewayConfig, rng: random.Random, moves: tuple[Move, ...] = ()
+    ) -> None:
         super().__init__(partition_count, config, rng)
+        self._partitioning = Partitioning(partition_count, moves)
         self.metrics_revision = 0  # of the last change of a metric that was answered here
         self._splitter = Splitter(partition_count, rng.getrandbits(63))
         # Not yet split; see `_PLACES`.
@@ -276,7 +293,7 @@ class Gateway(AppendSender):
         outcomes = None
         if appended.chunks is not None or appended.base_offset < 0:
             try:
-                outcomes = _checked(append, appended)
+                outcomes = _checked(append, appended, self._partitioning.moves)
             except RemoteProtocolError as error:
                 self._fail_all(
                     append, WireError(int(ErrorCode.INTERNAL), False, error.message), not_stored=False
@@ -358,6 +375,9 @@ class Gateway(AppendSender):
                 request.body = None
                 self.pending_bytes -= len(body) + 8 * request.events
         round_ = Round(result.part, result.firsts)
+        if self._partitioning.moves:
+            for chunk, (request, body) in enumerate(zip(requests, bodies, strict=True)):
+                request.repeatable = _Repeatable(first_sent_ns(body), round_, chunk)
         appends = []
         for payload in result.payloads:
             partition, data, chunks, counts = payload.partition, payload.data, payload.chunks, payload.counts
@@ -403,12 +423,21 @@ class Gateway(AppendSender):
             not_stored = error.code == ErrorCode.SEQUENCE_REUSED
             request.failures.append(PartitionFailure(partition, count, error, not_stored))
             return
+        repeatable, partitioning = request.repeatable, self._partitioning
+        if repeatable is not None and not partitioning.moves[-1].precedes(partition, outcome.base_offset):
+            repeatable.inherited[partition] = outcome
+            return
         request.runs.append(PartitionRun(partition, outcome.base_offset, count))
         if not outcome.exceptions:
             return
         indexes = append.positions(number)
         for position, reason, offset in outcome.exceptions:
-            request.outcomes.append(EventOutcome(int(indexes[position]), reason, partition, offset))
+            index = int(indexes[position])
+            request.outcomes.append(
+                EventOutcome(index, reason, partition, offset)
+                if repeatable is None
+                else exception_of(partitioning, index, reason, partition, offset)
+            )
 
     def _take_rooms(self, append: Append, appended: Appended) -> None:
         """Add what each event has left to the receipts of its request."""
@@ -443,9 +472,11 @@ class Gateway(AppendSender):
             runs.sort(key=_partition_of_run)
         if outcomes:
             outcomes.sort(key=_index_of_outcome)
-        receipt = encode(Receipt(self.partition_count, runs, outcomes, failures, request.rooms))
+        receipt = Receipt(self.partition_count, runs, outcomes, failures, request.rooms)
+        if request.repeatable is not None:
+            receipt = self._as_first_sent(request.repeatable, receipt)
         # The type of an answer follows that of its request.
-        self.answers.append(Answer(request.connection, request.request_id, request.kind + 1, receipt))
+        self.answers.append(Answer(request.connection, request.request_id, request.kind + 1, encode(receipt)))
         if request.kind != _LOOK_UP:
             counters = self.counters
             counters.receipts += 1
@@ -453,6 +484,13 @@ class Gateway(AppendSender):
             counters.stored += request.events
             if outcomes or failures:
                 self._count_refused(request)
+
+    def _as_first_sent(self, chunk: _Repeatable, receipt: Receipt) -> Receipt:
+        """Return a receipt by the number of partitions that the cluster had at the chunk's first sending."""
+        if not chunk.inherited and chunk.first_sent_ns >= self._partitioning.moves[-1].moved_ns:
+            return receipt
+        homes = partitions_of(chunk.round.part, chunk.round.firsts, chunk.chunk)
+        return receipt_as_before(self._partitioning, chunk.first_sent_ns, homes, receipt, chunk.inherited)
 
     def _count_refused(self, request: Request) -> None:
         """Count the events of a request that weren't stored, by reason."""
@@ -525,7 +563,7 @@ _SPREAD: Final = WireError(
 )
 
 
-def _checked(append: Append, appended: Appended) -> list[ChunkOutcome]:
+def _checked(append: Append, appended: Appended, moves: tuple[Move, ...]) -> list[ChunkOutcome]:
     """Return a leader's outcomes by chunk, after checking all of them against its append: no part counts before that.
 
     Raises:
@@ -541,9 +579,11 @@ def _checked(append: Append, appended: Appended) -> list[ChunkOutcome]:
     for count, outcome in zip(append.counts, outcomes, strict=True):
         if outcome.error is None and outcome.base_offset < 0:
             raise RemoteProtocolError("malformed answer to an append: stored, but without an offset")
-        before = -1
+        before, end = -1, count
+        if outcome.is_shared and moves and not moves[-1].precedes(append.partition, outcome.base_offset):
+            end = limits.REQUEST_EVENTS_MAX
         for position, reason, _ in outcome.exceptions:
-            if not before < position < count or reason == Reason.ACCEPTED:
+            if not before < position < end or reason == Reason.ACCEPTED:
                 raise RemoteProtocolError("malformed answer to an append: an outcome for no event of it")
             before = position
     return outcomes

@@ -48,11 +48,13 @@ from tallymark_protocol.messages import (
     Topology,
     Welcome,
 )
+from tallymark_protocol.partitioning import Move
 from tallymark_runtime import http_guide
 from tallymark_runtime.access import OPEN, Guard
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.coordinator.port import Coordinator
 from tallymark_runtime.http_guide import HttpGuide
+from tallymark_runtime.moving import STAYING, Moving
 from tallymark_runtime.peer import PeerOptions
 from tallymark_runtime.pool import POOL_OPTIONS
 from tallymark_runtime.store_connections import StoreConnections
@@ -76,6 +78,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     node_id: str
     partition_count: int  # of the cluster; fixed when it was created
+    moves: tuple[Move, ...] = ()  # that the cluster has come from
     listen: str = "127.0.0.1:0"
     advertise: str = ""  # the address by which clients reach this gateway, if not the one it listens on
     gateways: list[str] = []  # further addresses for clients, beside those registered with the coordinator
@@ -105,9 +108,11 @@ class GatewayServer(HandlerBase):
         clock: Clock,
         rng: random.Random,
         guard: Guard = OPEN,
+        moving: Moving = STAYING,
     ) -> None:
         self.address = ""
-        self.core = Gateway(config.partition_count, config.core, rng)
+        self.core = Gateway(config.partition_count, config.core, rng, config.moves)
+        self._moving = moving
         self._config = config
         self._clock = clock
         self._rng = rng
@@ -176,6 +181,10 @@ class GatewayServer(HandlerBase):
 
     def on_frames(self, connection: ServerConnection, frames: list[Frame]) -> None:
         """Take chunks. `_run` sends the answers."""
+        if self._moving.is_draining:
+            for frame in frames:
+                connection.respond_error(frame.request_id, self._moving.refusal())
+            return
         now = self._clock.monotonic_ns()
         ingest = self.core.ingest
         for frame in frames:
@@ -448,14 +457,19 @@ def _as_wire(error: TallymarkError) -> WireError:
 
 
 async def serve(
-    config: ServerConfig, coordinator: Coordinator, clock: Clock, rng: random.Random, guard: Guard = OPEN
+    config: ServerConfig,
+    coordinator: Coordinator,
+    clock: Clock,
+    rng: random.Random,
+    guard: Guard = OPEN,
+    moving: Moving = STAYING,
 ) -> GatewayServer:
     """Start a gateway on the running loop; close the gateway at the end.
 
     Raises:
         OSError: the gateway can't listen on the address.
     """
-    server = GatewayServer(config, coordinator, clock, rng, guard)
+    server = GatewayServer(config, coordinator, clock, rng, guard, moving)
     try:
         await server.start()
     except BaseException:

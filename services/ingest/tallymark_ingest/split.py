@@ -100,6 +100,17 @@ def event_indexes(part: Parts, firsts: list[int], chunk: int, partition: int) ->
     return np.flatnonzero(_as_numbers(part)[firsts[chunk] : firsts[chunk + 1]] == partition)
 
 
+def partitions_of(part: Parts, firsts: list[int], chunk: int) -> npt.NDArray[np.int64]:
+    """Return the partition of each event of a chunk; the arguments are those of `event_indexes`."""
+    return _as_numbers(part)[firsts[chunk] : firsts[chunk + 1]].astype(np.int64)
+
+
+def first_sent_ns(body: bytes) -> int:
+    """Return when a chunk was first sent; `sizes_of` has looked at it."""
+    time_ns: int = lay.CHUNK_HEADER.unpack_from(body)[6]
+    return time_ns
+
+
 def _as_numbers(part: Parts) -> npt.NDArray[np.uint16]:
     return np.frombuffer(part, np.uint16) if isinstance(part, bytes) else part
 

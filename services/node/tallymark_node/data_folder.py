@@ -6,6 +6,8 @@ import re
 from pathlib import Path
 from typing import Final
 
+from tallymark_store.engine import histories
+
 _MARK: Final = ".needed"
 
 
@@ -25,3 +27,9 @@ def store_count(data_dir: Path) -> int:
 def note_store_count(data_dir: Path, count: int) -> None:
     """Name the last store beside the coordinator's state, so that the loss of that store's folder is noticed."""
     (data_dir / "coordinator" / f"store-{count}{_MARK}").touch()
+
+
+def is_put_back(data_dir: Path) -> bool:
+    """Return whether an operator has said, by an empty file, that a data directory was put back to an earlier state."""
+    mark = store_folder(data_dir, 1) / histories.NAME
+    return mark.is_file() and not mark.read_bytes().strip()

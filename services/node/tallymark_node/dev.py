@@ -22,6 +22,7 @@ from tallymark_node.config import ROLES, Settings
 from tallymark_node.data_folder import store_count, store_folder
 from tallymark_node.grpc_endpoint import grpc_served
 from tallymark_node.monitor import Monitor, monitored
+from tallymark_node.moved_away import following_move
 from tallymark_node.protection import follow_keys, new_secret, protected, warn_if_open
 from tallymark_node.roles import (
     end,
@@ -40,6 +41,7 @@ from tallymark_runtime.coordinator import CoordinatorService, FileCoordinator
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.disk import RealDisk
 from tallymark_runtime.loops import polling
+from tallymark_runtime.moving import FencedCoordinator, MoveCatalog
 from tallymark_runtime.randomness import new_random
 from tallymark_store import service as store
 
@@ -64,6 +66,7 @@ class Node:
         store_address: of the store.
         failed: when one of these is set, the process must end.
         monitor: the process's telemetry and readiness.
+        moving: says when the cluster has moved away.
         grpc_address: of gRPC health and administration; "" without them.
     """
 
@@ -76,9 +79,11 @@ class Node:
         http: api.ApiInstance,
         failed: tuple[asyncio.Event, ...],
         monitor: Monitor,
+        moving: MoveCatalog,
         grpc_address: str = "",
     ) -> None:
         self.monitor = monitor
+        self.moving = moving
         self.grpc_address = grpc_address
         self.address = gateway.address
         self.query_address = queries.address
@@ -169,6 +174,8 @@ async def roles_running(
         else:
             for_lease = lease_coordinator(settings, monitor, protection.identity)
             hosted, coordinator_failed = coordinator, ()
+        moving = await stack.enter_async_context(following_move(coordinator, Path(settings.data_dir)))
+        fenced = FencedCoordinator(coordinator)
         keys = await follow_keys(coordinator, clock)
         stack.push_async_callback(keys.close)
         for_callers, for_nodes = protection.guards(keys, clock)
@@ -178,42 +185,43 @@ async def roles_running(
         stores = await store.serve(
             store_config(alone, inner),
             RealDisk(store_folder(Path(settings.data_dir), place.number)),
-            monitor.counted("store", coordinator),
+            monitor.counted("store", fenced),
             clock,
             rng,
             report=report,
             hosted=hosted,
             lease_coordinator=for_lease,
             guard=for_nodes,
+            moving=moving,
         )
         stack.push_async_callback(stores.close)
         monitor.watch_store(stores)
-        counted = monitor.counted("query", coordinator)
+        counted = monitor.counted("query", fenced)
         queries, query_task = await start_query(alone, counted, clock, rng, inner, for_callers)
         stack.push_async_callback(queries.close)
         monitor.watch_query(queries)
         stack.push_async_callback(end, query_task)
         alerting = None
         if place.number == 1:
-            counted = monitor.counted("alerts", coordinator)
+            counted = monitor.counted("alerts", fenced)
             alerting, alerts_task = await start_alerts(alone, counted, clock, rng, inner, for_callers)
             stack.push_async_callback(alerting.close)
             monitor.watch_alerts(alerting)
             stack.push_async_callback(end, alerts_task)
         if drained is not None:
             stack.push_async_callback(drained)
-        counted = monitor.counted("ingest", coordinator)
+        counted = monitor.counted("ingest", fenced)
         gateway, gateway_task = await start_gateway(
-            settings, counted, clock, rng, place.gateway_listen, for_callers
+            settings, counted, clock, rng, place.gateway_listen, for_callers, moving
         )
         stack.push_async_callback(gateway.close)
         stack.push_async_callback(end, gateway_task)
         if alerting is not None:
             stack.push_async_callback(alerting.senders.finish)  # they write through the gateway
         monitor.watch_ingest(gateway)
-        counted = monitor.counted("api", coordinator)
+        counted = monitor.counted("api", fenced)
         http, http_task = await start_api(
-            alone, counted, clock, place.api_listen, [gateway.address], for_callers, waits=True
+            alone, counted, clock, place.api_listen, [gateway.address], for_callers, moving, waits=True
         )
         stack.push_async_callback(http.close)
         stack.push_async_callback(end, http_task)
@@ -224,4 +232,4 @@ async def roles_running(
             warn_if_open(keys, gateway.address, report)
         failed = (stores.failed, *coordinator_failed)
         alerts_address = "" if alerting is None else alerting.address
-        yield Node(gateway, queries, stores, alerts_address, http, failed, monitor, grpc)
+        yield Node(gateway, queries, stores, alerts_address, http, failed, monitor, moving, grpc)

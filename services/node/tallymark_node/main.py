@@ -30,6 +30,7 @@ from tallymark_node.cli.keys import keys
 from tallymark_node.cli.levels import level
 from tallymark_node.cli.loads import loads
 from tallymark_node.cli.metrics import metrics
+from tallymark_node.cli.move import move
 from tallymark_node.cli.recount import recount
 from tallymark_node.cli.senders import senders
 from tallymark_node.cli.serve import bench, demo, dev, run
@@ -92,6 +93,7 @@ for command in (
     recount,
     backup,
     restore,
+    move,
 ):
     cli.add_command(command)
 

@@ -19,8 +19,9 @@ import msgspec
 
 from tallymark_framing.connecting import join_address, split_address
 from tallymark_node.config import Settings
-from tallymark_node.data_folder import note_store_count, store_count, store_folder
+from tallymark_node.data_folder import is_put_back, note_store_count, store_count, store_folder
 from tallymark_node.dev import Place, api_listen
+from tallymark_node.moved_away import following_move
 from tallymark_node.protection import follow_keys, new_secret, protected
 from tallymark_node.roles import LEASE_TTL_S, open_coordinator
 from tallymark_node.supervising import Worker
@@ -39,6 +40,7 @@ from tallymark_runtime.clock import RealClock
 from tallymark_runtime.cluster_records import CLUSTER, read_cluster
 from tallymark_runtime.coordinator import Coordinator, CoordinatorService
 from tallymark_runtime.listening import inherited_address, listen
+from tallymark_runtime.moving import MoveCatalog
 from tallymark_runtime.peer import PeerClient
 from tallymark_runtime.randomness import new_random
 from tallymark_runtime.transport import FrameServer, HandlerBase, ServerConnection
@@ -53,6 +55,7 @@ class Server(NamedTuple):
 
     addresses: str  # as the line `ready` has them
     failed: tuple[asyncio.Event, ...]  # when one of these is set, the server must end
+    moving: MoveCatalog
 
 
 class _CoordinatorHandler(HandlerBase):
@@ -96,6 +99,7 @@ async def running(settings: Settings, count: int, report: Callable[[str], None])
         coordinator = open_coordinator(settings)
         stack.push_async_callback(coordinator.close)
         protection = await stack.enter_async_context(protected(settings, secret))
+        moving = await stack.enter_async_context(following_move(coordinator, Path(settings.data_dir)))
         keys = await follow_keys(coordinator, clock)
         stack.push_async_callback(keys.close)
         server = FrameServer(
@@ -128,7 +132,7 @@ async def running(settings: Settings, count: int, report: Callable[[str], None])
         addresses, *_ = await asyncio.gather(*(worker.ready for worker in workers))
         note_store_count(Path(settings.data_dir), count)
         await _spread(address)
-        yield Server(f"{addresses} processes={count}", (coordinator.failed,))
+        yield Server(f"{addresses} processes={count}", (coordinator.failed,), moving)
 
 
 async def _partition_count(
@@ -177,8 +181,7 @@ def _settings_of(settings: Settings, number: int) -> Settings:
 
 def _mark_restored(data_dir: Path, count: int) -> None:
     """Give all stores the empty file by which an operator says that the directory was put back."""
-    mark = store_folder(data_dir, 1) / histories.NAME
-    if mark.is_file() and not mark.read_bytes().strip():
+    if is_put_back(data_dir):
         for number in range(2, count + 1):
             if (folder := store_folder(data_dir, number)).is_dir():
                 (folder / histories.NAME).write_bytes(b"")

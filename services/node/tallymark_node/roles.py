@@ -20,8 +20,9 @@ from tallymark_query import service as query
 from tallymark_runtime.access import OPEN, Guard
 from tallymark_runtime.catalog import register
 from tallymark_runtime.clock import Clock, RealClock
-from tallymark_runtime.cluster_records import read_cluster
+from tallymark_runtime.cluster_records import Cluster, read_cluster
 from tallymark_runtime.coordinator import Coordinator, FileCoordinator
+from tallymark_runtime.moving import STAYING, Moving
 from tallymark_runtime.randomness import new_random
 from tallymark_store import service as store
 from tallymark_store.wal import WalConfig
@@ -67,11 +68,12 @@ def store_config(settings: Settings, listen: str) -> store.StoreConfig:
     )
 
 
-def gateway_config(settings: Settings, partition_count: int, listen: str) -> ingest.ServerConfig:
+def gateway_config(settings: Settings, cluster: Cluster, listen: str) -> ingest.ServerConfig:
     """Return the settings of a gateway."""
     return ingest.ServerConfig(
         node_id=settings.node_id,
-        partition_count=partition_count,
+        partition_count=cluster.partition_count,
+        moves=cluster.moves,
         listen=listen,
         advertise=settings.advertise,
         erasure_list=settings.erasure_list,
@@ -97,6 +99,7 @@ async def start_query(
     config = query.QueryConfig(
         node_id=settings.node_id,
         partition_count=cluster.partition_count,
+        moves=cluster.moves,
         listen=listen,
         advertise=settings.advertise,
     )
@@ -120,6 +123,7 @@ async def start_alerts(
     config = alerts.AlertsConfig(
         node_id=settings.node_id,
         partition_count=cluster.partition_count,
+        moves=cluster.moves,
         listen=listen,
         advertise=settings.advertise,
         lease_ttl_s=settings.lease_ttl_seconds,
@@ -146,11 +150,12 @@ async def start_gateway(
     rng: random.Random,
     listen: str,
     guard: Guard = OPEN,
+    moving: Moving = STAYING,
 ) -> tuple[ingest.GatewayServer, asyncio.Task[None]]:
     """Start a gateway and register it."""
     cluster = await read_cluster(coordinator)
-    config = gateway_config(settings, cluster.partition_count, listen)
-    server = await ingest.serve(config, coordinator, clock, rng, guard)
+    config = gateway_config(settings, cluster, listen)
+    server = await ingest.serve(config, coordinator, clock, rng, guard, moving)
     task = await register(
         coordinator,
         "ingest",
@@ -169,6 +174,7 @@ async def start_api(
     listen: str,
     gateways: Sequence[str] = (),
     guard: Guard = OPEN,
+    moving: Moving = STAYING,
     *,
     waits: bool = False,
 ) -> tuple[api.ApiInstance, asyncio.Task[None]]:
@@ -184,7 +190,7 @@ async def start_api(
         version=software_version(),
         waits=waits,
     )
-    service = await api.serve(config, coordinator, clock, guard)
+    service = await api.serve(config, coordinator, clock, guard, moving)
     address = settings.advertise or service.address
     return service, await register(coordinator, "api", settings.node_id, address, LEASE_TTL_S)
 

@@ -12,6 +12,7 @@ from tallymark_framing.connecting import join_address
 from tallymark_node.config import ROLES, Settings, open_coordinator_of
 from tallymark_node.grpc_endpoint import grpc_served
 from tallymark_node.monitor import Monitor, monitored
+from tallymark_node.moved_away import following_move
 from tallymark_node.protection import follow_keys, protected, warn_if_open
 from tallymark_node.roles import (
     end,
@@ -31,6 +32,7 @@ from tallymark_runtime.coordinator.etcd_versions import warning_of
 from tallymark_runtime.coordinator.opening import is_etcd
 from tallymark_runtime.disk import RealDisk
 from tallymark_runtime.loops import polling
+from tallymark_runtime.moving import FencedCoordinator, MoveCatalog
 from tallymark_runtime.randomness import new_random
 from tallymark_store import service as store
 
@@ -45,16 +47,23 @@ class Role:
         address: "host:port" by which others reach it.
         failed: when one of these is set, the process must end.
         monitor: the process's telemetry and readiness.
+        moving: says when the cluster has moved away.
         grpc_address: of gRPC health and administration; "" without them.
     """
 
     def __init__(
-        self, address: str, failed: tuple[asyncio.Event, ...], monitor: Monitor, grpc_address: str = ""
+        self,
+        address: str,
+        failed: tuple[asyncio.Event, ...],
+        monitor: Monitor,
+        moving: MoveCatalog,
+        grpc_address: str = "",
     ) -> None:
         self.grpc_address = grpc_address
         self.address = address
         self.failed = failed
         self.monitor = monitor
+        self.moving = moving
 
 
 class StoppedEarlyError(Exception):
@@ -98,13 +107,14 @@ async def running(
             stack.push_async_callback(end, checking)
             if embedded is not None:
                 monitor.watch_coordinator(embedded)
+            moving = await stack.enter_async_context(following_move(coordinator, Path(settings.data_dir)))
             keys = await follow_keys(coordinator, clock)
             stack.push_async_callback(keys.close)
             _, for_nodes = protection.guards(keys, clock)
             stores = await store.serve(
                 store_config(settings, listen),
                 RealDisk(Path(settings.data_dir) / "store"),
-                monitor.counted(role, coordinator),
+                monitor.counted(role, FencedCoordinator(coordinator)),
                 clock,
                 rng,
                 report=report,
@@ -114,17 +124,19 @@ async def running(
                 if embedded is not None
                 else lease_coordinator(settings, monitor, protection.identity),
                 guard=for_nodes,
+                moving=moving,
             )
             stack.push_async_callback(stores.close)
             monitor.watch_store(stores)
             grpc = await stack.enter_async_context(grpc_served(settings, monitor.readiness, guard=for_nodes))
             stack.callback(monitor.stopping)
             failed = (stores.failed,) if embedded is None else (stores.failed, embedded.failed)
-            yield Role(stores.address, failed, monitor, grpc)
+            yield Role(stores.address, failed, monitor, moving, grpc)
             return
-        coordinator = monitor.counted(role, _remote(settings))
+        coordinator = monitor.counted(role, FencedCoordinator(_remote(settings)))
         stack.push_async_callback(coordinator.close)
         await _unless_stopped(_wait_coordinator(coordinator, settings, report), stop or asyncio.Event())
+        moving = await stack.enter_async_context(following_move(coordinator))
         keys = await follow_keys(coordinator, clock)
         stack.push_async_callback(keys.close)
         guard, _ = protection.guards(keys, clock)
@@ -141,13 +153,13 @@ async def running(
             address = alerting.address
             served = grpc_served(settings, monitor.readiness, guard=guard)
         elif role == "api":
-            api, task = await start_api(settings, coordinator, clock, listen, (), guard)
+            api, task = await start_api(settings, coordinator, clock, listen, (), guard, moving)
             stack.push_async_callback(api.close)
             monitor.watch_api(api)
             address = api.address
             served = grpc_served(settings, monitor.readiness, guard=guard)
         else:
-            gateway, task = await start_gateway(settings, coordinator, clock, rng, listen, guard)
+            gateway, task = await start_gateway(settings, coordinator, clock, rng, listen, guard, moving)
             stack.push_async_callback(gateway.close)
             monitor.watch_ingest(gateway)
             address = gateway.address
@@ -156,7 +168,7 @@ async def running(
         grpc = await stack.enter_async_context(served)
         stack.callback(monitor.stopping)
         warn_if_open(keys, address, report)
-        yield Role(address, (), monitor, grpc)
+        yield Role(address, (), monitor, moving, grpc)
 
 
 async def _unless_stopped(waiting: Coroutine[Any, Any, None], stop: asyncio.Event) -> None:

@@ -13,6 +13,7 @@ from tallymark_node import roles, run
 from tallymark_node.cli import serve
 from tallymark_node.config import Settings, load, unknown_variables
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+from tallymark_runtime.cluster_records import Cluster
 
 
 @pytest.fixture
@@ -147,7 +148,7 @@ def test_settings_reach_the_store_and_the_gateway() -> None:
     assert (archived.archive, archived.archive_events, archived.archive_interval_s) == ("on", 5, 7.5)
     assert roles.store_config(Settings(memory_bytes=7), "l:0").memory_bytes == 7
     assert roles.store_config(Settings(), "l:0").memory_bytes == 0
-    gateway = roles.gateway_config(settings, 7, "l:0")
+    gateway = roles.gateway_config(settings, Cluster(7), "l:0")
     assert gateway.core.coalesce_ns_max == 1_500_000
     assert gateway.partition_count == 7
 
@@ -163,7 +164,7 @@ def test_settings_reach_the_store_and_the_gateway() -> None:
 )
 def test_clients_of_unimeter_are_told_an_address_that_they_can_read(settings: Settings, address: str) -> None:
     """Without one they are told the address by which they have come."""
-    assert roles.gateway_config(settings, 7, "l:0").unimeter.address == address
+    assert roles.gateway_config(settings, Cluster(7), "l:0").unimeter.address == address
 
 
 def test_a_cluster_keeps_three_copies_where_nothing_else_is_set(write: Any) -> None:

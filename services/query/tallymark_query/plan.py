@@ -43,6 +43,7 @@ from tallymark_protocol.messages import (
     StoreTotals,
     TotalsResult,
 )
+from tallymark_protocol.partitioning import Partitioning
 from tallymark_protocol.period_names import OWN_KINDS
 from tallymark_protocol.periods import Period, PeriodSpec, bucket_bounds, resolve
 from tallymark_protocol.schema import MetricRecord
@@ -389,21 +390,34 @@ def merge_latest(request: QueryLatest, answers: list[EventsResult]) -> EventsPag
     return EventsPage(events[: request.limit], "")
 
 
-def alerts(request: QueryAlerts, partition_count: int) -> list[StoreAlerts]:
+def ordered_by_place(result: QueryResult, record: MetricRecord, partitioning: Partitioning) -> QueryResult:
+    """Return a result whose `ordered` has every partition that the places of its events may name, and no other one.
+
+    So the statement of a period that was sealed before a move stays as it is.
+    """
+    grace_seconds = record.schema.grace_seconds
+    sealed_ns = TIME_END_NS if grace_seconds is None else result.end_ns + grace_seconds * 10**9
+    ordered = {
+        former: order
+        for partition, order in result.ordered.items()
+        for former in partitioning.lineage(partition, sealed_ns)
+    }
+    return msgspec.structs.replace(result, ordered=ordered)
+
+
+def alerts(request: QueryAlerts, partitioning: Partitioning) -> list[StoreAlerts]:
     """Return one request for each partition concerned."""
     if not 1 <= request.limit <= limits.PAGE_EVENTS_MAX:
         raise InvalidRequestError(f"limit must be 1 to {limits.PAGE_EVENTS_MAX}, not {request.limit}")
     for partition, position in request.since.items():
-        if not 0 <= partition < partition_count or not 0 <= position < 2**63:
+        if not 0 <= partition < partitioning.partition_count or not 0 <= position < 2**63:
             raise InvalidRequestError(f"since: there is no position {position} in partition {partition}")
     if not 0 <= request.start_ns <= request.end_ns < 2**63:
         raise InvalidRequestError(
             f"the range [{request.start_ns}, {request.end_ns}) is not a valid time range"
         )
-    partitions = range(partition_count)
-    if request.account_id is not None:
-        at = partition_of(request.account_id, partition_count)
-        partitions = range(at, at + 1)
+    account = request.account_id
+    partitions = range(partitioning.partition_count) if account is None else partitioning.homes(account)
     return [
         StoreAlerts(
             partition=partition,

@@ -50,6 +50,7 @@ from tallymark_protocol.messages import (
     TotalsResult,
     Welcome,
 )
+from tallymark_protocol.partitioning import Move, Partitioning
 from tallymark_protocol.schema import MetricRecord
 from tallymark_query import plan
 from tallymark_query.counters import QueryCounters
@@ -60,6 +61,7 @@ from tallymark_runtime.clock import Clock
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.join_records import JoinCatalog
 from tallymark_runtime.metric_catalogs import MetricCatalog, UnitsCatalog
+from tallymark_runtime.moved_alerts import read_alerts
 from tallymark_runtime.transport import FrameServer, HandlerBase, ServerConnection, call_deadline
 
 PASSED_ON_MAX = 4_096  # questions under way without a task
@@ -72,6 +74,7 @@ class QueryConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     node_id: str
     partition_count: int
+    moves: tuple[Move, ...] = ()  # that the cluster has come from
     listen: str = "127.0.0.1:0"
     advertise: str = ""
 
@@ -90,6 +93,7 @@ class QueryService(HandlerBase):
         self.address = ""
         self.counters = QueryCounters()
         self._config = config
+        self._partitioning = Partitioning(config.partition_count, config.moves)
         self._coordinator = coordinator
         self._clock = clock
         self._rng = rng
@@ -249,9 +253,9 @@ class QueryService(HandlerBase):
             case QueryAlerts():
                 if call.metric_code is not None:
                     await self._metric(call.metric_code)
-                wanted = plan.alerts(call, count)
+                wanted = plan.alerts(call, self._partitioning)
                 pages = await asyncio.gather(
-                    *(self._asking.ask(q.partition, q, AlertsResult) for q in wanted)
+                    *(read_alerts(self._asking, self._partitioning, q) for q in wanted)
                 )
                 for asked_page, found_page in zip(wanted, pages, strict=True):
                     if 0 <= found_page.end < asked_page.from_position:
@@ -311,6 +315,8 @@ class QueryService(HandlerBase):
                     call = _at_leader(call)
                     continue
                 result = found.result(result)
+            if self._partitioning.moves:
+                result = plan.ordered_by_place(result, record, self._partitioning)
             is_for_statement = call.by_part and call.consistency is Consistency.QUORUM and not call.alone
             if not is_for_statement or await self._joins.is_final(joins):
                 return result

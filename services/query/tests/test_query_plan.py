@@ -27,6 +27,7 @@ from tallymark_protocol.messages import (
     TotalsResult,
 )
 from tallymark_protocol.model import AggType, DimensionFilter, MetricSchema, PeriodType
+from tallymark_protocol.partitioning import Partitioning
 from tallymark_protocol.periods import Period, current_billing_period, current_month, local_period, to_ns
 from tallymark_protocol.schema import MetricRecord, make_record
 from tallymark_protocol.zones import ZoneTable
@@ -248,7 +249,7 @@ def alert(partition: int, position: int, at: int) -> AlertRecord:
 
 def test_alerts_of_one_account_are_asked_of_its_partition() -> None:
     """One account's alerts are asked of its partition, all alerts of every partition, each from its own position."""
-    asked = plan.alerts(QueryAlerts(since={1: 5, 3: 7}), COUNT)
+    asked = plan.alerts(QueryAlerts(since={1: 5, 3: 7}), Partitioning(COUNT))
     assert [(question.partition, question.from_position) for question in asked] == [
         (0, 0),
         (1, 5),
@@ -256,7 +257,7 @@ def test_alerts_of_one_account_are_asked_of_its_partition() -> None:
         (3, 7),
     ]
     at = partition_of(42, COUNT)
-    asked = plan.alerts(QueryAlerts(account_id=42, since={at: 9}), COUNT)
+    asked = plan.alerts(QueryAlerts(account_id=42, since={at: 9}), Partitioning(COUNT))
     assert [(question.partition, question.from_position) for question in asked] == [(at, 9)]
 
 
@@ -264,20 +265,22 @@ def test_alerts_of_one_account_are_asked_of_its_partition() -> None:
 def test_positions_that_cannot_be_are_refused(since: dict[int, int]) -> None:
     """Impossible positions are refused before any store is asked."""
     with pytest.raises(InvalidRequestError, match="since"):
-        plan.alerts(QueryAlerts(since=since), COUNT)
+        plan.alerts(QueryAlerts(since=since), Partitioning(COUNT))
     with pytest.raises(InvalidRequestError, match="limit"):
-        plan.alerts(QueryAlerts(limit=0), COUNT)
+        plan.alerts(QueryAlerts(limit=0), Partitioning(COUNT))
 
 
 def test_alerts_of_a_range_are_asked_for_it() -> None:
     """A range of time is passed to every partition concerned; a bad range is refused."""
     for account, partitions in ((None, COUNT), (42, 1)):
-        asked = plan.alerts(QueryAlerts(account_id=account, start_ns=5, end_ns=9), COUNT)
+        asked = plan.alerts(QueryAlerts(account_id=account, start_ns=5, end_ns=9), Partitioning(COUNT))
         assert [(one.start_ns, one.end_ns) for one in asked] == [(5, 9)] * partitions
-    assert {(one.start_ns, one.end_ns) for one in plan.alerts(QueryAlerts(), COUNT)} == {(0, 2**63 - 1)}
+    assert {(one.start_ns, one.end_ns) for one in plan.alerts(QueryAlerts(), Partitioning(COUNT))} == {
+        (0, 2**63 - 1)
+    }
     for start_ns, end_ns in ((-1, 5), (6, 5), (0, 2**63)):
         with pytest.raises(InvalidRequestError, match="not a valid time range"):
-            plan.alerts(QueryAlerts(start_ns=start_ns, end_ns=end_ns), COUNT)
+            plan.alerts(QueryAlerts(start_ns=start_ns, end_ns=end_ns), Partitioning(COUNT))
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3, 5, 100])
@@ -293,7 +296,7 @@ def test_pages_show_every_alert_once(limit: int) -> None:
     shown: list[AlertRecord] = []
     for _ in range(50):
         request = QueryAlerts(since=since, limit=limit)
-        asked = plan.alerts(request, COUNT)
+        asked = plan.alerts(request, Partitioning(COUNT))
         answers = []
         for question in asked:
             rest = held[question.partition][question.from_position :]
@@ -317,7 +320,7 @@ def test_partitions_that_were_not_asked_keep_their_position() -> None:
     at = partition_of(42, COUNT)
     since = dict.fromkeys(range(COUNT), 3)
     request = QueryAlerts(account_id=42, since=since)
-    asked = plan.alerts(request, COUNT)
+    asked = plan.alerts(request, Partitioning(COUNT))
     page = plan.merge_alerts(request, asked, [AlertsResult([], 8, more=False)])
     assert page.next == since | {at: 8}
 
@@ -332,7 +335,7 @@ def test_store_requests_carry_what_was_asked() -> None:
 def test_a_copy_that_is_behind_does_not_take_a_cursor_back() -> None:
     """A copy that is behind doesn't move a cursor back."""
     request = QueryAlerts(account_id=42, since=dict.fromkeys(range(COUNT), 9))
-    asked = plan.alerts(request, COUNT)
+    asked = plan.alerts(request, Partitioning(COUNT))
     page = plan.merge_alerts(request, asked, [AlertsResult([], 5, more=False, as_of=70, lag=2)])
     assert page.next == request.since
     at = partition_of(42, COUNT)

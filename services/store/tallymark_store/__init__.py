@@ -5,6 +5,7 @@ Each folder is a room, which imports only from rooms below it:
     (here)         one store: how it starts, is put together, serves and ends
     calls/         answers calls: reads, status, backups
     correcting/    takes events out of the totals, and puts them back
+    splitting/     takes a partition apart, for a move to more partitions
     verify/        reads a stopped store again
     copies/        brings a partition's files to another store or a backup
     checkpoints/   all that a restart needs besides the log's end

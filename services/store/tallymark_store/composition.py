@@ -160,8 +160,10 @@ def compose(
             knows_erasures=True,
             knows_joins=True,
             knows_amounts=True,
+            knows_moves=True,
         ),
         sources=definitions.sources,
+        moving=ports.moving,
         lease=lease,
         requests=requests,
         news=news,
@@ -169,10 +171,11 @@ def compose(
     home_threads = None
     if config.archive_url and ports.aside is None:
         home_threads = OwnThreads(_HOME_THREADS, "archive-home")
-    # Since its first erasure a store has archived, whatever the setting says, and its log lacks the archived events.
+    # After an erasure or a move a store archives, whatever the setting says: its log lacks the archived events.
     has_erased = bool(erasures.requested) or any(one.fold.erased.end for one in recovered.partitions.values())
-    archiving = Archiving(drops_log=config.recycle or has_erased)
-    if config.archive or has_erased:
+    must_archive = has_erased or bool(opened.cluster.moves)
+    archiving = Archiving(drops_log=config.recycle or must_archive)
+    if config.archive or must_archive:
         archiving.archiver = _make_archiver(config, ports, opened, store, home_threads)
 
     async def make_archiver() -> Archiver:

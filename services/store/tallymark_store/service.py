@@ -33,6 +33,7 @@ from tallymark_runtime.clock import Clock
 from tallymark_runtime.coordinator import Coordinator, CoordinatorService
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.disk import Disk
+from tallymark_runtime.moving import STAYING, Moving
 from tallymark_runtime.transport import FrameServer, HandlerBase, ServerConnection
 from tallymark_store.config import StoreConfig
 from tallymark_store.engine.ports import Ports
@@ -72,6 +73,7 @@ class StoreService(HandlerBase):
         hosted: CoordinatorService | RemoteCoordinator | None,
         lease_coordinator: Callable[[], Coordinator] | None,
         guard: Guard,
+        moving: Moving,
     ) -> None:
         self.address = ""
         self._config = config
@@ -98,6 +100,7 @@ class StoreService(HandlerBase):
             # No other store waits for this one's heartbeats, so its loop may wait for the disk.
             threads=functools.partial(WalThreads, syncs_small=hosted is not None),
             offload=self._threads,
+            moving=moving,
         )
         self.node = StoreNode(config, ports)
         self.failed = self.node.failed
@@ -201,6 +204,7 @@ async def serve(
     hosted: CoordinatorService | RemoteCoordinator | None = None,
     lease_coordinator: Callable[[], Coordinator] | None = None,
     guard: Guard = OPEN,
+    moving: Moving = STAYING,
 ) -> StoreService:
     """Start a store; close it at the end.
 
@@ -214,13 +218,16 @@ async def serve(
         hosted: answers calls to the coordinator, where this process or its parent hosts it.
         lease_coordinator: makes a connection for the lease alone, which a thread then renews; None: the event loop does.
         guard: what the store asks of its callers.
+        moving: says when the cluster is closed for a move.
 
     Raises:
         OSError: the address cannot be listened on.
         DiskError: the data directory cannot be used.
         UnavailableError: another store has this node's name, or its data cannot be used.
     """
-    service = StoreService(config, disk, coordinator, clock, rng, report, hosted, lease_coordinator, guard)
+    service = StoreService(
+        config, disk, coordinator, clock, rng, report, hosted, lease_coordinator, guard, moving
+    )
     try:
         await service.start()
     except BaseException:

@@ -120,7 +120,8 @@ class ChunkState:
         """
         count = self.body.event_count
         if self.answered and receipt.partition_count != self.partition_count:
-            raise RemoteProtocolError("the number of partitions has changed")
+            # The cluster has moved to more partitions. Its receipt is about all events again.
+            self.runs, self.outcomes, self.unresolved, self.ambiguous = {}, {}, NO_PARTITIONS, True
         if any(not 0 <= outcome.index < count for outcome in receipt.outcomes):
             raise RemoteProtocolError("the receipt gives an outcome for an event that the chunk doesn't have")
         if any(failure.error.code == ErrorCode.SEQUENCE_REUSED for failure in receipt.failures):
@@ -296,7 +297,10 @@ class Receipt:
         ):
             return None
         return Counter(
-            outcome.reason for chunk in chunks for entries in chunk.outcomes.values() for outcome in entries
+            Reason.ACCEPTED if outcome.is_stored else outcome.reason
+            for chunk in chunks
+            for entries in chunk.outcomes.values()
+            for outcome in entries
         )
 
     @cached_property
@@ -369,10 +373,13 @@ def _read(part: Part, details: _Details, events: Sequence[Event] | None) -> None
 
 
 def _sort_in(details: _Details, index: int, outcome: EventOutcome, event: Event | None) -> None:
-    if outcome.reason == Reason.DUPLICATE:
-        details.duplicates.append(Original(index, outcome.partition, outcome.offset, event))
+    if outcome.is_stored:
+        details.stored += 1
+        details.offsets[index] = (outcome.stored_in, outcome.offset)
+    elif outcome.reason == Reason.DUPLICATE:
+        details.duplicates.append(Original(index, outcome.stored_in, outcome.offset, event))
     elif outcome.reason == Reason.CONFLICT:
-        details.conflicts.append(Original(index, outcome.partition, outcome.offset, event))
+        details.conflicts.append(Original(index, outcome.stored_in, outcome.offset, event))
     else:
         reason: Reason | int = outcome.reason
         detail = ""

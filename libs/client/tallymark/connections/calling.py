@@ -119,6 +119,15 @@ class AsyncCalls:
         count = topology.partition_count
         return range(count) if account is None else [partition_of(account, count)]
 
+    async def _check_unmoved(
+        self, partitions: Sequence[int], account: int | None, timeout: float | None
+    ) -> None:
+        """See that `_partitions` is still the same, after these were asked: else their answers lack accounts, or have some twice."""
+        if await self._partitions(account, timeout) != partitions:
+            raise UnavailableError(
+                "the cluster has moved to more partitions meanwhile: begin again", code=ErrorCode.CHANGED
+            )
+
     async def _registered(self, names: Collection[str], timeout: float | None) -> dict[str, int]:
         """Register names of accounts, and return their numbers."""
         refused, error = await self._names.learn(names, self._deadline(timeout))

@@ -51,7 +51,9 @@ class AsyncAdjustments:
                     return found
                 call = msgspec.structs.replace(call, cursor=page.cursor)
 
-        pages = await some_at_once(map(read, await self._client._partitions(number, timeout)))
+        partitions = await self._client._partitions(number, timeout)
+        pages = await some_at_once(map(read, partitions))
+        await self._client._check_unmoved(partitions, number, timeout)
         return sorted((one for page in pages for one in page), key=lambda one: one.created_at)
 
     async def settle(
@@ -100,7 +102,7 @@ class AsyncAdjustments:
                 )
         number = None if account is None else await self._client._number_of(account, timeout)
         partitions = {
-            str(partition): partition for partition in await self._client._partitions(number, timeout)
+            str(partition): partition for partition in await self._client._partitions(None, timeout)
         }
         by_partition: defaultdict[int, list[str]] = defaultdict(list)
         for name in dict.fromkeys([ids] if isinstance(ids, str) else ids):

@@ -19,7 +19,7 @@ from tallymark.answers.results import (
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.connections.account_numbers import Account
 from tallymark.history.explanations import by_part, kind_of
-from tallymark.history.finding import find
+from tallymark.history.finding import event_at, find
 from tallymark.history.levels import check_is_no_level
 from tallymark.history.named_corrections import whole_value
 from tallymark.history.single_corrections import correct, taken_out
@@ -242,14 +242,7 @@ async def _as_now(
     """Return an event with the correction that has taken it out meanwhile; for an id, the event in its place."""
     offset = event.offset
     while True:
-        event = await find(
-            client,
-            event.account_id,
-            event.metric_code,
-            id=None,
-            place=(event.partition, offset),
-            timeout=timeout,
-        )
+        event = await event_at(client, event, offset, timeout)
         if not is_by_id or (offset := event.replaced_by) < 0:
             return event
 

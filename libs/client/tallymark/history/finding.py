@@ -61,12 +61,35 @@ async def find(
         raise NotFoundError(f"{account!r:.80} has no stored event of {metric_code!r} with {named}")
     # The id stands for the event that a correction has stored in its place.
     while id is not None and found.replaced_by >= 0:
-        found = await find(
-            client, number, metric_code, id=None, place=(found.partition, found.replaced_by), timeout=timeout
-        )
+        found = await event_at(client, found, found.replaced_by, timeout)
     if found.load:
         raise InvalidRequestError(f"the event belongs to the load {found.load!r}: replace or revert the load")
     return found
+
+
+async def event_at(
+    client: AsyncClusterCalls, known: StoredEvent, offset: int, timeout: float | None
+) -> StoredEvent:
+    """Return the event of a known event's account and metric at an offset; after a move its partition may be another one.
+
+    Raises:
+        NotFoundError: there is no such event.
+    """
+    asked = QueryEvents(
+        known.account_id,
+        0,
+        TIME_END_NS,
+        known.metric_code,
+        first_offset=offset,
+        end_offset=offset + 1,
+        corrected=True,
+    )
+    async for event in client._events(asked, timeout):
+        if event.offset == offset:
+            return event
+    raise NotFoundError(
+        f"account {known.account_id} has no stored event of {known.metric_code!r} at offset {offset}"
+    )
 
 
 async def _by_place(

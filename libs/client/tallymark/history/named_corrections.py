@@ -99,6 +99,7 @@ class AsyncCorrections:
     async def _preview(self, terms: CorrectionTerms, timeout: float | None) -> CorrectionEffect:
         partitions = await self._client._partitions(terms.choice.account_id, timeout)
         answers = await self._ask(messages.CorrectionPreview, terms, partitions, timeout)
+        await self._client._check_unmoved(partitions, terms.choice.account_id, timeout)
         until = {
             partition: answer.until
             for partition, answer in zip(partitions, answers, strict=True)
@@ -235,6 +236,7 @@ class AsyncCorrections:
 
         partitions = await self._client._partitions(account, timeout)
         await some_at_once(map(read, partitions))
+        await self._client._check_unmoved(partitions, account, timeout)
         found = [correction_of(own, len(own[0].terms.until.keys() & partitions)) for own in infos.values()]
         return sorted(found, key=lambda one: (one.created_at, one.name))
 

@@ -342,16 +342,15 @@ class AsyncQueryCalls(AsyncIngestCalls):
         self, question: Callable[[int, int], Message], timeout: float | None
     ) -> AsyncIterator[MonthRow]:
         """Iterate over the months of accounts in all partitions; `question` asks for a page by a partition and a cursor."""
-        partition = cursor = 0
-        while True:
-            page: MonthsPage = await self._call(question(partition, cursor), MonthsPage, timeout)
-            for row in page.rows:
-                yield row
-            partition, cursor = (partition + 1, 0) if page.cursor < 0 else (partition, page.cursor)
-            topology = self._gateways.topology
-            assert topology is not None, "the cluster has answered"
-            if partition >= topology.partition_count:
-                return
+        partitions = await self._partitions(None, timeout)
+        for partition in partitions:
+            cursor = 0
+            while cursor >= 0:
+                page: MonthsPage = await self._call(question(partition, cursor), MonthsPage, timeout)
+                await self._check_unmoved(partitions, None, timeout)
+                for row in page.rows:
+                    yield row
+                cursor = page.cursor
 
     async def list_events(
         self,
@@ -541,7 +540,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
 def loads_changed(metric_code: str) -> UnavailableError:
     """Return the error for a list of accounts of which some would have a load, and others not."""
     return UnavailableError(
-        f"a load of {metric_code!r} was applied or reverted while its accounts were listed: begin again",
+        f"a load of {metric_code!r} was applied or reverted, or the cluster has moved, while its accounts were listed: begin again",
         code=ErrorCode.CHANGED,
     )
 

@@ -1027,6 +1027,9 @@ TM_LONG int64_t tm_copy_units(const tm_fold *fold, const tm_schemas *schemas, in
  * their first cells. Return `count`, the place of a start whose unit needs more room than `copy` has, or -1. */
 TM_LONG int64_t tm_copy_account_units(const tm_fold *fold, const tm_schemas *schemas, int64_t kind, uint64_t account,
     const int64_t *starts, int64_t first, int64_t count, int64_t combination_count, bool is_whole, const tm_fold *copy);
+/* Write two numbers for each of the first rows of cells that begins a unit which a file has, too: the cells and the entries of
+ * its set there. Return false if a file is damaged. */
+TM_LONG bool tm_count_hidden_units(const tm_fold *fold, int64_t rows, int64_t *counts);
 /* Return the first record from `record` on, which isn't the first of all, that begins a unit, or `end`. */
 TM_LONG int64_t tm_next_unit(const tm_fold *fold, int64_t file, int64_t record, int64_t end);
 

@@ -216,6 +216,26 @@ int64_t tm_copy_units(const tm_fold *fold, const tm_schemas *schemas, int64_t fi
     return record;
 }
 
+bool tm_count_hidden_units(const tm_fold *fold, int64_t rows, int64_t *counts) {
+    for (int64_t row = 0; row < rows; row++) {
+        const tm_cell *cell = &fold->cells[row];
+        if (cell->key == FREE_CELL || (cell->combination != PERIOD && !(cell->aux & CELL_HEAD))) continue;
+        int64_t first;
+        int64_t file = find_unit(fold->files, 0, fold->file_count, name_of(cell), &first);
+        if (file == -1) continue;
+        int64_t length = file == DAMAGED ? DAMAGED : unit_length(&fold->files[file], first);
+        if (length < 0) return false;
+        for (int64_t record = first; record < first + length; record++) {
+            const tm_cell *found = record_of(&fold->files[file], record);
+            if (found->combination == MEMBERS_RECORD)
+                counts[2 * row + 1] += ((found->links & 0xFF) != 0) + ((found->links & 0xFF00) != 0);
+            else if (found->combination != THRESHOLDS_RECORD)
+                counts[2 * row]++;
+        }
+    }
+    return true;
+}
+
 int64_t tm_next_unit(const tm_fold *fold, int64_t file, int64_t record, int64_t end) {
     const tm_unit_file *source = &fold->files[file];
     if (!is_sound(source, (record - 1) / UNIT_BLOCK_RECORDS)) return DAMAGED;

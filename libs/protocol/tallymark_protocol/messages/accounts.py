@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tallymark_protocol.errors import WireError
-from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.base import Consistency, Message
 
 
 class StoreNames(Message, frozen=True, tag="store_names"):
@@ -30,6 +30,11 @@ class StoreNameList(Message, frozen=True, tag="store_name_list"):
     after: str = ""  # only names behind this one
     limit: int = 1_000
     numbers: list[int] = []  # in place of a page: the names of these accounts, where they have any
+
+    @property
+    def consistency(self) -> Consistency:
+        """Only a leader answers."""
+        return Consistency.LEADER
 
 
 class StoreForgetName(Message, frozen=True, tag="store_forget_name"):

@@ -62,6 +62,11 @@ class StoreBackup(Message, frozen=True, tag="store_backup"):
     # store, the store chooses the name, and lists all files.
     token: str = ""
     is_kept: bool = False  # the token names what is kept already: list its checkpoint's files
+    # For a move: keep only the log, from this offset on; -1: all of a backup.
+    log_from: int = -1
+    is_last: bool = (
+        False  # for a move: refuse unless the cluster is closed, so that the log has every answered call
+    )
 
 
 class BackupFile(Message, frozen=True):
@@ -84,6 +89,7 @@ class BackupPlan(Message, frozen=True):
     files: list[BackupFile]
     digest: str = ""  # digest of the state at `log_end`, if asked for
     archive_problem: str = ""  # why the backup lacks the archive that it should have
+    now_ns: int = 0  # the store's clock; 0 from an older store
 
 
 class StoreBackupRead(Message, frozen=True, tag="store_backup_read"):

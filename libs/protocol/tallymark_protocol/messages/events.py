@@ -21,6 +21,16 @@ class EventOutcome(Message, frozen=True):
     reason: int  # errors.Reason
     partition: int
     offset: int  # of the original event for a duplicate or a conflict, else -1
+    origin: int = (
+        -1
+    )  # the partition that has given this offset, which a move makes another one; -1: `partition`
+    # The event is no duplicate, but stored at this place: see `tallymark_ingest.earlier_receipts`.
+    is_stored: bool = False
+
+    @property
+    def stored_in(self) -> int:
+        """The partition of the place that `offset` belongs to."""
+        return self.partition if self.origin < 0 else self.origin
 
 
 class PartitionFailure(Message, frozen=True):
@@ -68,6 +78,8 @@ class ChunkOutcome(Message, frozen=True):
     # (index in the payload's part of the chunk, reason, offset of the original or -1), for events not stored
     exceptions: list[tuple[int, int, int]] = []
     error: WireError | None = None
+    # The chunk was stored before a move, with events that other partitions have now. Offset and exceptions are of all these events.
+    is_shared: bool = False
 
 
 class Appended(Message, frozen=True):

@@ -1,10 +1,7 @@
 """Making a data directory from a backup: for `tallymark dev`, or for the first store of a cluster.
 
-The restored cluster is another one than the cluster that was backed up. It has one copy of each partition, on one node. The cluster
-and the copies have new ids, and epochs go on above all epochs in the logs. Metrics keep their uids, as the logs refer to them.
-
-Each partition gets the log that the backup has, and behind it one membership record that makes the new copy its only member. Then it
-gets the checkpoint, and the archive under the new copy's id. A start does the rest, as after any other stop; the file RESTORED tells
+The restored cluster is another one than the cluster that was backed up (`new_cluster`). Each partition gets the log that the backup has,
+the checkpoint, and the archive under the new copy's id. A start does the rest, as after any other stop; the file RESTORED tells
 it to begin new histories.
 
 All files are written to a folder beside the data directory, which is renamed last: a folder with the data directory's name is whole.
@@ -22,36 +19,15 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from tallymark_node.backup import layout, sealing
+from tallymark_node.backup import layout, new_cluster, sealing
 from tallymark_node.backup.keys import check_free, write_keys
 from tallymark_node.backup.layout import Backup, BackupObject, PartitionBackup
-from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError
+from tallymark_node.backup.new_cluster import NewCluster
+from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.payload import COLUMNS
 from tallymark_runtime.access import KEYS, KeyRecord
-from tallymark_runtime.assignments import (
-    ASSIGNMENTS,
-    COPIES,
-    DRAINING,
-    FOUNDING,
-    LIVES,
-    Assignment,
-    Copy,
-    Founding,
-    Life,
-    assignment_key,
-    copy_key,
-    founding_key,
-    life_key,
-)
 from tallymark_runtime.cluster_records import (
-    CLUSTER,
-    EPOCH_BASE,
-    LEADERS,
-    METRICS,
-    NODES,
-    EpochBase,
     decode_value,
-    metric_of,
 )
 from tallymark_runtime.coordinator import Coordinator, KeyValue
 from tallymark_runtime.coordinator.local import write_image
@@ -59,24 +35,16 @@ from tallymark_runtime.coordinator.state import Image
 from tallymark_runtime.disk import Disk, RealDisk
 from tallymark_runtime.erasures import ERASURES, Erasure, account_in, erasure_key, key_without
 from tallymark_runtime.objects import Target
-from tallymark_runtime.placement import PLACEMENT, Placement
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.restoring import restore as restore_checkpoint
 from tallymark_store.checkpoints.soundness import check_files
-from tallymark_store.cluster_id_file import check_cluster
 from tallymark_store.copies.packed_records import unpack_records
 from tallymark_store.engine import histories
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
-from tallymark_store.replication.membership import encode_members
-from tallymark_store.replication.ports import DurableState, Member
-from tallymark_store.replication.promises import ReplicasFile
-from tallymark_store.wal import RecordKind, RecordMeta, Wal, WalConfig, open_wal
+from tallymark_store.wal import Wal
 
 _SYNC_BYTES: Final = 8 * 1024 * 1024  # of the log between two syncs
-# Keys that say which nodes the old cluster had, and what they held.
-_GONE: Final = (ASSIGNMENTS, COPIES, FOUNDING, DRAINING, LIVES, LEADERS, NODES, PLACEMENT, CLUSTER)
-_LIFE: Final = 1
 
 
 class Restorer:
@@ -118,21 +86,14 @@ class Restorer:
         self._backup = backup
         self._data_dir = data_dir
         self._work = data_dir.with_name(f".{data_dir.name}.restoring")
-        self._node_id = node_id
-        self._rng = rng
         self._segment_bytes = segment_bytes
         self._secrets = secrets
         self._drops_secrets = drops_secrets
         self._progress = progress
-        self._cluster = msgspec.structs.replace(backup.cluster, cluster_id=self._new_id())
-        self._copies = {part.partition: self._new_id() for part in backup.partitions}
-        self._seen = 0  # the highest epoch in a log
+        self._new = NewCluster(backup.cluster, node_id, rng)
         self.digests: dict[int, str] = {}
         self.key_names: list[str] = []
         self.erased = set(erased)
-
-    def _new_id(self) -> str:
-        return f"{self._rng.getrandbits(128):032x}"
 
     def restore(self) -> None:
         """Make the data directory, with the coordinator's keys in it.
@@ -156,39 +117,26 @@ class Restorer:
         _, items = self._keys(self._stored_keys())
         await check_free(coordinator, items)  # before the store is made, which may take hours
         self._make_store()
-        await write_keys(coordinator, items, seen=self._seen, now_ns=now_ns)
+        await write_keys(coordinator, items, seen=self._new.seen, now_ns=now_ns)
         self._publish()
 
     def _make_store(self) -> None:
         """Make the store's folder, under a temporary name."""
-        if self._data_dir.exists() and (
-            not self._data_dir.is_dir() or next(self._data_dir.iterdir(), None) is not None
-        ):
-            raise InvalidRequestError(f"{self._data_dir} is not empty: restore into a new folder")
+        new_cluster.check_unused(self._data_dir, "restore")
         if self._work.exists():
             shutil.rmtree(self._work)  # of a restore that was interrupted
         disk = RealDisk(self._work / "store")
-        check_cluster(disk, self._cluster)
-        wal, _ = open_wal(
-            disk.at("wal"),
-            new_log_id=self._rng.randbytes(16),
-            config=WalConfig(segment_bytes=self._segment_bytes),
-        )
+        wal = self._new.open_log(disk, self._segment_bytes)
         try:
             for part in self._backup.partitions:
                 self._restore_partition(disk, wal, part)
-            wal.write_marker()
-            wal.sync_all()
-            self._write_replicas(disk, wal)
+            self._new.end_log(disk, wal)
             self._write_restored(disk, wal)
         finally:
             wal.close()
 
     def _publish(self) -> None:
-        if self._data_dir.exists():
-            self._data_dir.rmdir()
-        self._work.rename(self._data_dir)
-        RealDisk(self._data_dir.parent).sync_dir()
+        new_cluster.publish(self._work, self._data_dir)
 
     # ------------------------------------------------------------ one partition
 
@@ -210,14 +158,6 @@ class Restorer:
             manifests.write_lacks(disk.at("archive").at(folder(number)), lacks)
         if part.digest:
             self._check_digest(disk, wal, part)
-        if end > 0:
-            index = wal.partitions[number]
-            payload = encode_members((Member(self._node_id, self._copies[number]),))
-            append_ns = index.last_append_ns()
-            meta = RecordMeta(
-                number, RecordKind.MEMBERSHIP, index.last_epoch(), end, 1, append_ns, append_ns, append_ns
-            )
-            wal.append(meta, [payload])
         wal.sync_all()
 
     def _restore_log(self, wal: Wal, part: PartitionBackup) -> int:
@@ -227,7 +167,6 @@ class Restorer:
             manifest = self._manifest(part)
             end = manifest.offset
             wal.reset(number, end, epoch=manifest.epoch, append_ns=manifest.last_append_ns)
-            self._seen = max(self._seen, manifest.epoch)
         for place, piece in enumerate(part.log):
             self._progress(f"partition {number}: log, {place + 1} of {len(part.log)}")
             data = b"".join(layout.read_object(self._target, piece.object, piece.bytes, piece.crc32c))
@@ -242,7 +181,6 @@ class Restorer:
                     )
                 wal.append(meta, [payload])
                 end += meta.count
-                self._seen = max(self._seen, meta.epoch)
                 waiting += len(payload)
                 if waiting >= _SYNC_BYTES:
                     wal.sync_all()
@@ -308,7 +246,7 @@ class Restorer:
             for file in manifest.files
         )
         manifests.publish(
-            disk, msgspec.structs.replace(manifest, copy_id=self._copies[part.partition], files=files)
+            disk, msgspec.structs.replace(manifest, copy_id=self._new.copy_ids[part.partition], files=files)
         )
 
     def _check_digest(self, disk: Disk, wal: Wal, part: PartitionBackup) -> None:
@@ -336,26 +274,10 @@ class Restorer:
 
     # ------------------------------------------------------------ what stands around the partitions
 
-    def _write_replicas(self, disk: Disk, wal: Wal) -> None:
-        file = ReplicasFile(disk)
-        try:
-            file.use_log(wal.log_id)
-            states = {}
-            for number, copy_id in self._copies.items():
-                index = wal.partitions.get(number)
-                states[number] = DurableState(
-                    copy_id,
-                    promised=0 if index is None else index.last_epoch(),
-                    high_watermark=wal.log_end(number),
-                )
-            file.begin_life(_LIFE, states)
-        finally:
-            file.close()
-
     def _write_restored(self, disk: Disk, wal: Wal) -> None:
         """Have the first start begin a new history of each partition. From there on sealing waits for the operator."""
         ends = {}
-        for number in self._copies:
+        for number in self._new.copy_ids:
             index = wal.partitions.get(number)
             ends[number] = 0 if index is None else index.last_append_ns()
         # The start gives the histories their name: somebody may copy the directory first, and start each copy.
@@ -393,35 +315,6 @@ class Restorer:
         ]
 
     def _keys(self, stored: list[KeyValue]) -> tuple[int, list[KeyValue]]:
-        """Return a revision above all revisions in the logs, once the store is made, and the new cluster's keys."""
-        kept = [key for key in stored if not key.lease and not key.key.startswith(_GONE)]
-        base = 0
-        for key in kept:
-            if key.key == EPOCH_BASE:
-                base = decode_value(EpochBase, key).base
-            elif key.key.startswith(METRICS):
-                self._seen = max(self._seen, metric_of(key).uid)
-            elif key.key.startswith(KEYS):
-                self.key_names.append(decode_value(KeyRecord, key).name)
-        # The next keys get revisions above all that the logs have seen.
-        revision = max([self._backup.revision, self._seen - base, *(key.mod_revision for key in kept)]) + 1
-        nodes = (self._node_id,)
-        wish = Assignment(nodes)
-        made: dict[bytes, msgspec.Struct] = {
-            CLUSTER: self._cluster,
-            PLACEMENT: Placement(1, tuple(wish for _ in range(self._cluster.partition_count))),
-            life_key(self._node_id): Life(_LIFE),
-        }
-        for number, copy_id in self._copies.items():
-            made[assignment_key(number)] = wish
-            made[copy_key(number, self._node_id)] = Copy(copy_id)
-            made[founding_key(number)] = Founding(((self._node_id, copy_id),))
-        items = [
-            *kept,
-            *(
-                KeyValue(key, msgspec.msgpack.encode(value), revision, revision, 1)
-                for key, value in made.items()
-            ),
-        ]
-        items.sort(key=lambda found: found.key)
-        return revision, items
+        """Return the new cluster's revision and keys, as `NewCluster.keys` does."""
+        self.key_names = [decode_value(KeyRecord, key).name for key in stored if key.key.startswith(KEYS)]
+        return self._new.keys(stored, self._backup.revision)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -31,18 +32,24 @@ if TYPE_CHECKING:
     from tallymark_runtime.objects import Target
 
 
+def coordinator_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Give a command the options that name a running cluster's coordinator, for `find_coordinator`."""
+    url = click.option(
+        "--coordinator",
+        metavar="URL",
+        help="The cluster's coordinator, as in the setting `coordinator`. [default: the one embedded in a store of --server]",
+    )
+    prefix = click.option(
+        "--coordinator-prefix",
+        metavar="TEXT",
+        help="The prefix of the cluster's keys in etcd. [default: as the setting]",
+    )
+    return url(prefix(command))
+
+
 @click.command(short_help="Back the cluster up to a folder or a bucket while it serves.")
 @click.argument("target")
-@click.option(
-    "--coordinator",
-    metavar="URL",
-    help="The cluster's coordinator, as in the setting `coordinator`. [default: the one embedded in a store of --server]",
-)
-@click.option(
-    "--coordinator-prefix",
-    metavar="TEXT",
-    help="The prefix of the cluster's keys in etcd. [default: as the setting]",
-)
+@coordinator_options
 @click.option(
     "--digests",
     is_flag=True,
@@ -81,7 +88,7 @@ async def backup(
 
     shown = without_secrets(target)
     progress = Progress()
-    found = await _coordinator(options, coordinator, coordinator_prefix)
+    found = await find_coordinator(options, coordinator, coordinator_prefix)
     try:
         with interruptible():  # an interruption ends a running upload
             taker = Taker(
@@ -131,7 +138,8 @@ def _incomplete(partition: int, reason: str, raw_events_from: int) -> str:
     )
 
 
-async def _coordinator(options: Options, url: str | None, prefix: str | None) -> Coordinator:
+async def find_coordinator(options: Options, url: str | None, prefix: str | None) -> Coordinator:
+    """Return the coordinator that options or settings name, or that a store of the server embeds. Raises UnavailableError, Failure."""
     from tallymark_node.config import load, open_coordinator_of
     from tallymark_runtime.coordinator.opening import EMBEDDED
     from tallymark_runtime.randomness import new_random

@@ -30,6 +30,11 @@ if TYPE_CHECKING:
     import asyncio
 
     from tallymark_node.config import Settings
+    from tallymark_runtime.moving import MoveCatalog, Switch
+
+_LAST_NEWS_S = (
+    0.5  # a role waits so long after a move: other roles may follow a coordinator that its process embeds
+)
 
 
 @click.command()
@@ -45,7 +50,7 @@ if TYPE_CHECKING:
     "--partitions",
     "partition_count",
     type=click.IntRange(1, PARTITIONS_MAX),
-    help="The number of partitions, fixed at the first start. [default: 4]",
+    help="The number of partitions, set at the first start; `tallymark move` raises it. [default: 4]",
 )
 @click.option(
     "--processes",
@@ -273,10 +278,12 @@ async def _dev(settings: Settings, data_dir: Path, stop: asyncio.Event) -> int:
         if (count := processes.process_count(settings)) > 1:
             async with processes.running(settings, count, _report) as server:
                 click.echo(f"ready {server.addresses} data={data_dir}")
+                _end_once_moved(server.moving, _report)
                 return await until(stop, server.failed)
     async with node_module.running(settings, _report) as node:
         settle()
         click.echo(f"ready {node.addresses(settings)} data={data_dir}")
+        _end_once_moved(node.moving, _report)
         return await until(stop, node.failed)
 
 
@@ -294,11 +301,31 @@ async def _role(role: str, settings: Settings, stop: asyncio.Event) -> int:
         async with role_module.running(role, settings, report, stop) as running:
             settle()
             click.echo(f"ready {role}={running.address} {_telemetry(running.monitor.address)}".rstrip())
+            _end_once_moved(running.moving, report, after_s=_LAST_NEWS_S)
             return await until(stop, running.failed, report)
     except role_module.StoppedEarlyError:
         return 0
     finally:
         logs.remove(handler)
+
+
+def _end_once_moved(moving: MoveCatalog, report: Callable[[str], object], after_s: float = 0.0) -> None:
+    """End the process with status 0 once its cluster has moved.
+
+    The end is as sudden as a kill: nothing is left to save, and an orderly stop would wait for calls that nobody answers any more.
+    """
+    import asyncio
+
+    from tallymark_node.moved_away import farewell
+
+    def end(switch: Switch) -> None:
+        report(farewell(switch))
+        sys.stderr.flush()
+        os._exit(0)
+
+    moving.on_ended = lambda switch: asyncio.get_running_loop().call_later(after_s, end, switch)
+    if moving.switch is not None:
+        moving.use(moving.switch)  # the cluster may have moved while the roles started
 
 
 def _telemetry(address: str) -> str:

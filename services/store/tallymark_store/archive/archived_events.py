@@ -26,7 +26,7 @@ _NO_HITS: Final = np.empty((0, 3), np.int64)
 _NUMBERS: Final = (
     "metric", "time_ns", "append_time_ns", "value", "value_kind", "operation", "id_kind", "dimensions", "properties", "offset",
 )  # fmt: skip
-_EVENT_COLUMNS: Final = (*_NUMBERS, "account", "value_text", "id")
+_EVENT_COLUMNS: Final = (*_NUMBERS, "account", "value_text", "id", "partition")
 
 
 class EventsCursor:
@@ -122,7 +122,10 @@ def _events(file: RowGroups, group: int, rows: IntArray) -> list[tuple[int, Even
     codes: dict[int, str] = {}
     sets: dict[tuple[int, int], tuple[int, dict[str, str]]] = {}
     events = []
-    for row, account, *fields in zip(rows.tolist(), accounts, *numbers, strict=True):
+    partitions = decoded.of_rows(
+        "partition", rows
+    ).tolist()  # events from before a move have another one than the file
+    for row, account, partition, *fields in zip(rows.tolist(), accounts, partitions, *numbers, strict=True):
         metric, time_ns, append_ns, value, value_kind, operation, id_kind, declared, other, offset = fields
         if metric not in codes:
             codes[metric] = texts["metric"].at(metric).decode()
@@ -149,7 +152,7 @@ def _events(file: RowGroups, group: int, rows: IntArray) -> list[tuple[int, Even
             operation=operation,
             properties=dict(properties),
             event_id=event_id,
-            partition=file.partition,
+            partition=partition,
             offset=offset,
         )
         events.append((size, event))

@@ -7,6 +7,7 @@ overlap with the sender's. Memory holds one row group of the file, and one of th
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 
 import msgspec
 import numpy as np
@@ -95,56 +96,92 @@ def write_part(
         accounts: the names of accounts; None: the new file has the names of the old one.
         change: returns the rows to write, given the wanted rows of a row group.
     """
-    writer: FileWriter | None = None
-    waiting: list[pa.Table] = []
-    low = high = 0
-    rows = 0
-    try:
-        for number, group in enumerate(_groups(opened)):
+    with PartWriter(disk, file, new_name, metadata, accounts) as writer:
+        for number, group in enumerate(row_groups(opened)):
             check()
-            part = change(group.filter(pa.array(choose(number, group))))
-            if not part.num_rows:
-                continue
-            times = part.column("time_ns").to_numpy()
-            low = min(low, int(times.min())) if rows else int(times.min())
-            high = max(high, int(times.max())) if rows else int(times.max())
-            rows += part.num_rows
-            waiting.append(part)
-            has_rows = sum(piece.num_rows for piece in waiting) >= ROW_GROUP_ROWS
-            if has_rows or sum(piece.nbytes for piece in waiting) >= ROW_GROUP_BYTES:
-                table = joined(waiting)
-                writer = writer or FileWriter(
-                    disk, new_name, table.slice(0, ROW_GROUP_ROWS), metadata, accounts
-                )
-                writer.write(table.slice(0, ROW_GROUP_ROWS))
-                rest = table.slice(ROW_GROUP_ROWS)
-                waiting = [compacted(rest)] if rest.num_rows else []
-        if waiting:
-            table = joined(waiting)
-            writer = writer or FileWriter(disk, new_name, table, metadata, accounts)
-            writer.write(table)
-        if writer is None:
+            writer.add(change(group.filter(pa.array(choose(number, group)))))
+        return writer.finish()
+
+
+class PartWriter:
+    """Writes rows of a file to a new one, in full row groups. The block that it manages removes the new file when it fails.
+
+    The arguments are those of `write_part`.
+    """
+
+    def __init__(
+        self,
+        disk: Disk,
+        file: ArchiveFile,
+        new_name: str,
+        metadata: Mapping[str, str],
+        accounts: AccountTexts | None = None,
+    ) -> None:
+        self._file = file
+        self._begin = partial(FileWriter, disk, new_name, metadata=metadata, accounts=accounts)
+        self._writer: FileWriter | None = None
+        self._waiting: list[pa.Table] = []
+        self._waiting_rows = self._waiting_bytes = 0
+        self._rows = 0
+        self._low_ns, self._high_ns = 2**63 - 1, -(2**63)
+
+    def __enter__(self) -> PartWriter:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is not None and self._writer is not None:
+            self._writer.abandon()
+
+    def add(self, part: pa.Table) -> None:
+        """Take the next rows."""
+        if not part.num_rows:
+            return
+        times = part.column("time_ns").to_numpy()
+        self._low_ns, self._high_ns = (
+            min(self._low_ns, int(times.min())),
+            max(self._high_ns, int(times.max())),
+        )
+        self._rows += part.num_rows
+        self._wait(part)
+        if self._waiting_rows >= ROW_GROUP_ROWS or self._waiting_bytes >= ROW_GROUP_BYTES:
+            table = joined(self._waiting)
+            self._waiting, self._waiting_rows, self._waiting_bytes = [], 0, 0
+            self._write(table.slice(0, ROW_GROUP_ROWS))
+            if table.num_rows > ROW_GROUP_ROWS:
+                self._wait(compacted(table.slice(ROW_GROUP_ROWS)))
+
+    def _wait(self, part: pa.Table) -> None:
+        self._waiting.append(part)
+        self._waiting_rows += part.num_rows
+        self._waiting_bytes += part.nbytes
+
+    def _write(self, table: pa.Table) -> None:
+        self._writer = self._writer or self._begin(first=table)
+        self._writer.write(table)
+
+    def finish(self) -> ArchiveFile | None:
+        """Make the file's content durable, and return its entry under the old name; None, and no file, without any row."""
+        if self._waiting:
+            self._write(joined(self._waiting))
+        if self._writer is None:
             return None
-        written = writer.close()
-        assert written.rows == rows, "every row that was chosen is in the file"
-    except BaseException:
-        if writer is not None:
-            writer.abandon()
-        raise
-    return msgspec.structs.replace(
-        file,
-        at_home=False,
-        rows=rows,
-        bytes=written.size,
-        crc32c=written.crc32c,
-        tail_bytes=written.tail_bytes,
-        tail_crc32c=written.tail_crc32c,
-        min_time_ns=low,
-        max_time_ns=high,
-    )
+        written = self._writer.close()
+        assert written.rows == self._rows, "every row that was chosen is in the file"
+        return msgspec.structs.replace(
+            self._file,
+            at_home=False,
+            rows=written.rows,
+            bytes=written.size,
+            crc32c=written.crc32c,
+            tail_bytes=written.tail_bytes,
+            tail_crc32c=written.tail_crc32c,
+            min_time_ns=self._low_ns,
+            max_time_ns=self._high_ns,
+        )
 
 
-def _groups(file: pq.ParquetFile) -> Iterator[pa.Table]:
+def row_groups(file: pq.ParquetFile) -> Iterator[pa.Table]:
+    """Yield the row groups of a file. Raises ArchiveError where one can't be read."""
     for number in range(file.num_row_groups):
         try:
             yield file.read_row_group(number, use_threads=False)

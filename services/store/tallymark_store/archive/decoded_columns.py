@@ -84,6 +84,8 @@ class DecodedGroup:
                 numbers, self.texts[name] = _filled(array.indices, 0), _texts_of(array.dictionary)
             elif name in ("dimensions", "properties"):
                 numbers, self.texts[name] = _property_sets(array, name)
+            elif name == "partition":
+                numbers = array.to_numpy()
             else:
                 numbers = _filled(array, 0).view(np.int64)
             self.numbers[name] = read_only(numbers)  # last: other threads take the column for complete

@@ -316,19 +316,22 @@ def _in_one(column: pa.ChunkedArray) -> pa.DictionaryArray:
     return whole
 
 
-def compacted(table: pa.Table) -> pa.Table:
-    """Return the same rows with dictionaries of only the words they use: a slice of a table has the whole ones."""
+def compacted(table: pa.Table, words_min: int = _COMPACT_FROM) -> pa.Table:
+    """Return the same rows with dictionaries of only the words they use: a slice of a table has the whole ones.
+
+    Dictionaries of up to `words_min` words stay as they are.
+    """
     for place, name in enumerate(table.column_names):
         if name not in _LONG_DICTIONARIES:
             continue
         column = _in_one(table.column(place))
         words = len(column.dictionary)
-        if words <= _COMPACT_FROM:
+        if words <= words_min:
             continue
         indices = column.indices
         filled = indices.fill_null(0).to_numpy()
         is_used = np.zeros(words, np.bool_)
-        is_used[filled] = True
+        is_used[indices.drop_null().to_numpy() if indices.null_count else filled] = True
         if is_used.all():
             continue
         renumbered = (is_used.cumsum(dtype=np.int32) - np.int32(1))[filled]

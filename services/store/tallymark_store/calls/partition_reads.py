@@ -212,7 +212,9 @@ class PartitionReads:
             nonlocal counted
             schemas = partition.fold.schemas
             slot = schemas.slot_of(call.metric_code)
-            counted = counting(schemas.record(slot).parts) if slot >= 0 else 0
+            # A move counts as a change, too: a list that went on behind it would have accounts twice.
+            moves = len(partition.fold.rules.predecessors)
+            counted = counting(schemas.record(slot).parts) + moves if slot >= 0 else 0
             return reads.begin_all_accounts(call, lacking, self.now_ns(partition))
 
         found = await self.run_on_all_accounts(partition, begin, fold_s)

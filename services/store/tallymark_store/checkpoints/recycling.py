@@ -18,7 +18,8 @@ from tallymark_store.checkpoints.checkpoint import Manifest
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
-from tallymark_store.wal import PartitionIndex
+from tallymark_store.partition.partition import Partition
+from tallymark_store.wal import PartitionIndex, Wal
 
 DROP_NS = 5_000_000_000  # the log is dropped no more often, unless a checkpoint is taken
 
@@ -38,6 +39,16 @@ def recycle_floor(indexes: Mapping[int, PartitionIndex], needed: Mapping[int, in
         if row >= 0:
             floor = min(floor, index.row(row).segment)
     return floor
+
+
+def trim_log(wal: Wal, partitions: Mapping[int, Partition], floor: int) -> None:
+    """Have a log forget the records below a segment. Their partitions keep the times by which event ids are forgotten."""
+    for number, index in wal.partitions.items():
+        rows = int(index.column("segment").searchsorted(floor, side="left"))
+        if rows:
+            last = index.row(rows - 1)
+            partitions[number].judged.times.drop(index, last.base_offset + last.count)
+    wal.trim(floor)
 
 
 class Recycler:
@@ -135,12 +146,7 @@ class Recycler:
         wal = self._store.wal
         needed = {number: self._pins.lowest(number, self._needed(number)) for number in wal.partitions}
         floor = recycle_floor(wal.partitions, needed, wal.synced_end.segment)
-        for number, index in wal.partitions.items():
-            rows = int(index.column("segment").searchsorted(floor, side="left"))
-            if rows:
-                last = index.row(rows - 1)
-                self._store.partitions[number].judged.times.drop(index, last.base_offset + last.count)
-        wal.trim(floor)
+        trim_log(wal, self._store.partitions, floor)
         return floor
 
     def _needed(self, number: int) -> int:

@@ -205,8 +205,13 @@ class Spilling:
             DiskError: the disk refuses.
             UnavailableError: the copy was discarded meanwhile.
         """
+        await self.spill_below(
+            partition, cold_units.coldest(partition.fold, fraction, partition.judged.last_append_ns)
+        )
+
+    async def spill_below(self, partition: Partition, cut: cold_units.Ints) -> None:
+        """Take the cells below a cut out of memory. Raises as `spill`."""
         fold = partition.fold
-        cut = cold_units.coldest(fold, fraction, partition.judged.last_append_ns)
         set_sizes = np.zeros(0, dtype=np.int32)
         for counted in cold_units.set_sizes(fold):
             set_sizes = counted

@@ -12,6 +12,8 @@ without reading the checkpoint, and the calls come in this order::
     StoreBackup(is_kept)      checks the checkpoint's files, and lists them
     StoreBackupRead           reads files; the last call ends the loan
 
+A move borrows a partition in the same way, and then follows it by loans of the log alone (`StoreBackup.log_from`).
+
 Backup commands of earlier releases name no token. They get all files listed at once.
 """
 
@@ -39,6 +41,7 @@ from tallymark_store.copies.packed_records import pack_record
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.folder import folder
+from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
 
 PIECE_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -91,12 +94,12 @@ class Backups:
         number = call.partition
         if len(call.token) > _TOKEN_CHARACTERS_MAX or self._loans.get(call.token) is not None:
             raise InvalidRequestError("a backup's token is short, and its own")
+        if call.log_from >= 0:
+            return await self._lend_log(call)
         partition = self._store.serving(number)
         start = partition.index.log_start  # checkpoint and archive have the records that were dropped
         token = call.token or self._new_token()
-        loan = self._loans.begin(token, partition, TERMS, log_start=start)
-        if loan is None:
-            raise UnavailableError("this store keeps as much for other backups as it may; try again later")
+        loan = self._begin_loan(token, partition, start)
         manifest = loan.manifest
         try:
             if start > (0 if manifest is None else manifest.offset):
@@ -135,7 +138,34 @@ class Backups:
             files=_listed(loan.files),
             digest=digest,
             archive_problem=problem,
+            now_ns=self._store.clock.now_ns(),
         )
+
+    def _begin_loan(self, token: str, partition: Partition, log_start: int) -> Loan:
+        loan = self._loans.begin(token, partition, TERMS, log_start=log_start)
+        if loan is None:
+            raise UnavailableError("this store keeps as much for other backups as it may; try again later")
+        return loan
+
+    async def _lend_log(self, call: StoreBackup) -> BackupPlan:
+        """Lend a partition's log from an offset up to its present end. Raises as `begin`."""
+        store = self._store
+        if call.is_last:
+            await store.moving.renew()
+            if not store.moving.is_closed:
+                raise UnavailableError("the cluster isn't closed")
+        partition = store.led(call.partition)
+        if call.log_from < partition.index.log_start:
+            raise _gone(call.partition)
+        loan = self._begin_loan(call.token, partition, call.log_from)
+        try:
+            await store.wait_committed(partition, partition.log_end)
+            loan.log_end = partition.high_watermark
+            self._loans.open(loan)
+        except BaseException:
+            self._loans.end(loan)
+            raise
+        return BackupPlan(call.token, call.log_from, loan.log_end, b"", b"", [], now_ns=store.clock.now_ns())
 
     async def _list_checkpoint(self, loan: Loan) -> BackupPlan:
         """Return the checkpoint's files of a loan. Raises as `begin`."""
@@ -260,7 +290,9 @@ class Backups:
 def _gone(number: int) -> UnavailableError:
     """Return the error for a log that was released, or that a snapshot has replaced."""
     return UnavailableError(
-        f"partition {number}: the log of this backup is gone: begin again", retriable=False
+        f"partition {number}: the log of this backup is gone: begin again",
+        retriable=False,
+        details={"is_gone": True},
     )
 
 

@@ -407,7 +407,9 @@ class Work:
         )
         times = [event.timestamp for event in new if isinstance(event.timestamp, int)]
         window = Window(account_of(events), (min(times), max(times) + 1), (events[0].event.offset, later.end))
-        parents = {id_of_amended(number, held.event.offset, name): held.event.offset for held in events}
+        parents = {
+            id_of_amended(held.event.partition, held.event.offset, name): held.event.offset for held in events
+        }
         stored = [
             Held(slot, event)
             for slot in sorted({held.slot for held in events})

@@ -138,6 +138,7 @@ class Appends:
     def __init__(self, store: Store, make_threads: ThreadsFactory) -> None:
         self._store = store
         self._wal = store.wal
+        self._moving = store.moving
         self._clock = store.clock
         self._catalog = store.catalog
         self._second_metrics = store.second_metrics
@@ -218,8 +219,8 @@ class Appends:
             BackpressureError: there was no room for the epoch's first record, and there is none yet.
         """
         partition = self._store.partitions.get(number)
-        if partition is None or partition.error is not None or partition.epoch == 0:
-            raise self._store.refusal(number)
+        if partition is None or partition.error is not None or partition.epoch == 0 or self._moving.is_closed:
+            partition = self._store.serving(number)  # raises the reason
         if partition.epoch_due:
             self._store.control_records.start_epoch(partition, partition.epoch)
             partition.epoch_due = False

@@ -12,6 +12,7 @@ import msgspec
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.disk import Disk
+from tallymark_runtime.moving import STAYING, Moving
 from tallymark_runtime.objects import Target, open_target
 from tallymark_store.engine.histories import Histories
 from tallymark_store.replication.wire import Transport
@@ -68,6 +69,7 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     histories: Callable[..., Histories] = Histories  # makes the object that tells where a history begins
     recovery_threads: int = 1  # load partitions side by side
     hosts_coordinator: bool = False  # whether the coordinator's state lies in the same data directory
+    moving: Moving = STAYING  # says when the cluster is closed for a move
 
     def new_id(self) -> str:
         """Return a random id of 128 bits."""

@@ -112,6 +112,7 @@ class Store:
         self.second_metrics = definitions.second_metrics
         self.clock = clock = ports.clock
         self.stopped = stopped
+        self.moving = ports.moving
         # By partition: how often a leadership, or a copy, has ended here.
         self.generations: dict[int, int] = {}
         self.crowded = ""  # why no events are taken, as there is no memory for them; "" while they are
@@ -174,8 +175,14 @@ class Store:
         """Return a partition that this process leads.
 
         Raises:
-            UnavailableError: it does not, or the partition's copy here is damaged.
+            UnavailableError: it does not, the partition's copy here is damaged, or the cluster is closed for a move.
         """
+        if self.moving.is_closed:
+            raise UnavailableError(self.moving.refusal().message)
+        return self.led(number)
+
+    def led(self, number: int) -> Partition:
+        """Return a partition that this process leads, also while the cluster is closed. Raises as `serving`."""
         partition = self.partitions.get(number)
         if partition is None or partition.error is not None or partition.epoch == 0:
             raise self.refusal(number)

@@ -56,6 +56,13 @@ def coldest(fold: Fold, fraction: float, log_time_ns: int) -> Ints:
     return cut
 
 
+def all_that_is_over(log_time_ns: int) -> Ints:
+    """Return the cut with which all periods and days leave memory that have ended."""
+    cut = np.array([log_time_ns, 0, 0], dtype=np.int64)
+    cut[Cut.OVER] = _HIGHEST
+    return cut
+
+
 def set_sizes(fold: Fold) -> Iterator[npt.NDArray[np.int32]]:
     """Count the entries of each set by the row of its cell, in steps. Every step yields the same array."""
     sizes = np.zeros(fold.state.cell_rows, dtype=np.int32)

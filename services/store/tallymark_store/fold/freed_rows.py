@@ -25,21 +25,26 @@ def link_freed_rows(cells: Ints, members: Ints, rows: Ints, counters: Ints) -> b
     counters[[Counters.FREE_CELLS, Counters.FREE_CELL]] = free
     free = _linked(members, members[:, Member.OWNER] == FREE_MEMBER, Member.LO)
     counters[[Counters.FREE_MEMBERS, Counters.FREE_MEMBER]] = free
+    places = close_threshold_gaps(cells)
+    if places.max(initial=-1) >= int(counters[Counters.ROWS]):
+        return False
+    rows[: len(places)] = rows[places]
+    rows[len(places) : int(counters[Counters.ROWS])] = 0
+    counters[Counters.ROWS] = len(places)
+    return True
+
+
+def close_threshold_gaps(cells: Ints) -> Ints:
+    """Have cells name rows of thresholds that follow each other from the first one on. Return where each of these rows has been."""
     keys, links = cells[:, Cell.KEY], cells[:, Cell.LINKS]
     is_period = ((keys >> 32) & 0xFFFFFFFF == PERIOD) & (keys != FREE)
     owners = np.flatnonzero(is_period & ((links >> 8) & 0xFF > 0))
     counts = (links[owners] >> 8) & 0xFF
     before = ((links[owners] >> 32) & 0xFFFFFFFF) - 1
     after = np.cumsum(counts) - counts
-    total = int(counts.sum())
-    places = np.repeat(before - after, counts) + np.arange(total)
-    if places.max(initial=-1) >= int(counters[Counters.ROWS]):
-        return False
-    rows[:total] = rows[places]
-    rows[total : int(counters[Counters.ROWS])] = 0
-    counters[Counters.ROWS] = total
     cells[owners, Cell.LINKS] = (links[owners] & 0xFFFFFFFF) | ((after + 1) << 32)
-    return True
+    places: Ints = np.repeat(before - after, counts) + np.arange(counts.sum())
+    return places
 
 
 def _linked(table: Ints, is_free: npt.NDArray[np.bool_], word: int) -> tuple[int, int]:

@@ -26,6 +26,9 @@ names and positions that no alert of the lost part had. After the restore of a b
 the restored log's end stay open until an operator ends the restore, so that applications can send again the events
 that they had sent after the backup.
 
+A partition that has come from a move to more partitions (`tallymark_protocol.partitioning`) has its predecessors among its rules. No
+record brings them: its log begins behind a checkpoint that has them.
+
 A partition keeps its rules twice, like its metrics: at the judge's offset, and at the fold's.
 """
 
@@ -34,6 +37,8 @@ from __future__ import annotations
 from typing import Final
 
 import msgspec
+import numpy as np
+import numpy.typing as npt
 
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.features import FeatureRecord
@@ -88,6 +93,13 @@ class EndRestore(msgspec.Struct, frozen=True, tag="end_restore", forbid_unknown_
 Change = RaiseVersion | BeginHistory | EndRestore  # the content of a RULES record
 
 
+class Predecessor(msgspec.Struct, frozen=True, array_like=True):
+    """A partition of the cluster before a move, which had this partition's accounts."""
+
+    partition: int
+    end: int  # of its log; exclusive
+
+
 class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The sum of the RULES records below an offset."""
 
@@ -98,6 +110,21 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     history_epoch: int = 0  # the epoch in which it began
     # The append time by which periods are sealed until the restore is ended; -1: by each event's own append time.
     restored_ns: int = -1
+    predecessors: tuple[Predecessor, ...] = ()  # the oldest first
+
+    @property
+    def inherited_end(self) -> int:
+        """The offset below which predecessors have written the log; 0 where the partition has none."""
+        return self.predecessors[-1].end if self.predecessors else 0
+
+    def origin(self, partition: int, offset: int) -> int:
+        """Return the partition of the place of the event that lies at an offset of this partition, whose number is given."""
+        return next((former.partition for former in self.predecessors if offset < former.end), partition)
+
+    def origins(self, partition: int, offsets: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+        """Return `origin` for many offsets."""
+        numbers = np.array([*(former.partition for former in self.predecessors), partition])
+        return numbers[np.searchsorted([former.end for former in self.predecessors], offsets, side="right")]
 
     def after(self, change: Change, offset: int, append_ns: int) -> LogRules:
         """Return the rules behind a RULES record at `offset` that was appended at `append_ns`."""

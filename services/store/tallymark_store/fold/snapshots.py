@@ -51,6 +51,16 @@ def _versions_of(rules: LogRules) -> int:
     return LATER_VERSIONS * sum(rules.version >= version for version in _LATER)
 
 
+def meta_of(
+    partition: int, applied: int, rules: LogRules, filed: tuple[int, int, int], *, is_whole: bool
+) -> Ints:
+    """Return a snapshot's figures. `filed` are the cells, entries of sets and alert records that only files have."""
+    version = SNAPSHOT_VERSION if is_whole else SPILLED_VERSION
+    if rules != FIRST:
+        version += RULES_VERSIONS + _versions_of(rules)
+    return np.array([version, partition, applied, *filed], dtype=np.int64)
+
+
 def snapshot_of(fold: Fold) -> dict[str, npt.NDArray[Any] | bytes]:
     """Copy the whole state at once, so that later folding doesn't change the copy."""
     cells, members, rows, alerts = fold.state.counters[: Counters.ALERTS + 1].tolist()
@@ -59,10 +69,12 @@ def snapshot_of(fold: Fold) -> dict[str, npt.NDArray[Any] | bytes]:
         and not fold.state.spilled.files
         and not fold.alerts.files.files
     )
-    version = SNAPSHOT_VERSION if is_whole else SPILLED_VERSION
+    spilled_cells, spilled_members = fold.state.counters[
+        [Counters.SPILLED, Counters.SPILLED_MEMBERS]
+    ].tolist()
+    filed = spilled_cells, spilled_members, fold.alerts.files.end
     rules: dict[str, npt.NDArray[Any] | bytes] = {}
     if fold.rules != FIRST:
-        version += RULES_VERSIONS + _versions_of(fold.rules)
         rules["fold_rules"] = encode_rules(fold.rules)
         rules["alert_positions"] = msgspec.msgpack.encode(fold.alerts.positions.starts)
     if corrections := fold.corrections.encoded():
@@ -73,17 +85,7 @@ def snapshot_of(fold: Fold) -> dict[str, npt.NDArray[Any] | bytes]:
         rules["amounts"] = msgspec.msgpack.encode((sorted(fold.amounts_end.items()), fold.changes_from_ns))
     return {
         **rules,
-        "fold_meta": np.array(
-            [
-                version,
-                fold.partition,
-                fold.applied,
-                int(fold.state.counters[Counters.SPILLED]),
-                int(fold.state.counters[Counters.SPILLED_MEMBERS]),
-                fold.alerts.files.end,
-            ],
-            dtype=np.int64,
-        ),
+        "fold_meta": meta_of(fold.partition, fold.applied, fold.rules, filed, is_whole=is_whole),
         "fold_schemas": msgspec.msgpack.encode(fold.schema_records),
         "cells": fold.state.cells.array[:cells].copy(),
         "members": fold.state.members.array[:members].copy(),

@@ -37,7 +37,7 @@ from tallymark_protocol.payload import (
     OK,
 )
 from tallymark_store.fold.schemas import PayloadMetrics, SchemaArrays
-from tallymark_store.partition import late_events, repeats, sealed_changes, together
+from tallymark_store.partition import inherited_chunks, late_events, repeats, sealed_changes, together
 from tallymark_store.partition.corrected_voids import refuse_corrected
 from tallymark_store.partition.dedup import LOOK_UP_ONLY, NEW, NOTHING_EXPIRED_NS, chunk_entries
 from tallymark_store.partition.prepared import (
@@ -250,7 +250,10 @@ def prepare(
         answer = answer_with_rooms(outcomes, base, rooms)
     else:
         found = LoggedVerdicts(base, verdicts, originals)
-        outcomes, rests_on = repeats.answer(partition, index, judged, firsts, counts, found, read_verdicts)
+        stored_counts = inherited_chunks.recognise(partition, chunks, counts, judged)
+        outcomes, rests_on = repeats.answer(
+            partition, index, judged, firsts, counts, stored_counts, found, read_verdicts
+        )
         answer = answer_with_rooms(outcomes, base, rooms)
         if not new:
             return Prepared(answer, rests_on, rests_on > 0)

@@ -53,12 +53,14 @@ def answer(
     judged: JudgedChunks,
     firsts: Ints,
     counts: Ints,
+    stored_counts: Ints,
     own: LoggedVerdicts,
     read_verdicts: Callable[[int], LoggedVerdicts],
 ) -> tuple[list[ChunkOutcome], int]:
     """Return the outcome of each chunk, and the offset below which the repeats among them have to be committed.
 
-    `firsts` are the offsets that the payload's chunks get if it is appended, and `own` its verdicts.
+    `firsts` are the offsets that the payload's chunks get if it is appended, and `own` its verdicts. `stored_counts` differ from
+    `counts` for chunks that other partitions share (`inherited_chunks`).
     """
     base = own.base_offset
     # A new chunk's own offset differs from the windows' count, which leaves out events that are not new.
@@ -68,7 +70,7 @@ def answer(
     outcomes = []
     commit_offset = 0
     for c, verdict in enumerate(judged.verdicts.tolist()):
-        first, count, record = int(firsts[c]), int(counts[c]), int(judged.record_offsets[c])
+        first, count, record = int(firsts[c]), int(stored_counts[c]), int(judged.record_offsets[c])
         if verdict == REUSED:
             # Rests on the chunk that is there under this sequence: of its record one offset stands for all.
             commit_offset = max(commit_offset, min(int(judged.first_offsets[c]) + 1, base))
@@ -92,5 +94,5 @@ def answer(
             outcomes.append(ChunkOutcome(-1, [], _UNKNOWN_ERROR))
             continue
         exceptions = exceptions_of(found.verdicts, found.originals, first - found.base_offset, count)
-        outcomes.append(ChunkOutcome(first, exceptions))
+        outcomes.append(ChunkOutcome(first, exceptions, is_shared=count != int(counts[c])))
     return outcomes, commit_offset

@@ -13,9 +13,11 @@ and counts as new usage. A repeated chunk never counts again.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
@@ -30,7 +32,7 @@ from tallymark_protocol.payload import metric_codes, payload_of_chunk
 from tallymark_protocol.single_events import account_numbers, metric_numbers, read_whole, sent_times
 from tallymark_protocol.voids import id_of_amended, id_of_next
 from tallymark_store.fold import SchemaTable
-from tallymark_store.partition.judge import chunk_words, counts_of
+from tallymark_store.partition.judge import chunk_words, counts_of, ids_of
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints, Words
 from tallymark_store.partition.remembered_ids import RememberedIds
@@ -73,7 +75,7 @@ def new_usage(
     if not voids_uids.any():
         return []
     ids = RememberedIds(partition, index)
-    voided = _Voided(partition.partition, ids)
+    voided = _Voided(partition, ids)
     metrics, accounts = metric_numbers(payload, columns), account_numbers(payload, columns)
     times, codes = sent_times(payload, columns), metric_codes(payload, columns)
     chunks = chunk_words(payload, columns)
@@ -86,6 +88,12 @@ def new_usage(
             continue
         places, reasons, originals = np.array(outcome.exceptions, np.int64).T
         rows = start + places
+        if outcome.is_shared:
+            stored = _stored_offsets(partition, ids, payload, columns, slots)[
+                start : start + int(counts[number])
+            ]
+            own, rows = _own_repeats(originals, stored)
+            places, reasons, originals, rows = places[own], reasons[own], originals[own], start + rows
         uids = voids_uids[metrics[rows]]
         may_be_new = (reasons == _CONFLICT) | ((reasons == _DUPLICATE) & (times[rows] == TIME_ABSENT))
         chosen = np.flatnonzero(may_be_new & (originals >= 0) & (uids != 0))
@@ -98,7 +106,7 @@ def new_usage(
         for at in np.flatnonzero(is_voided | (originals < ids.floor)).tolist():
             row, original, end = int(rows[at]), int(originals[at]), int(ends[at])
             account, uid = int(accounts[row]), int(schemas.uids[slots[metrics[row]]])
-            event_id = id_of_next(partition.partition, original)
+            event_id = id_of_next(partition.judged.rules.origin(partition.partition, original), original)
             if is_voided[at]:
                 is_new = voided.counts_for_nothing(account, uid, int(uids[at]), original, end)
             else:
@@ -106,8 +114,33 @@ def new_usage(
             if is_new:
                 events.append(read_whole(payload, columns, row, codes[int(metrics[row])], event_id))
                 kept.append((int(places[at]), row))
-        found += _usage_of(chunks[number], number, events, kept)
+        found += _usage_of(chunks[number], number, events, kept, is_shared=outcome.is_shared)
     return found
+
+
+def _stored_offsets(
+    partition: Partition, ids: RememberedIds, payload: Bytes, columns: Ints, slots: Ints
+) -> Ints:
+    """Return for each event of a payload the offset of the stored event with its id; -1 where there is none."""
+    verdicts = np.zeros(len(metric_numbers(payload, columns)), np.uint8)
+    verdicts[slots[metric_numbers(payload, columns)] < 0] = Reason.UNKNOWN_METRIC
+    keys = ids_of(payload, columns, slots, partition.judged.schemas.arrays, verdicts)
+    return np.where(keys.wants != 0, ids.offsets_of_keys(keys.keys_lo, keys.keys_hi), -1)
+
+
+def _own_repeats(originals: Ints, stored: Ints) -> tuple[Ints, Ints]:
+    """Find this partition's events among the exceptions of a shared chunk, by the stored events that both repeat.
+
+    Return the numbers of these exceptions, and the places of their events among the partition's own.
+    """
+    places: defaultdict[int, list[int]] = defaultdict(list)
+    for place in reversed(np.flatnonzero(stored >= 0).tolist()):
+        places[int(stored[place])].append(place)
+    pairs = [
+        (at, places[original].pop()) for at, original in enumerate(originals.tolist()) if places[original]
+    ]
+    exceptions, own = np.array(pairs, np.int64).reshape(-1, 2).T
+    return exceptions, own
 
 
 def merged(answer: Appended, usage: NewUsage, stored: Appended) -> Appended:
@@ -121,7 +154,7 @@ def merged(answer: Appended, usage: NewUsage, stored: Appended) -> Appended:
         own = set(usage.places)
         exceptions = [exception for exception in before.exceptions if exception[0] not in own]
         exceptions += [(usage.places[at], reason, original) for at, reason, original in after.exceptions]
-        outcome = ChunkOutcome(before.base_offset, sorted(exceptions))
+        outcome = msgspec.structs.replace(before, exceptions=sorted(exceptions))
     chunks = list(answer.chunks)
     chunks[usage.chunk] = outcome
     rooms, overs = list(answer.rooms), dict(answer.overs)
@@ -134,16 +167,19 @@ def merged(answer: Appended, usage: NewUsage, stored: Appended) -> Appended:
 class _Voided:
     """Finds the voids of a partition among the ids that it remembers."""
 
-    def __init__(self, number: int, ids: RememberedIds) -> None:
-        self._number = number
+    def __init__(self, partition: Partition, ids: RememberedIds) -> None:
+        self._number = partition.partition
+        self._rules = partition.judged.rules
         self._ids = ids
 
     def before(self, accounts: Words, uids: Words, offsets: Ints, ends: Ints) -> npt.NDArray[np.bool_]:
         """Return whether each event was voided below the end that belongs to it; `uids` are those of voided events."""
-        count = len(offsets)
-        lo, hi = np.empty(count, np.uint64), np.empty(count, np.uint64)
-        core.copy_keys(self._number, accounts, uids, offsets, count, lo, hi)
-        copies = self._ids.offsets_of_keys(lo, hi)
+        origins, copies = self._rules.origins(self._number, offsets), np.empty(len(offsets), np.int64)
+        for origin in np.unique(origins).tolist():
+            chosen = np.flatnonzero(origins == origin)
+            lo, hi = np.empty(len(chosen), np.uint64), np.empty(len(chosen), np.uint64)
+            core.copy_keys(origin, accounts[chosen], uids[chosen], offsets[chosen], len(chosen), lo, hi)
+            copies[chosen] = self._ids.offsets_of_keys(lo, hi)
         found: npt.NDArray[np.bool_] = (copies >= 0) & (copies < ends)
         return found
 
@@ -158,7 +194,8 @@ class _Voided:
             end: the offset of the event that came with the id. What was voided later changes nothing for a repeated chunk.
         """
         while True:
-            amended = self._ids.offset_of(account, uid, encode_event_id(id_of_amended(self._number, offset)))
+            event_id = id_of_amended(self._rules.origin(self._number, offset), offset)
+            amended = self._ids.offset_of(account, uid, encode_event_id(event_id))
             if amended < 0:
                 return True
             one = np.array([account], np.uint64), np.array([voids_uid], np.uint64)
@@ -173,7 +210,9 @@ def _voids_uid(schemas: SchemaTable, slot: int) -> int:
     return next((int(schemas.uids[one.slot]) for one in parts if one.part.subtracts), 0)
 
 
-def _usage_of(chunk: Words, number: int, events: list[Event], kept: list[tuple[int, int]]) -> list[NewUsage]:
+def _usage_of(
+    chunk: Words, number: int, events: list[Event], kept: list[tuple[int, int]], *, is_shared: bool
+) -> list[NewUsage]:
     """Return payloads with events of a chunk.
 
     Their identity follows from that of the chunk in which the events came, so a repeated chunk makes the same payloads again.
@@ -183,10 +222,12 @@ def _usage_of(chunk: Words, number: int, events: list[Event], kept: list[tuple[i
         number: of the chunk.
         events: to store.
         kept: by event, its place in the chunk and its row in the payload.
+        is_shared: whether the chunk's first payloads had events of other partitions, too. Then the identity is another one, and
+            the events' ids keep them from counting twice.
     """
     key = np.empty(2, np.uint64)
     producer, sequence, first_sent_ns = int(chunk[0]), int(chunk[1]), int(chunk.view(np.int64)[2])
-    core.blake2b_128(producer, sequence, b"again", 5, key)
+    core.blake2b_128(producer, sequence, b"moved" if is_shared else b"again", 5, key)
     found = []
     for made in encode_events(events, int(key[0]), 1, first_sent_ns).chunks:
         places, rows = zip(*(kept[at] for at in made.body.indices), strict=True)

@@ -20,6 +20,7 @@ from tallymark_runtime.coordinator import Compare, Coordinator, Delete, Target
 from tallymark_runtime.epochs import create_leader_key
 from tallymark_runtime.lease import LeaseKeeper
 from tallymark_runtime.metric_catalogs import SourceCatalog
+from tallymark_runtime.moving import Moving
 from tallymark_store.replication.background import Background
 from tallymark_store.replication.coordination import Coordination
 from tallymark_store.replication.driver import Identity
@@ -62,6 +63,7 @@ class LeasedKeys:
         identity: of this store.
         node: this store's registration.
         sources: of metrics.
+        moving: says when the cluster is closed for a move.
         lease: renews the lease.
         requests: what replicas ask for.
         news: hears the results.
@@ -75,6 +77,7 @@ class LeasedKeys:
         identity: Identity,
         node: Node,
         sources: SourceCatalog,
+        moving: Moving,
         lease: LeaseKeeper,
         requests: KeyRequests,
         news: KeyNews,
@@ -84,6 +87,7 @@ class LeasedKeys:
         self._identity = identity
         self._node = node
         self._sources = sources
+        self._moving = moving
         self._lease = lease
         self._requests = requests
         self._news = news
@@ -191,6 +195,9 @@ class LeasedKeys:
                         # The leader before knew from some offset on which events count for a second metric. No event may count
                         # for one metric only because a new leader has yet to hear of the second.
                         await self._sources.renew()
+                        await (
+                            self._moving.renew()
+                        )  # a move may have copied the last records of the leader before
                     else:
                         await self._coordination.know_leaders()  # else the replica would ask again
                     epoch = created

@@ -28,6 +28,7 @@ from tallymark_store.archive.parquet_files import checksum, open_file
 from tallymark_store.archive.retention import old_rows
 from tallymark_store.archive.slices import RUN_EVENTS, plan_slice
 from tallymark_store.fold.erased import NOBODY, Erased
+from tallymark_store.fold.rules import FIRST, LogRules
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.queries.scan.record_source import RecordSource
 from tallymark_store.verify.findings import Report
@@ -53,6 +54,7 @@ class ArchiveFiles:
         folder: the folder's path in the data directory, for findings.
         number: of the partition.
         report: takes the findings.
+        rules: of the partition, which say under which number each event was stored; None: they aren't known.
 
     Attributes:
         manifest: None where there is none, or it can't be read.
@@ -60,7 +62,10 @@ class ArchiveFiles:
         is_sound: whether nothing was found.
     """
 
-    def __init__(self, disk: Disk, folder: str, number: int, report: Report) -> None:
+    def __init__(
+        self, disk: Disk, folder: str, number: int, report: Report, rules: LogRules | None = FIRST
+    ) -> None:
+        self._rules = rules
         self.manifest: Manifest | None = None
         self.away: set[str] = set()
         self.is_damaged = False
@@ -169,7 +174,8 @@ class ArchiveFiles:
             if not _is_sorted(keys, before):
                 self._find(file.name, "rows are not in the order of metric, account, time and offset")
             before = tuple(int(key[-1]) for key in keys)
-            if (table.column("partition").to_numpy() != self._number).any():
+            partitions = table.column("partition").to_numpy()
+            if self._rules is not None and (partitions != self._rules.origins(self._number, keys[3])).any():
                 self._find(file.name, "rows are of another partition")
             low, high = min(low, int(keys[2].min())), max(high, int(keys[2].max()))
             offsets.append(keys[3])

@@ -286,8 +286,8 @@ class PartitionCheck:
 
         report, number = self._report, self._number
         disk = self._disk.at("archive").at(folder(number))
-        count = report.count
-        files = ArchiveFiles(disk, self._archive, number, report)
+        count, state = report.count, newest or running
+        files = ArchiveFiles(disk, self._archive, number, report, None if state is None else state.fold.rules)
         files.check_files()
         if files.is_damaged:
             if is_log_whole:

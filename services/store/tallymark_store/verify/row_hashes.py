@@ -11,19 +11,12 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from tallymark_core.library import core
+from tallymark_store.fold.mixing import mixed
 
 Words = npt.NDArray[np.uint64]
 
 _STEP = np.uint64(0x9E3779B97F4A7C15)
 _NULL = np.uint64(0x6E756C6C)
-
-
-def _mixed(values: Words) -> Words:
-    """Apply the finaliser of splitmix64."""
-    z = (values ^ (values >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
-    z = (z ^ (z >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
-    mixed: Words = z ^ (z >> np.uint64(31))
-    return mixed
 
 
 def row_hashes(table: pa.Table) -> Words:
@@ -32,7 +25,7 @@ def row_hashes(table: pa.Table) -> Words:
     for field in table.schema:
         for_column = [_hashes(chunk) for chunk in table.column(field.name).chunks]
         words = np.concatenate(for_column) if for_column else np.zeros(0, np.uint64)
-        total = _mixed(total ^ words) + _STEP
+        total = mixed(total ^ words) + _STEP
     return total
 
 
@@ -50,9 +43,9 @@ def _hashes(array: pa.Array) -> Words:
         hashes = array.fill_null(0).to_numpy(zero_copy_only=False).astype(np.int64).view(np.uint64)
         if array.type == pa.uint64():
             hashes = array.fill_null(0).to_numpy(zero_copy_only=False)
-    mixed = _mixed(hashes + _STEP)
+    found = mixed(hashes + _STEP)
     return (
-        np.where(array.is_null().to_numpy(zero_copy_only=False), _NULL, mixed) if array.null_count else mixed
+        np.where(array.is_null().to_numpy(zero_copy_only=False), _NULL, found) if array.null_count else found
     )
 
 

@@ -14,6 +14,7 @@ from tallymark_runtime.disk import Disk
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.spilling import Spilling
+from tallymark_store.fold.cold_units import all_that_is_over
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
 
@@ -83,6 +84,12 @@ class _Counted:
         await self._spilling.relieve_alerts()
         await self._spilling.merger.merge([self.partition])
         await self._manifests.remove_unlisted(self.partition)
+
+
+def spill_what_is_over(partition: Partition, disk: Disk) -> None:
+    """Move the cells of all periods and days that have ended to files, in the partition's folder below `disk`. Raises DiskError."""
+    spilling = Scratch(disk, cell_bytes=0, alert_bytes=0).spilling({partition.partition: partition}, Pins())
+    _finish(spilling.spill_below(partition, all_that_is_over(partition.judged.last_append_ns)))
 
 
 def _finish(work: Coroutine[Any, Any, None]) -> None:

@@ -23,9 +23,10 @@ An id in a file takes 34 bytes of disk and 2.1 bytes of memory.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import mmap
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import google_crc32c
@@ -200,6 +201,13 @@ class IdFile:
         except FileMissingError:
             raise IdFileError(f"checkpoint file {self.name} is missing") from None
 
+    def pieces(self) -> Iterator[U64]:
+        """Yield the words of all entries, verified, in pieces that keep equal first halves of keys together. Raises IdFileError."""
+        lows = [0, *np.unique(self._fences[MERGE_BLOCKS::MERGE_BLOCKS]).tolist(), 2**64]
+        with contextlib.closing(self.reader()) as reader:
+            for low, past in itertools.pairwise(lows):
+                yield self.between(reader, low, past)
+
     def between(self, reader: File, low: int, past: int) -> U64:
         """Read and verify the entries with `low <= key lo < past`; return their words.
 
@@ -309,7 +317,7 @@ def open_id_file(disk: Disk, name: str, start: int, end: int) -> IdFile:
     )
 
 
-class _Writer:
+class IdWriter:
     """Writes a file from entries in the order of their keys, piece by piece; `capacity` entries at most."""
 
     def __init__(self, disk: Disk, name: str, *, start: int, end: int, capacity: int) -> None:
@@ -381,7 +389,7 @@ def write_id_file(disk: Disk, name: str, entries: npt.NDArray[Any], start: int, 
     """
     rows = np.ascontiguousarray(entries).view(np.uint64).reshape(-1, ENTRY_WORDS)
     order = _newest_in_order(rows)
-    writer = _Writer(disk, name, start=start, end=end, capacity=len(order))
+    writer = IdWriter(disk, name, start=start, end=end, capacity=len(order))
     try:
         piece = MERGE_BLOCKS * BLOCK_ENTRIES
         for at in range(0, len(order), piece):
@@ -426,7 +434,7 @@ class IdMerge:
         self._next = 0
         self._out: U64 = np.zeros(0, dtype=np.uint64)  # kept: touching fresh pages takes longer than merging
         self._readers = [file.reader() for file in files]
-        self._writer = _Writer(
+        self._writer = IdWriter(
             disk,
             name,
             start=files[0].start,

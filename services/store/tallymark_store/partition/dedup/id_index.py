@@ -437,6 +437,18 @@ class WindowTimes:
         self._marks = self.below(index, offset)
 
 
+def stored_offsets(entries: npt.NDArray[Any]) -> I64:
+    """Return for each entry of a file the offset of the stored event: its own, unless it is a renewal or the origin beside one."""
+    offsets: I64 = entries["offset"].copy()
+    first, second = entries[:-1], entries[1:]
+    pairs = np.flatnonzero((first["lo"] == second["lo"]) & (first["hi"] ^ second["hi"] == _ORIGIN))
+    # The origin has an earlier offset in place of a fingerprint. Where the fingerprint is as small, nobody can tell the two apart.
+    low, high = np.sort(entries["fingerprint"][[pairs, pairs + 1]], axis=0)
+    is_clear = high >= offsets[pairs].astype(np.uint64)
+    offsets[[pairs[is_clear], pairs[is_clear] + 1]] = low[is_clear]
+    return offsets
+
+
 def _plain(array: npt.NDArray[_Scalar]) -> npt.NDArray[_Scalar]:
     """Return the array, or a copy if it is strided."""
     return array if array.flags.c_contiguous else array.copy()

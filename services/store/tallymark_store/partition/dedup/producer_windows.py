@@ -222,6 +222,16 @@ class ProducerWindows:
             out = out[(highest < window) | (out["sequence"] > highest - np.minimum(highest, window))]
         return out[np.lexsort((out["sequence"], out["producer"], out["first_offset"], out["record_base"]))]
 
+    def content_of(self, producer: int, sequence: int) -> tuple[int, int]:
+        """Return the checksum and the number of events of a remembered chunk. This reads a whole shard."""
+        shard = core.chunk_shard(self._arena.native, producer)
+        found = np.empty(int(self._arena.used[shard]), dtype=ENTRY_DTYPE)
+        count, _ = self._collect(shard, found.view(np.uint64).reshape(-1, CHUNK_WORDS), _NEVER)
+        found = found[:count]
+        found = found[(found["producer"] == producer) & (found["sequence"] == sequence)]
+        newest = found[found["record_base"].argmax()]
+        return int(newest["checksum"]), int(newest["count"])
+
     def load(self, entries: npt.NDArray[Any]) -> None:
         """Remember the entries of a checkpoint, in any number of parts, beside those already there.
 

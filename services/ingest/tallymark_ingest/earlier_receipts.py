@@ -1,0 +1,122 @@
+"""Receipts for chunks that were first sent before the cluster moved to more partitions. Pure.
+
+The old cluster may have answered such a chunk in part, and released SDKs refuse a receipt with another number of partitions. So the
+receipt has the old number. An old partition's events that were stored before the move lie in one run, as ever. Events that are stored
+after it lie in several partitions, which no run can say: each gets an outcome with its place.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_protocol.errors import Reason
+from tallymark_protocol.messages import ChunkOutcome, EventOutcome, PartitionFailure, PartitionRun, Receipt
+from tallymark_protocol.partitioning import Partitioning
+
+Ints = npt.NDArray[np.int64]
+
+
+def receipt_as_before(
+    partitioning: Partitioning,
+    first_sent_ns: int,
+    homes: Ints,
+    receipt: Receipt,
+    inherited: Mapping[int, ChunkOutcome],
+) -> Receipt:
+    """Return a chunk's receipt by the number of partitions at its first sending.
+
+    Args:
+        partitioning: of the cluster.
+        first_sent_ns: of the chunk.
+        homes: the present partition of each event.
+        receipt: by the present partitions, without those of `inherited`.
+        inherited: by present partition, the outcome that its predecessor had given.
+    """
+    stored_by = [partitioning.count_at(home, outcome.base_offset) for home, outcome in inherited.items()]
+    count = min([partitioning.count_when(first_sent_ns), *stored_by])
+    places = _Places(partitioning, homes, receipt, inherited)
+    runs: list[PartitionRun] = []
+    outcomes: list[EventOutcome] = []
+    failures: list[PartitionFailure] = []
+    for old in np.unique(homes % count).tolist():
+        events = np.flatnonzero(homes % count == old)
+        if failed := [failure for failure in receipt.failures if failure.partition % count == old]:
+            failures.append(_failure(old, len(events), failed))
+        elif (run := places.run_of(old, events)) is not None:
+            runs.append(run)
+            outcomes += places.exceptions_among(events, old)
+        else:
+            single = [places.outcome_of(event) for event in events.tolist()]
+            outcomes += single
+            if all(outcome.partition != old for outcome in single):
+                runs.append(PartitionRun(old, 0, 0))  # tells the SDK that the partition has answered
+    outcomes.sort(key=lambda outcome: outcome.index)
+    return Receipt(count, runs, outcomes, failures, receipt.rooms)
+
+
+def _failure(old: int, events: int, failed: list[PartitionFailure]) -> PartitionFailure:
+    """Return the failure of an old partition, given the failures of its successors."""
+    error = next((failure.error for failure in failed if failure.error.retriable), failed[0].error)
+    not_stored = sum(failure.count for failure in failed if failure.not_stored) == events
+    return PartitionFailure(old, events, error, not_stored)
+
+
+class _Places:
+    """The place that each event of a chunk has taken in a log, and the outcomes of the events that weren't stored."""
+
+    def __init__(
+        self,
+        partitioning: Partitioning,
+        homes: Ints,
+        receipt: Receipt,
+        inherited: Mapping[int, ChunkOutcome],
+    ) -> None:
+        self._partitions = homes.copy()
+        self._offsets = np.full(len(homes), -1, np.int64)
+        self._exceptions = {outcome.index: outcome for outcome in receipt.outcomes}
+        for run in receipt.runs:
+            self._offsets[homes == run.partition] = run.base_offset + np.arange(run.count)
+        for home, outcome in inherited.items():
+            count = partitioning.count_at(home, outcome.base_offset)
+            events = np.flatnonzero(homes % count == home % count)
+            self._partitions[events] = home % count
+            self._offsets[events] = outcome.base_offset + np.arange(len(events))
+            for position, reason, original in outcome.exceptions:
+                # A successor speaks for its own accounts only.
+                if position < len(events) and homes[event := int(events[position])] == home:
+                    self._exceptions[event] = exception_of(partitioning, event, reason, home, original)
+
+    def run_of(self, partition: int, events: Ints) -> PartitionRun | None:
+        """Return the run in which some events lie in a partition; None where they don't."""
+        offsets = self._offsets[events]
+        if (self._partitions[events] != partition).any() or (np.diff(offsets) != 1).any():
+            return None
+        return PartitionRun(partition, int(offsets[0]), len(events))
+
+    def exceptions_among(self, events: Ints, partition: int) -> list[EventOutcome]:
+        """Return the outcomes of the events of a partition's run that weren't stored."""
+        found = (self._exceptions[event] for event in events.tolist() if event in self._exceptions)
+        return [
+            msgspec.structs.replace(outcome, partition=partition, origin=outcome.stored_in)
+            for outcome in found
+        ]
+
+    def outcome_of(self, event: int) -> EventOutcome:
+        """Return the outcome of an event outside of any run."""
+        known = self._exceptions.get(event)
+        if known is not None and known.reason != Reason.REPEAT:
+            return known
+        place = int(self._partitions[event]), int(self._offsets[event])
+        return EventOutcome(event, int(Reason.DUPLICATE), *place, is_stored=True)
+
+
+def exception_of(
+    partitioning: Partitioning, index: int, reason: int, partition: int, original: int
+) -> EventOutcome:
+    """Return the outcome of an event that a partition hasn't stored; `original` is the offset of the event that it repeats, or -1."""
+    origin = partitioning.origin(partition, original) if original >= 0 else -1
+    return EventOutcome(index, reason, partition, original, origin)

@@ -1,0 +1,162 @@
+"""A new cluster that is made of another one's data, by a restore or by a move.
+
+The new cluster has one copy of each partition, on one node. The cluster and the copies have new ids, and epochs go on above all epochs
+in the logs. Metrics and features keep their uids, as the logs refer to them.
+"""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_runtime.assignments import (
+    Assignment,
+    Copy,
+    Founding,
+    Life,
+    assignment_key,
+    copy_key,
+    founding_key,
+    life_key,
+)
+from tallymark_runtime.cluster_records import (
+    CLUSTER,
+    EPOCH_BASE,
+    FEATURES,
+    METRICS,
+    Cluster,
+    EpochBase,
+    decode_value,
+    feature_of,
+    metric_of,
+)
+from tallymark_runtime.coordinator import KeyValue
+from tallymark_runtime.disk import Disk, RealDisk
+from tallymark_runtime.moving import OF_NODES
+from tallymark_runtime.placement import PLACEMENT, Placement
+from tallymark_store.cluster_id_file import check_cluster
+from tallymark_store.replication.membership import encode_members
+from tallymark_store.replication.ports import DurableState, Member
+from tallymark_store.replication.promises import ReplicasFile
+from tallymark_store.wal import RecordKind, RecordMeta, Wal, WalConfig, open_wal
+
+_LIFE: Final = 1
+
+
+class NewCluster:
+    """Writes what stands around the partitions of a new cluster.
+
+    Args:
+        cluster: its constants, but for the id.
+        node_id: of its only node.
+        rng: for ids.
+
+    Attributes:
+        cluster: its constants.
+        copy_ids: by partition.
+        seen: the highest epoch in a log, or uid of a metric or a feature.
+    """
+
+    def __init__(self, cluster: Cluster, node_id: str, rng: random.Random) -> None:
+        self._node_id = node_id
+        self._rng = rng
+        self.cluster = msgspec.structs.replace(cluster, cluster_id=self._new_id())
+        self.copy_ids = {number: self._new_id() for number in range(cluster.partition_count)}
+        self.seen = 0
+
+    def _new_id(self) -> str:
+        return f"{self._rng.getrandbits(128):032x}"
+
+    def open_log(self, disk: Disk, segment_bytes: int) -> Wal:
+        """Begin the log in the store's folder; the caller closes it."""
+        check_cluster(disk, self.cluster)
+        config = WalConfig(segment_bytes=segment_bytes)
+        wal, _ = open_wal(disk.at("wal"), new_log_id=self._rng.randbytes(16), config=config)
+        return wal
+
+    def end_log(self, disk: Disk, wal: Wal) -> None:
+        """End each partition's log with a record that makes the new copy its only member, durably."""
+        for number, copy_id in self.copy_ids.items():
+            if end := wal.log_end(number):
+                epoch, append_ns = (
+                    wal.partitions[number].last_epoch(),
+                    wal.partitions[number].last_append_ns(),
+                )
+                meta = RecordMeta(
+                    number, RecordKind.MEMBERSHIP, epoch, end, 1, append_ns, append_ns, append_ns
+                )
+                wal.append(meta, [encode_members((Member(self._node_id, copy_id),))])
+                self.seen = max(self.seen, epoch)
+        wal.sync_all()
+        wal.write_marker()
+        wal.sync_all()
+        self._write_replicas(disk, wal)
+
+    def _write_replicas(self, disk: Disk, wal: Wal) -> None:
+        file = ReplicasFile(disk)
+        try:
+            file.use_log(wal.log_id)
+            states = {}
+            for number, copy_id in self.copy_ids.items():
+                index = wal.partitions.get(number)
+                states[number] = DurableState(
+                    copy_id,
+                    promised=0 if index is None else index.last_epoch(),
+                    high_watermark=wal.log_end(number),
+                )
+            file.begin_life(_LIFE, states)
+        finally:
+            file.close()
+
+    def keys(self, stored: list[KeyValue], revision: int) -> tuple[int, list[KeyValue]]:
+        """Return a revision above all revisions in the logs, once these are ended, and the new cluster's keys.
+
+        `stored` are the old cluster's keys as of `revision`.
+        """
+        kept = [key for key in stored if not key.lease and not key.key.startswith(OF_NODES)]
+        base = 0
+        for key in kept:
+            if key.key == EPOCH_BASE:
+                base = decode_value(EpochBase, key).base
+            elif key.key.startswith(METRICS):
+                self.seen = max(self.seen, metric_of(key).uid)
+            elif key.key.startswith(FEATURES):
+                self.seen = max(self.seen, feature_of(key).uid)
+        revision = max([revision, self.seen - base, *(key.mod_revision for key in kept)]) + 1
+        wish = Assignment((self._node_id,))
+        made: dict[bytes, msgspec.Struct] = {
+            CLUSTER: self.cluster,
+            PLACEMENT: Placement(1, tuple(wish for _ in self.copy_ids)),
+            life_key(self._node_id): Life(_LIFE),
+        }
+        for number, copy_id in self.copy_ids.items():
+            made[assignment_key(number)] = wish
+            made[copy_key(number, self._node_id)] = Copy(copy_id)
+            made[founding_key(number)] = Founding(((self._node_id, copy_id),))
+        items = [
+            *kept,
+            *(
+                KeyValue(key, msgspec.msgpack.encode(value), revision, revision, 1)
+                for key, value in made.items()
+            ),
+        ]
+        items.sort(key=lambda found: found.key)
+        return revision, items
+
+
+def check_unused(data_dir: Path, verb: str) -> None:
+    """See that a data directory is missing or empty; `verb` says what is done into it. Raises InvalidRequestError."""
+    if data_dir.exists() and (not data_dir.is_dir() or next(data_dir.iterdir(), None) is not None):
+        raise InvalidRequestError(f"{data_dir} is not empty: {verb} into a new folder")
+
+
+def publish(made: Path, data_dir: Path) -> None:
+    """Give a whole data directory its name, durably. Raises OSError."""
+    if data_dir.exists():
+        data_dir.rmdir()
+    made.rename(data_dir)
+    RealDisk(data_dir.parent).sync_dir()

@@ -1,0 +1,102 @@
+"""The cluster that is moved, as the command reaches it. Its processes may die and come back at other addresses."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
+
+from tallymark_node.backup.cuts import Loan
+from tallymark_protocol.errors import ErrorCode, NotFoundError, UnavailableError
+from tallymark_protocol.messages import BackupPlan, StoreBackup
+from tallymark_runtime.cluster_records import Leader, decode_value, leader_key
+from tallymark_runtime.coordinator import Coordinator
+from tallymark_runtime.peer import PeerClient
+
+T = TypeVar("T")
+
+PATIENCE_S: Final = 120.0  # for which a step is tried again
+_ATTEMPTS_MIN: Final = 3  # however long each takes
+_RETRY_S: Final = 0.25
+
+
+class OldCluster:
+    """Connections to the old cluster. Close it at the end.
+
+    Args:
+        connect: finds the cluster's coordinator. Raises UnavailableError.
+        rng: for the names of loans, and the jitter of reconnecting.
+        timeout_s: for each call.
+        progress: told why a step is tried again.
+    """
+
+    def __init__(
+        self,
+        connect: Callable[[], Awaitable[Coordinator]],
+        rng: random.Random,
+        *,
+        timeout_s: float,
+        progress: Callable[[str], None],
+    ) -> None:
+        self._connect = connect
+        self._rng = rng
+        self._timeout_s = timeout_s
+        self._progress = progress
+        self._coordinator: Coordinator | None = None
+        self._connecting = asyncio.Lock()
+        self._peers: dict[str, PeerClient] = {}
+
+    async def coordinator(self) -> Coordinator:
+        """Return the coordinator. Raises UnavailableError."""
+        async with self._connecting:
+            if self._coordinator is None:
+                self._coordinator = await self._connect()
+            return self._coordinator
+
+    async def close(self) -> None:
+        """Close the connections."""
+        await self._disconnect()
+        for peer in self._peers.values():
+            await peer.close()
+
+    async def _disconnect(self) -> None:
+        coordinator, self._coordinator = self._coordinator, None
+        if coordinator is not None:
+            await coordinator.close()
+
+    async def patiently(self, step: Callable[[], Awaitable[T]], patience_s: float = PATIENCE_S) -> T:
+        """Do a step, again while the cluster or a lease of it is away.
+
+        Raises:
+            TallymarkError: the step's last error, or one that no further attempt mends.
+        """
+        loop = asyncio.get_running_loop()
+        attempts, give_up = 0, None
+        while True:
+            coordinator = self._coordinator
+            try:
+                return await step()
+            except (UnavailableError, NotFoundError) as error:
+                attempts, give_up = attempts + 1, give_up or loop.time() + patience_s
+                if error.code == ErrorCode.PARTITION_DAMAGED or (
+                    attempts >= _ATTEMPTS_MIN and loop.time() > give_up
+                ):
+                    raise
+                self._progress(f"trying again: {error.message}")
+            if coordinator is self._coordinator:  # else another step has connected anew
+                await self._disconnect()
+            await asyncio.sleep(_RETRY_S)
+
+    async def borrow(self, number: int, *, log_from: int = -1, is_last: bool = False) -> Loan:
+        """Have a partition's leader lend it; the options are those of `StoreBackup`. Raises TallymarkError."""
+        item = await (await self.coordinator()).get(leader_key(number))
+        if item is None:
+            raise UnavailableError(f"nobody leads partition {number}", code=ErrorCode.NOT_LEADER)
+        address = decode_value(Leader, item).address
+        if address not in self._peers:
+            self._peers[address] = PeerClient(address, rng=self._rng, software="tallymark move")
+        peer, token = self._peers[address], f"{self._rng.getrandbits(128):032x}"
+        call = StoreBackup(number, token=token, log_from=log_from, is_last=is_last)
+        plan = await peer.call(call, BackupPlan, timeout_s=self._timeout_s)
+        return Loan(number, peer, plan, is_listed=False, timeout_s=self._timeout_s)

@@ -1,0 +1,445 @@
+"""Moves to more partitions: a moved server answers like one that has stayed, and the old one refuses from the switch on."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime as dt
+import os
+import random
+import time
+from pathlib import Path
+
+import msgspec
+import pyarrow.parquet as pq
+import pytest
+from click.testing import CliRunner
+
+from tallymark import (
+    AggType,
+    AlertThreshold,
+    AsyncClient,
+    BackpressureError,
+    DimensionFilter,
+    Draw,
+    Event,
+    Feature,
+    InvalidRequestError,
+    MetricSchema,
+    NotFoundError,
+    OperationType,
+    Period,
+    PeriodType,
+    TallymarkError,
+    UnavailableError,
+    UniqueType,
+)
+from tallymark_node import dev
+from tallymark_node.config import Settings
+from tallymark_node.main import cli
+from tallymark_node.move import moving, switching
+from tallymark_node.move.following import Follower
+from tallymark_node.move.moving import Mover, Plan
+from tallymark_node.move.old_cluster import OldCluster
+from tallymark_protocol import account_names
+from tallymark_protocol.chunk import encode_events
+from tallymark_protocol.codec import decode_receipt
+from tallymark_protocol.errors import Reason
+from tallymark_protocol.identifiers import partition_of
+from tallymark_protocol.messages import FrameType
+from tallymark_runtime.clock import RealClock
+from tallymark_runtime.coordinator.remote import RemoteCoordinator
+from tallymark_runtime.moving import Stage, Switch
+from tallymark_runtime.peer import PeerClient
+
+FIRST = dt.datetime(2025, 1, 10, tzinfo=dt.UTC)
+ALWAYS = Period(0, 2**62)
+JANUARY = (dt.datetime(2025, 1, 1, tzinfo=dt.UTC), dt.datetime(2025, 2, 1, tzinfo=dt.UTC))
+ACCOUNTS = [*range(1, 9), *(f"name-{number}" for number in range(8))]
+SCHEMAS = [
+    MetricSchema(
+        code="seconds",
+        agg_type=AggType.SUM,
+        period_type=PeriodType.CALENDAR,
+        filters=[DimensionFilter(key="region", values=["eu", "us"]), DimensionFilter(key="team")],
+        thresholds=[
+            AlertThreshold(code="free", value=100),
+            AlertThreshold(code="each", value=150, recurring=True),
+        ],
+    ),
+    MetricSchema(code="level", agg_type=AggType.LATEST, period_type=PeriodType.LIFETIME),
+    MetricSchema(
+        code="seats",
+        agg_type=AggType.COUNT_UNIQUE,
+        unique_type=UniqueType.STRING,
+        period_type=PeriodType.CALENDAR,
+    ),
+]
+
+
+class Site:
+    """A server in this process, with a client. Its data moves from folder to folder."""
+
+    def __init__(self, folder: Path, **settings: object) -> None:
+        self.data = folder / "2"
+        self._settings = {"archive": "on", "archive_events": 100, "wal_segment_bytes": 1024 * 1024} | settings
+        self._stack = contextlib.AsyncExitStack()
+
+    async def __aenter__(self) -> Site:
+        settings = Settings(port=0, data_dir=str(self.data), partition_count=2, **self._settings)
+        self.node = await self._stack.enter_async_context(dev.running(settings))
+        self.client = await self._stack.enter_async_context(AsyncClient([self.node.address]))
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._stack.aclose()
+
+    @property
+    def folds(self) -> list:
+        return [partition.fold for partition in self.node._store.store.partitions.values()]
+
+    async def coordinator(self) -> RemoteCoordinator:
+        return RemoteCoordinator(self.node.store_address, rng=random.Random(1))
+
+    async def run_mover(self, count: int) -> moving.Outcome:
+        plan = Plan(self.data.with_name(str(count)), count, "node-1", 1024 * 1024)
+        old = OldCluster(self.coordinator, random.Random(), timeout_s=30, progress=lambda _: None)
+        try:
+            return await Mover(old, plan, RealClock(), random.Random(), lambda _: None).move()
+        finally:
+            await old.close()
+
+    async def move(self, count: int) -> None:
+        await self.run_mover(count)
+        await self.restart(self.data.with_name(str(count)))
+
+    async def restart(self, data: Path) -> None:
+        await self.__aexit__()
+        self.data = data
+        await self.__aenter__()
+
+
+async def verified(data: Path) -> None:
+    result = await asyncio.to_thread(CliRunner().invoke, cli, ["verify", "--data-dir", str(data)])
+    assert "nothing is wrong" in result.output
+
+
+def apart(count: int) -> list[int]:
+    """Return an account of each partition, by the partition's number."""
+    return [
+        next(account for account in range(1, 9_999) if partition_of(account, count) == at)
+        for at in range(count)
+    ]
+
+
+# ---------------------------------------------------------------- a twin that stays
+
+
+def events_of(rng: random.Random) -> list[Event]:
+    """Return events of a hundred days. Equal numbers make equal events, so later calls repeat earlier ids."""
+    found = []
+    for number in rng.sample(range(700), 60):
+        own = random.Random(number)
+        code, account = own.choice(["seconds", "seconds", "level", "seats"]), own.choice(ACCOUNTS)
+        at = FIRST + dt.timedelta(days=own.randrange(100), seconds=number)
+        properties = {"region": own.choice(["eu", "us", "asia"]), "team": f"{account}/{own.randrange(3)}"}
+        value, operation = own.randrange(1, 60), OperationType.NONE
+        if code == "seats":
+            value, operation = f"seat-{value % 7}", own.choice([OperationType.ADD, OperationType.REMOVE])
+        found.append(Event(account, code, value, at, properties, operation, id=f"event-{number}"))
+    return found
+
+
+async def act(client: AsyncClient, rng: random.Random, step: int) -> object:
+    """Make a random call, and return what a moved server must answer as well."""
+    account, sent = rng.choice(ACCOUNTS), events_of(rng)
+    event = next(
+        one for one in sent if one.metric_code == rng.choice(["seconds", "level"]) or one is sent[-1]
+    )
+    days = (FIRST + dt.timedelta(days=(first := rng.randrange(90))), FIRST + dt.timedelta(days=first + 20))
+    kind = rng.choice(
+        ["ingest"] * 4 + ["void", "amend", "correct", "revert", "grant", "take", "hold", "billing"]
+    )
+    match kind:
+        case "ingest":
+            receipt = await client.ingest(sent)
+            return receipt.n_stored, receipt.n_duplicates, receipt.n_conflicts
+        case "void":
+            done = await client.void(event.account_id, event.metric_code, id=event.id)
+            again = msgspec.structs.replace(event, timestamp=FIRST)  # new usage with the id
+            return done.is_new, (await client.ingest(again)).n_stored
+        case "amend":
+            return (await client.amend(event.account_id, event.metric_code, id=event.id, value=step)).is_new
+        case "correct":
+            choice = {"account": rng.choice([None, account]), "factor": rng.choice([None, 2])}
+            preview = await client.corrections.preview("seconds", days, where={"region": "eu"}, **choice)
+            return (await client.corrections.apply(preview, f"step-{step}")).events
+        case "revert":
+            names = sorted(one.name for one in await client.corrections.list("seconds"))
+            return (await client.corrections.revert("seconds", rng.choice(names or ["none"]))).events
+        case "grant":
+            return bool(await client.grant(account, "credits", 300, id=f"grant-{step}", starts_at=FIRST))
+        case "take":
+            return bool(
+                await client.take(account, "seconds", 40, id=f"take-{step % 20}", properties={"team": "all"})
+            )
+        case "hold":
+            return bool(await client.hold(account, "credits", 25, id=f"hold-{step}", seconds=3_600))
+    await client.accounts.set_billing(account, day=1 + step % 28, time_zone="Asia/Tokyo")
+    return None
+
+
+async def answers(client: AsyncClient) -> dict[object, object]:
+    found: dict[object, object] = {"names": [one.account async for one in client.accounts.list()]}
+    for account in ACCOUNTS:
+        for code in ("seconds", "level", "seats"):
+            for period in (ALWAYS, JANUARY, (FIRST + dt.timedelta(hours=5), FIRST + dt.timedelta(days=50))):
+                value = (await client.query(account, code, period)).value
+                found[account, code, str(period)] = value.count, value.sum, value.last_value, value.unique
+        rows = await client.breakdown(account, "seconds", ALWAYS, group_by=["region", "team"])
+        found[account, "groups"] = sorted((str(row.group), row.value.sum) for row in rows)
+        events = [one async for one in client.list_events(account, 0, 2**62)]
+        # A step of a correction nets overage otherwise where it has fewer accounts.
+        overage = [one for one in events if one.metric_code.startswith("tallymark.overage.")]
+        found[account, "overage"] = sum(one.value for one in overage)
+        found[account, "events"] = sorted(
+            (one.metric_code, str(one.value), one.account) for one in events if one not in overage
+        )
+        alerts = await client.list_alerts(account, since={})
+        found[account, "alerts"] = sorted(
+            (one.account, one.threshold_code, one.value_at_cross) for one in alerts
+        )
+        left = await client.entitlement(account, "credits")
+        found[account, "credits"] = left.left, left.used, left.overage
+    found["ranking"] = sorted(
+        [(row.account, row.value.sum) async for row in client.list_totals("seconds", JANUARY)]
+    )
+    listed = await client.corrections.list("seconds")
+    found["corrections"] = sorted((one.name, one.events, one.state) for one in listed)
+    return found
+
+
+@pytest.mark.parametrize("seed", range(6))
+async def test_a_moved_server_answers_like_a_twin_that_has_stayed(seed: int, tmp_path: Path) -> None:
+    """Later calls repeat, void, amend and revert what came before each of two moves. Some seeds have cells in files, or no archive."""
+    settings = [{}, {"memory_bytes": 1}, {"archive": "off"}][seed % 3]
+    async with Site(tmp_path / "moved", **settings) as site, Site(tmp_path / "twin") as twin:
+        for client in (site.client, twin.client):
+            for schema in SCHEMAS:
+                await client.metrics.create(schema)
+            await client.features.create(Feature("credits", [Draw("seconds")], alert_at_percent=[50]))
+        failed = 0
+        for step in range(120):
+            if step in {20, 70}:
+                await site.node._store.checkpointer.take()
+            if step in {50, 90}:
+                await site.move(6 if step == 50 else 12)
+            done = []
+            for client in (site.client, twin.client):
+                try:
+                    done.append(await act(client, random.Random(1_000 * seed + step), step))
+                except TallymarkError as error:
+                    done.append(type(error))
+            assert done[0] == done[1], step
+            failed += isinstance(done[0], type)
+        assert failed < 30
+        assert await answers(site.client) == await answers(twin.client)
+        await site.restart(site.data)
+        assert await answers(site.client) == await answers(twin.client)
+        for count in ("cell_count", "member_count"):
+            moved, stayed = (sum(getattr(fold.state, count) for fold in one.folds) for one in (site, twin))
+            assert moved == stayed
+    await verified(site.data)
+
+
+# ---------------------------------------------------------------- what clients keep
+
+
+async def test_places_and_alert_offsets_hold(tmp_path: Path) -> None:
+    """A subscriber misses no alert and gets none twice, with names, also by a filter of accounts."""
+    names = [f"name-{number}" for number in range(12)]
+    async with Site(tmp_path) as site:
+        await site.client.metrics.create(SCHEMAS[0])
+        events = [Event(name, "seconds", 100, FIRST, id="first") for name in names]
+        places = (await site.client.ingest(events)).offsets
+        seen = await site.client.list_alerts(since={}, limit=5)
+        before = await site.client.list_alerts(since={})
+        await site.move(8)
+        client = site.client
+        assert list(await client.list_alerts(since={})) == list(before)
+        assert [(one.partition, one.offset) for one in (await client.ingest(events)).duplicates] == places
+        await client.ingest([Event(name, "seconds", 50, FIRST) for name in names])
+        due = {(name, code) for name in names for code in ("free", "each")}
+        due -= {(one.account, one.threshold_code) for one in seen}
+        for accounts in ([], names[:6]):
+            wanted = {one for one in due if not accounts or one[0] in accounts}
+            async with client.alerts.subscribe(accounts or None, since=seen.next) as alerts:
+                found = [await anext(alerts) for _ in wanted]
+            assert {(one.account, one.threshold_code) for one in found} == wanted
+        for name, place in zip(names, places, strict=True):
+            assert (await client.void(name, "seconds", place=place)).is_new
+
+
+async def test_a_statement_and_its_adjustments_hold(tmp_path: Path) -> None:
+    accounts = apart(8)
+    async with Site(tmp_path) as site:
+        schema = MetricSchema(code="level", agg_type=AggType.LATEST, period_type=PeriodType.CALENDAR)
+        await site.client.metrics.create(schema)
+        await site.client.ingest([Event(account, "level", 7, FIRST) for account in accounts])
+        await site.client.metrics.update(msgspec.structs.replace(schema, grace_seconds=0))
+        preview = await site.client.corrections.preview("level", JANUARY, value=9)
+        await site.client.corrections.apply(preview, "nine")
+        statements = [await site.client.statement(account, "level", JANUARY) for account in accounts]
+        ids = {one.change.account_id: one.id for one in await site.client.adjustments.list("level")}
+        await site.move(8)
+        client = site.client
+        assert [await client.statement(account, "level", JANUARY) for account in accounts] == statements
+        with pytest.raises(NotFoundError):
+            await client.adjustments.settle("level", [ids[accounts[6]], "0-1-9"], invoice="none")
+        await client.adjustments.settle("level", ids[accounts[7]], invoice="one", account=accounts[7])
+        assert len(await client.adjustments.settle("level", invoice="others")) == 7
+        found = await client.adjustments.list("level", settled=True)
+        assert {one.change.account_id: one.id for one in found} == ids
+
+
+async def test_a_preview_for_all_accounts_from_before_the_move_is_refused(tmp_path: Path) -> None:
+    """Its caller would correct only the heirs' accounts. A preview for one account still holds."""
+    accounts = apart(8)
+    async with Site(tmp_path) as site:
+        await site.client.metrics.create(SCHEMAS[0])
+        await site.client.ingest([Event(account, "seconds", 7, FIRST) for account in accounts])
+        of_all = await site.client.corrections.preview("seconds", JANUARY)
+        of_one = await site.client.corrections.preview("seconds", JANUARY, account=accounts[7])
+        await site.move(8)
+        with pytest.raises(InvalidRequestError, match="has moved to more partitions"):
+            await site.client.corrections.apply(of_all, "all")
+        assert (await site.client.corrections.apply(of_one, "one")).events == 1
+        totals = [(await site.client.query(account, "seconds", JANUARY)).total for account in accounts]
+        assert totals == [7] * 7 + [0]
+
+
+async def test_a_repeated_chunk_with_new_usage_under_a_voided_id_counts_once(tmp_path: Path) -> None:
+    accounts = apart(8)
+    async with Site(tmp_path) as site:
+        await site.client.metrics.create(SCHEMAS[0])
+        await site.client.ingest([Event(account, "seconds", 1, FIRST, id="job") for account in accounts])
+        for account in accounts[2:]:
+            await site.client.void(account, "seconds", id="job")
+        events = [Event(account, "seconds", 10, FIRST, id="job") for account in accounts]
+        (chunk,) = encode_events(events, 77, 1, time.time_ns()).chunks
+
+        async def conflicts() -> list[int]:
+            peer = PeerClient(site.node.address, rng=random.Random(1))
+            receipt = decode_receipt((await peer.request(FrameType.INGEST, chunk.data, timeout_s=30)).body)
+            await peer.close()
+            assert (receipt.partition_count, receipt.failures) == (2, [])
+            return [one.index for one in receipt.outcomes if one.reason == Reason.CONFLICT]
+
+        assert await conflicts() == [0, 1]
+        await site.move(8)
+        assert await conflicts() == [0, 1]
+        totals = [(await site.client.query(account, "seconds", JANUARY)).total for account in accounts]
+        assert totals == [1, 1] + [10] * 6
+
+
+async def test_an_erasure_after_a_move_leaves_nothing_with_other_successors(tmp_path: Path) -> None:
+    async with Site(tmp_path) as site:
+        await site.client.metrics.create(SCHEMAS[0])
+        for name in ("secret-name", *(f"name-{number}" for number in range(12))):
+            properties = {"team": f"team-of-{name}", "mail": f"mail-of-{name}"}
+            await site.client.ingest(Event(name, "seconds", 200, FIRST, properties, id=f"id-of-{name}"))
+        await site.move(8)
+        assert (await site.client.accounts.erase("secret-name", wait=60)).is_finished
+        assert "secret-name" not in [one.account for one in await site.client.list_alerts(since={})]
+    for path in filter(Path.is_file, site.data.rglob("*")):
+        assert b"secret-name" not in path.read_bytes(), path
+        if path.suffix == ".parquet":
+            assert "secret-name" not in pq.read_table(path).to_string(preview_cols=20), path
+
+
+# ---------------------------------------------------------------- the switch
+
+
+async def test_a_closed_cluster_refuses_and_serves_again_when_the_switch_is_given_up(tmp_path: Path) -> None:
+    async with Site(tmp_path) as site:
+        client, coordinator = site.client, await site.coordinator()
+        await client.metrics.create(SCHEMAS[0])
+        await client.ingest(Event("acme", "seconds", 1, FIRST))
+        async with switching.closed(coordinator, Switch(Stage.NONE, "new", "/new"), RealClock()):
+            with pytest.raises(BackpressureError, match="moving to more partitions") as refused:
+                await client.ingest(Event("acme", "seconds", 10, FIRST), timeout=0.3)
+            assert refused.value.receipt.not_stored == [0]
+            for call in (
+                client.metrics.create(SCHEMAS[1], timeout=0.3),
+                client.query("acme", "seconds", ALWAYS, timeout=0.3),
+                client.account_number("newcomer", registers=True, timeout=0.3),
+            ):
+                with pytest.raises((BackpressureError, UnavailableError)):
+                    await call
+            waiting = asyncio.ensure_future(client.ingest(Event("acme", "seconds", 100, FIRST)))
+        await coordinator.close()
+        assert (await waiting).ok
+        assert (await client.query("acme", "seconds", ALWAYS)).total == 101
+        assert [schema.code for schema in await client.metrics.list()] == ["seconds"]
+
+
+@pytest.mark.parametrize("cut_off", ["finish", "_publish", "_end"])
+async def test_a_move_that_was_cut_off_is_finished_by_another_run(cut_off: str, tmp_path: Path) -> None:
+    """Before the mark the old server goes on, and behind it the server refuses for good, also after a start."""
+    async with Site(tmp_path) as site:
+        await site.client.metrics.create(SCHEMAS[0])
+        await site.client.ingest(Event(1, "seconds", 1, FIRST))
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Follower if cut_off == "finish" else Mover, cut_off, lambda *_: 1 / 0)
+            with pytest.raises(ZeroDivisionError):
+                await site.run_mover(4)
+        await site.restart(site.data)
+        with contextlib.suppress(BackpressureError):
+            await site.client.ingest(
+                Event(1, "seconds", 10, FIRST), timeout=30 if cut_off == "finish" else 0.3
+            )
+        if cut_off != "finish":
+            with pytest.raises(InvalidRequestError, match="has moved already"):
+                await site.run_mover(6)
+        await site.move(4)
+        assert (await site.client.query(1, "seconds", ALWAYS)).total == (11 if cut_off == "finish" else 1)
+    assert sorted(await asyncio.to_thread(os.listdir, tmp_path)) == ["2", "4"]
+
+
+async def test_the_old_folder_serves_again_only_when_an_operator_puts_it_back(tmp_path: Path) -> None:
+    async with Site(tmp_path) as site:
+        await site.client.metrics.create(SCHEMAS[0])
+        await site.client.ingest(Event(1, "seconds", 1, FIRST))
+        await site.run_mover(4)
+        with pytest.raises(UnavailableError, match=f"has moved to more partitions.*{tmp_path / '4'}"):
+            await site.restart(site.data)
+        (site.data / "store" / "RESTORED").touch()
+        await site.restart(site.data)
+        assert (await site.client.ingest(Event(1, "seconds", 1, FIRST))).ok
+
+
+@pytest.mark.parametrize("count", [2, 5])
+async def test_only_a_multiple_is_moved_to(count: int, tmp_path: Path) -> None:
+    async with Site(tmp_path / "old") as site:
+        site.data = tmp_path / "new" / "0"
+        with pytest.raises(InvalidRequestError, match=f"has 2 partitions.* not to {count}: 4, 6, 8, 10"):
+            await site.run_mover(count)
+    assert not list((tmp_path / "new").iterdir())
+
+
+async def test_a_name_that_would_lose_its_number_stops_the_move(tmp_path: Path, monkeypatch) -> None:
+    """Its hash is that of another name, and the next free number lies with another successor."""
+    first = next(
+        number
+        for number in range(2**63, 2**63 + 999)
+        if partition_of(number, 2) == partition_of(number + 1, 2)
+        and partition_of(number, 4) != partition_of(number + 1, 4)
+    )
+    monkeypatch.setattr(account_names, "first_number", lambda _: first)
+    async with Site(tmp_path) as site:
+        await site.client.metrics.create(SCHEMAS[0])
+        for name in ("one", "other"):
+            await site.client.ingest(Event(name, "seconds"))
+        with pytest.raises(InvalidRequestError, match="'other' shares its hash"):
+            await site.run_mover(4)
+        assert (await site.client.ingest(Event("other", "seconds"))).ok
