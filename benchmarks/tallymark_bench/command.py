@@ -243,6 +243,12 @@ def _soak(plan: soak.Plan, *, as_json: bool) -> None:
     help="Fill an archive with so many events of three months, and query it.",
 )
 @click.option(
+    "--move-to",
+    type=click.IntRange(2 * large_archive.PARTITIONS),
+    metavar="PARTITIONS",
+    help="For --archive: move the server to so many partitions, under a load.",
+)
+@click.option(
     "--rate",
     default="300000",
     metavar="N|max",
@@ -289,6 +295,7 @@ def main(
     minutes: float | None,
     rate: str,
     archive_events: int | None,
+    move_to: int | None,
     accounts: int,
     memory_bytes: int,
     every: float,
@@ -299,6 +306,8 @@ def main(
     """Measure this machine and print the performance table."""
     if settings and minutes is archive_events is trials is None:
         raise click.UsageError("--set is for --soak, --archive and --failover")
+    if move_to is not None and archive_events is None:
+        raise click.UsageError("--move-to is for --archive")
     if minutes is not None:
         plan = soak.Plan(
             minutes=minutes,
@@ -311,13 +320,14 @@ def main(
         _soak(plan, as_json=as_json)
         return
     if archive_events is not None:
-        large_archive.check_room(archive_events, Path(tempfile.gettempdir()))
         filled = large_archive.Plan(
             events=archive_events,
             accounts=accounts,
             seconds=seconds or 10.0,
+            move_to=move_to,
             settings=_settings_of(settings),
         )
+        large_archive.check_room(filled, Path(tempfile.gettempdir()))
         _archive(filled, as_json=as_json)
         return
     if is_peers:

@@ -4,6 +4,7 @@
 up. It sends usual events (value 1, no properties, no ids) of many accounts, one of which has a hundredth of all.
 Their times rise with the load over three months, as in a store that has run for so long. When archiving and merging
 have finished, the queries are measured. In the end the stored totals are compared with the sent events.
+With `--move-to`, the server is moved to more partitions under a load.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ import msgspec
 import numpy as np
 
 from tallymark import AsyncClient, MetricSchema, Period, TallymarkError
-from tallymark_bench import measured_server
+from tallymark_bench import measured_server, moving
 from tallymark_bench.closed_loop import closed_loop
 from tallymark_bench.figures import Figure
 from tallymark_bench.server_readings import Probe, free_port, tree_bytes
@@ -54,6 +55,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     events: int
     accounts: int = 100_000
     seconds: float = 10.0  # for each kind of query
+    move_to: int | None = None  # partitions
     settings: dict[str, str] = {}  # further settings of the server
 
 
@@ -193,10 +195,11 @@ async def _asked(client: AsyncClient, plan: Plan, since_ns: int, until_ns: int) 
         )
 
 
-def check_room(events: int, folder: Path) -> None:
-    """Raise `click.UsageError` if the disk has no room for so many events."""
+def check_room(plan: Plan, folder: Path) -> None:
+    """Raise `click.UsageError` if the disk has no room for the plan's events."""
+    events, copies = plan.events, 1 if plan.move_to is None else 2
     free = shutil.disk_usage(folder).free
-    wanted = events * _BYTES_MAX + min(events, _CELLS_MAX) * _CELL_BYTES + _SPARE_BYTES
+    wanted = copies * (events * _BYTES_MAX + min(events, _CELLS_MAX) * _CELL_BYTES) + _SPARE_BYTES
     if free < wanted:
         raise click.UsageError(
             f"{events:,} events need up to {wanted / 2**30:.0f} GiB below {folder}, where {free / 2**30:.0f} GiB are "
@@ -205,9 +208,9 @@ def check_room(events: int, folder: Path) -> None:
 
 
 async def measure(plan: Plan) -> AsyncIterator[Figure]:
-    """Fill the archive, query it, restart, back up and verify. Raises RuntimeError if a number is wrong, or the server doesn't start."""
+    """Fill the archive, query it, restart, back up, move and verify. Raises RuntimeError if a number is wrong, or the server doesn't start."""
     with tempfile.TemporaryDirectory(prefix="tallymark-bench-") as folder:
-        data_dir = Path(folder)
+        data_dir = Path(folder) / "filled"
         telemetry = f"127.0.0.1:{free_port()}"
         settings: dict[str, object] = {
             "archive": "on",
@@ -254,8 +257,27 @@ async def measure(plan: Plan) -> AsyncIterator[Figure]:
                 await _check(client, fill, whole, "after a start")
             with tempfile.TemporaryDirectory(prefix="tallymark-bench-") as backup:
                 yield await asyncio.to_thread(_timed, "backup", backup, "--server", server.address)
+            if plan.move_to is not None:
+                data_dir, figures = Path(folder) / "moved", []
+
+                def move() -> None:
+                    nonlocal server
+                    options = ("--server", server.address, "--partitions", str(plan.move_to))
+                    figures.append(_timed("move", "--data-dir", str(data_dir), *options))
+                    server.stop()
+                    port = int(server.address.rpartition(":")[2])
+                    server = measured_server.start(
+                        data_dir, port, **settings | {"partition_count": plan.move_to}
+                    )
+                    figures.append(Figure(name="start after the move", figure=f"{server.start_s:.2f} s"))
+
+                figures.append(await moving.longest_wait(server.address, _METRIC, plan.accounts, move))
+                for figure in figures:
+                    yield figure
+                async with AsyncClient([server.address]) as client:
+                    await _check(client, fill, whole, "after the move")
             server.stop()
-            yield await asyncio.to_thread(_timed, "verify", "--data-dir", folder)
+            yield await asyncio.to_thread(_timed, "verify", "--data-dir", str(data_dir))
         finally:
             server.stop()
 

@@ -62,15 +62,24 @@ def _status(pid: int, field: str) -> int:
     return 0
 
 
-def start(data_dir: Path, **settings: object) -> Target:
-    """Start a server on a free port and wait until it serves. For `settings` see `config.Settings`.
+def start(data_dir: Path, port: int = 0, /, **settings: object) -> Target:
+    """Start a server, by default on a free port, and wait until it serves. For `settings` see `config.Settings`.
 
     Raises:
         RuntimeError: the server ended before it served.
     """
     environment = dict(os.environ)
     environment.update({f"TALLYMARK_{name.upper()}": str(value) for name, value in settings.items()})
-    command = [sys.executable, "-m", "tallymark_node.main", "dev", "--port", "0", "--data-dir", str(data_dir)]
+    command = [
+        sys.executable,
+        "-m",
+        "tallymark_node.main",
+        "dev",
+        "--port",
+        str(port),
+        "--data-dir",
+        str(data_dir),
+    ]
     begun = time.perf_counter()
     process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment)
     assert process.stdout is not None

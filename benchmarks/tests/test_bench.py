@@ -187,6 +187,7 @@ async def test_a_soak_fills_the_memory_for_event_ids_first(monkeypatch: pytest.M
         (["--soak", "1", "--set", "archiv=on"], "there is no setting 'archiv'"),
         (["--set", "archive=on"], "--set is for"),
         (["--archive", "10"], "--archive"),
+        (["--move-to", "8"], "--move-to is for --archive"),
         (["--archive", str(10**15)], "TMPDIR names another folder"),
     ],
 )
@@ -195,6 +196,15 @@ def test_bad_arguments_of_bench_are_refused(arguments: list[str], said: str) -> 
     result = CliRunner().invoke(main, arguments)
     assert result.exit_code == 2
     assert said in result.output
+
+
+@pytest.mark.exhaustive
+async def test_a_small_archive_is_measured_and_moved() -> None:
+    """The benchmark compares the totals itself, and raises if one differs."""
+    plan = large_archive.Plan(events=100_000, accounts=1_000, seconds=0.1, move_to=8)
+    figures = {figure.name: figure.figure async for figure in large_archive.measure(plan)}
+    assert {"tallymark move", "the longest call during the move", "tallymark verify"} <= figures.keys()
+    assert all(any(map(str.isdigit, figure)) for figure in figures.values())
 
 
 def test_the_large_archive_covers_the_next_calendar_month() -> None:

@@ -4,7 +4,8 @@ usage: python tests/integration/write_released.py NAME
 
 Run it once for each release that stores something in a new way, from a checkout of that release (copy this file and
 `released_questions.py` there). It writes released/NAME.tar.xz and released/NAME.json beside itself. With a NAME that ends
-in "-erased", an account is erased; such a store drops its log, so the test can't count the log again.
+in "-erased", an account is erased; such a store drops its log, so the test can't count the log again. With
+"-moved", the server is moved to 8 partitions between its two runs (copy `moves.py` too).
 """
 
 import asyncio
@@ -20,6 +21,7 @@ import tempfile
 from pathlib import Path
 
 import msgspec
+from moves import move
 from released_questions import ask, questions
 
 from tallymark import (
@@ -209,7 +211,8 @@ def has_checkpoints(data: str) -> bool:
 
 async def main(name: str) -> None:
     """Write the data. The first server leaves checkpoints, and the second, which is killed, a log behind them."""
-    with tempfile.TemporaryDirectory() as data:
+    with tempfile.TemporaryDirectory() as folder:
+        data = f"{folder}/first"
         all_events = events()
         for part, how in ((all_events[:600], signal.SIGTERM), (all_events[600:], signal.SIGKILL)):
             server = Server(data, checkpoints=how is signal.SIGTERM)
@@ -243,6 +246,9 @@ async def main(name: str) -> None:
             if how is signal.SIGTERM:
                 await asyncio.sleep(3)  # many intervals of checkpoints
                 assert has_checkpoints(data)
+                if name.endswith("-moved"):
+                    data = f"{folder}/moved"
+                    await move(Path(data), 8, "--server", server.address)
             server.end(how)
         FOLDER.mkdir(exist_ok=True)
         with tarfile.open(FOLDER / f"{name}.tar.xz", "w:xz") as stored:
