@@ -10,8 +10,8 @@ import random
 import time
 from pathlib import Path
 
+import aiohttp
 import msgspec
-import pyarrow.parquet as pq
 import pytest
 from click.testing import CliRunner
 
@@ -51,6 +51,9 @@ from tallymark_runtime.clock import RealClock
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.moving import Stage, Switch
 from tallymark_runtime.peer import PeerClient
+from tallymark_store.checkpoints import checkpoint
+
+from .test_node_erasures import BEGIN, KEY, METER, StripeAccount, StripeServer, found_in, until
 
 FIRST = dt.datetime(2025, 1, 10, tzinfo=dt.UTC)
 ALWAYS = Period(0, 2**62)
@@ -351,10 +354,71 @@ async def test_an_erasure_after_a_move_leaves_nothing_with_other_successors(tmp_
         await site.move(8)
         assert (await site.client.accounts.erase("secret-name", wait=60)).is_finished
         assert "secret-name" not in [one.account for one in await site.client.list_alerts(since={})]
-    for path in filter(Path.is_file, site.data.rglob("*")):
-        assert b"secret-name" not in path.read_bytes(), path
-        if path.suffix == ".parquet":
-            assert "secret-name" not in pq.read_table(path).to_string(preview_cols=20), path
+    assert not found_in(site.data, b"secret-name")
+
+
+async def test_an_erasure_during_a_move_is_made_again_in_the_new_folder(tmp_path: Path, monkeypatch) -> None:
+    """The move has copied the account's events before the old server erases them."""
+    come_near, erasures = Mover._come_near, []
+
+    async def erase_meanwhile(mover: Mover) -> None:
+        erasing = asyncio.ensure_future(site.client.accounts.erase("secret-name", wait=60))
+        while not erasing.done():
+            await come_near(mover)
+        erasures.append(erasing.result())
+
+    async with Site(tmp_path) as site:
+        await site.client.metrics.create(SCHEMAS[0])
+        await site.client.ingest(Event("secret-name", "seconds", 200, FIRST, {"mail": "secret-name"}))
+        monkeypatch.setattr(Mover, "_come_near", erase_meanwhile)
+        await site.move(8)
+        assert erasures[0].is_finished
+        assert (await site.client.accounts.erasure(erasures[0].account_id, wait=60)).is_finished
+        assert (await site.client.query(None, "seconds", ALWAYS)).total == 200
+    assert not found_in(site.data, b"secret-name")
+
+
+async def test_a_sender_goes_on_and_reports_nothing_twice(tmp_path: Path) -> None:
+    stripe, customers = StripeAccount(time.time_ns), [f"cus_{number}" for number in range(12)]
+    settings = {"webhook_allow_private": True, "sender_interval_s": 0.05}
+
+    async def report(value: int, total: int) -> None:
+        async def has_reported() -> bool:
+            return stripe.sums() == {(customer, BEGIN): total for customer in customers}
+
+        await site.client.ingest([Event(customer, "seconds", value, BEGIN) for customer in customers])
+        await until(has_reported)
+
+    async with StripeServer(stripe) as server, Site(tmp_path, **settings) as site:
+        await site.client.metrics.create(SCHEMAS[0])
+        await site.client.senders.create(
+            "seconds", kind="stripe", url=server.url, secret=KEY, event_name=METER, start=BEGIN
+        )
+        await report(3, 3)
+        await site.move(8)
+        await report(4, 7)
+
+
+async def test_ids_of_many_files_are_remembered(tmp_path: Path, monkeypatch) -> None:
+    """Each round of the move adds a file of ids, and a checkpoint lists only so many."""
+    monkeypatch.setattr(checkpoint, "ID_FILES_MAX", 3)
+    sent, catch_up = [], Follower.catch_up
+
+    async def with_further_files(follower: Follower, **options: bool) -> None:
+        for _ in range(3):
+            events = [Event(account, "seconds", 1, FIRST, id=f"id-{len(sent)}") for account in apart(8)]
+            sent.extend(events)
+            await site.client.ingest(events)
+            await catch_up(follower, flushes=True)
+
+    async with Site(tmp_path) as site:
+        await site.client.metrics.create(SCHEMAS[0])
+        monkeypatch.setattr(Follower, "catch_up", with_further_files)
+        await site.run_mover(8)
+        for folder in (tmp_path / "8" / "store" / "checkpoints").iterdir():
+            assert 1 <= len(list(folder.glob("ids-*"))) <= 3
+        await site.restart(tmp_path / "8")
+        assert (await site.client.ingest(sent)).n_duplicates == len(sent)
 
 
 # ---------------------------------------------------------------- the switch
@@ -376,6 +440,12 @@ async def test_a_closed_cluster_refuses_and_serves_again_when_the_switch_is_give
             ):
                 with pytest.raises((BackpressureError, UnavailableError)):
                     await call
+            event = {"account": "acme", "metric": "seconds", "value": 1_000}
+            async with (
+                aiohttp.ClientSession() as session,
+                session.post(f"http://{site.node.api_address}/v1/events", json=event) as response,
+            ):
+                assert (response.status, response.headers["Retry-After"]) == (429, "1")
             waiting = asyncio.ensure_future(client.ingest(Event("acme", "seconds", 100, FIRST)))
         await coordinator.close()
         assert (await waiting).ok
