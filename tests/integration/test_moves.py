@@ -247,6 +247,7 @@ async def test_a_cluster_moves_to_a_new_cluster_in_the_same_etcd(tmp_path: Path,
             await asyncio.gather(*(role.start() for role in roles[1:]))
             await world.wait_acknowledged()
             await command("--server", cluster.addresses[0], "cluster", "rebalance", "--copies", 3)
+            assert not any("was dropped" in store.output() for store in cluster.stores)
             first.kill()
             await world.wait_acknowledged()
             await first.start()

@@ -63,6 +63,7 @@ class ServedStore(Process):
                 None,
                 None,
                 OPEN,
+                ports.moving,
             )
         self._service = service
         self.node = service.node

@@ -173,8 +173,7 @@ async def apply(around: Surroundings, call: Call) -> Answer:
     new: NewCorrection = call.document
     terms = (await _preview(around, call.path["code"], new)).terms
     if new.until is not None:
-        known = await around.client._partitions(terms.choice.account_id, _TIMEOUT)
-        if not new.until.keys() <= set(known):
+        if not new.until.keys() <= set(await around.client._partitions(None, _TIMEOUT)):
             raise InvalidRequestError("`until` is that of the same choice's preview")
         terms = msgspec.structs.replace(terms, until=new.until)
     effect = await around.client.corrections.apply(

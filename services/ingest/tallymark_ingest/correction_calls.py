@@ -52,6 +52,8 @@ async def pass_on(
     if not 0 <= call.partition < partitioning.partition_count:
         raise InvalidRequestError(f"there is no partition {call.partition}")
     _, account = subject_of(call)
+    if isinstance(call, CorrectionPreview) and account is not None:
+        _check_names_home(call.terms.until, partitioning.homes(account))
     if partitioning.moves and account is not None:
         call = _at_home(call, partitioning, account)
     elif partitioning.moves and isinstance(call, AdjustmentSettle):
@@ -87,6 +89,12 @@ def _at_home(call: CorrectionCall, partitioning: Partitioning, account: int) -> 
         return msgspec.structs.replace(call, partition=home)
     terms = msgspec.structs.replace(call.terms, until={home: call.terms.until[call.partition]})
     return msgspec.structs.replace(call, partition=home, terms=terms)
+
+
+def _check_names_home(until: Mapping[int, int], homes: list[int]) -> None:
+    """Refuse the terms of one account that name another partition than one of its own: that partition has none of its events."""
+    if len(until) > 1 or not until.keys() <= set(homes):
+        raise InvalidRequestError("`until` is that of the same choice's preview")
 
 
 def _check_names_successors(until: Mapping[int, int], partitioning: Partitioning) -> None:

@@ -6,14 +6,17 @@ import re
 from pathlib import Path
 from typing import Final
 
-from tallymark_store.engine import histories
-
 _MARK: Final = ".needed"
 
 
 def store_folder(data_dir: Path, number: int) -> Path:
     """Return the folder of a process's store; the first process has the number 1."""
     return data_dir / ("store" if number == 1 else f"store-{number}")
+
+
+def enclosing_data_dir(path: Path) -> Path | None:
+    """Return the data directory in which a path lies; None if it lies in none."""
+    return next((parent for parent in path.parents if (store_folder(parent, 1) / "wal").is_dir()), None)
 
 
 def store_count(data_dir: Path) -> int:
@@ -31,5 +34,7 @@ def note_store_count(data_dir: Path, count: int) -> None:
 
 def is_put_back(data_dir: Path) -> bool:
     """Return whether an operator has said, by an empty file, that a data directory was put back to an earlier state."""
+    from tallymark_store.engine import histories  # here: the command line starts without the store
+
     mark = store_folder(data_dir, 1) / histories.NAME
     return mark.is_file() and not mark.read_bytes().strip()

@@ -37,4 +37,4 @@ async def following_move(
 
 def farewell(switch: Switch) -> str:
     """Return the sentence with which a process of a moved cluster ends."""
-    return f"this cluster has moved to more partitions, and serves no more: its data is in {switch.data_dir}"
+    return f"this cluster has moved to more partitions, and serves no more: its data is in {switch.data_dir}. Start the server on that folder"

@@ -122,9 +122,14 @@ class Site:
         await self.__aenter__()
 
 
+async def command(*arguments: object, status: int = 0) -> str:
+    result = await asyncio.to_thread(CliRunner().invoke, cli, list(map(str, arguments)))
+    assert result.exit_code == status, result.output
+    return result.output
+
+
 async def verified(data: Path) -> None:
-    result = await asyncio.to_thread(CliRunner().invoke, cli, ["verify", "--data-dir", str(data)])
-    assert "nothing is wrong" in result.output
+    assert "nothing is wrong" in await command("verify", "--data-dir", data)
 
 
 def apart(count: int) -> list[int]:
@@ -222,7 +227,9 @@ async def answers(client: AsyncClient) -> dict[object, object]:
     return found
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize(
+    "seed", [0, 2, *(pytest.param(n, marks=pytest.mark.exhaustive) for n in (1, 3, 4, 5))]
+)
 async def test_a_moved_server_answers_like_a_twin_that_has_stayed(seed: int, tmp_path: Path) -> None:
     """Later calls repeat, void, amend and revert what came before each of two moves. Some seeds have cells in files, or no archive."""
     settings = [{}, {"memory_bytes": 1}, {"archive": "off"}][seed % 3]
@@ -305,6 +312,23 @@ async def test_a_statement_and_its_adjustments_hold(tmp_path: Path) -> None:
         assert {one.change.account_id: one.id for one in found} == ids
 
 
+async def test_events_of_both_sides_of_a_move_are_counted_again_in_their_order(tmp_path: Path) -> None:
+    """By `recount` from the server, and for a statement from the archive. The period is sealed only after the move."""
+    account, statement = apart(8)[7], tmp_path / "statement.json"
+    schema = MetricSchema(code="level", agg_type=AggType.LATEST, period_type=PeriodType.CALENDAR)
+    async with Site(tmp_path) as site:
+        await site.client.metrics.create(schema)
+        await site.client.ingest(Event(account, "level", 7, FIRST))
+        await site.move(8)
+        await site.client.ingest(Event(account, "level", 9, FIRST))
+        await site.client.metrics.update(msgspec.structs.replace(schema, grace_seconds=0))
+        server, january = ("--server", site.node.address), (account, "level", "--period", "2025-01")
+        assert "they are the same" in await command(*server, "recount", *january)
+        await command(*server, "statement", "create", *january, "--output", statement)
+        await site.node._store.archiver.take_all()
+    await command("statement", "verify", statement, "--archive", site.data / "store" / "archive")
+
+
 async def test_a_preview_for_all_accounts_from_before_the_move_is_refused(tmp_path: Path) -> None:
     """Its caller would correct only the heirs' accounts. A preview for one account still holds."""
     accounts = apart(8)
@@ -316,6 +340,17 @@ async def test_a_preview_for_all_accounts_from_before_the_move_is_refused(tmp_pa
         await site.move(8)
         with pytest.raises(InvalidRequestError, match="has moved to more partitions"):
             await site.client.corrections.apply(of_all, "all")
+        url = f"http://{site.node.api_address}/v1/metrics/seconds/corrections"
+        one = {
+            "name": "one",
+            "account": str(accounts[7]),
+            "from": JANUARY[0].isoformat(),
+            "to": JANUARY[1].isoformat(),
+        }
+        async with aiohttp.ClientSession() as session:
+            for until, status in (({0: of_one.terms.until[1]}, 400), (of_one.terms.until, 200)):
+                async with session.post(url, json=one | {"until": until}) as response:
+                    assert response.status == status, await response.text()
         assert (await site.client.corrections.apply(of_one, "one")).events == 1
         totals = [(await site.client.query(account, "seconds", JANUARY)).total for account in accounts]
         assert totals == [7] * 7 + [0]
@@ -355,6 +390,59 @@ async def test_an_erasure_after_a_move_leaves_nothing_with_other_successors(tmp_
         assert (await site.client.accounts.erase("secret-name", wait=60)).is_finished
         assert "secret-name" not in [one.account for one in await site.client.list_alerts(since={})]
     assert not found_in(site.data, b"secret-name")
+
+
+@pytest.mark.parametrize("settings", [{}, {"memory_bytes": 1}])
+@pytest.mark.parametrize("is_meanwhile", [False, True])
+async def test_a_shared_value_goes_with_its_last_account_in_another_successor(
+    settings: dict, is_meanwhile: bool, tmp_path: Path, monkeypatch
+) -> None:
+    """The first account is erased before the move or during it, with its cells in memory or in a file."""
+    first, last = apart(8)[1], apart(8)[3]
+    neighbour = next(one for one in range(first + 1, 999) if partition_of(one, 8) == 1)
+    come_near = Mover._come_near
+
+    async def erase_meanwhile(mover: Mover) -> None:
+        await site.client.accounts.erase(first)
+        await come_near(mover)
+
+    async def teams(account: int) -> list[str]:
+        rows = await site.client.breakdown(account, "seconds", ALWAYS, group_by=["team"])
+        return sorted(row.group["team"] for row in rows)
+
+    async with Site(tmp_path, **settings) as site:
+        await site.client.metrics.create(SCHEMAS[0])
+        used = [(first, "secret"), (last, "secret"), (first, "open"), (neighbour, "open")]
+        await site.client.ingest([Event(one, "seconds", 7, FIRST, {"team": team}) for one, team in used])
+        if is_meanwhile:
+            monkeypatch.setattr(Mover, "_come_near", erase_meanwhile)
+        else:
+            await site.client.accounts.erase(first, wait=60)
+        await site.move(8)
+        assert (await teams(last), await teams(neighbour)) == (["secret"], ["open"])
+        for account in (first, last):
+            assert (await site.client.accounts.erase(account, wait=60)).is_finished
+        assert [team[:16] for team in await teams(first)] == ["open", "tallymark.erased"]
+    assert not found_in(site.data, b"secret")
+    await verified(site.data)
+
+
+async def test_corrections_of_accounts_that_are_erased_before_and_after_a_move_stay_apart(
+    tmp_path: Path,
+) -> None:
+    leaving = apart(8)[3]
+    early, late = [one for one in range(1, 999) if partition_of(one, 8) == 1][:2]
+    async with Site(tmp_path) as site:
+        await site.client.metrics.create(SCHEMAS[0])
+        for account in (leaving, early, late):
+            await site.client.ingest(Event(account, "seconds", 7, FIRST))
+            preview = await site.client.corrections.preview("seconds", JANUARY, account=account)
+            await site.client.corrections.apply(preview, f"of-{account}")
+        await site.client.accounts.erase(early, wait=60)
+        await site.move(8)
+        await site.client.accounts.erase(late, wait=60)
+        listed = await site.client.corrections.list("seconds")
+        assert {one.terms.choice.account_id for one in listed} == {leaving, early, late}
 
 
 async def test_an_erasure_during_a_move_is_made_again_in_the_new_folder(tmp_path: Path, monkeypatch) -> None:
@@ -486,13 +574,28 @@ async def test_the_old_folder_serves_again_only_when_an_operator_puts_it_back(tm
         (site.data / "store" / "RESTORED").touch()
         await site.restart(site.data)
         assert (await site.client.ingest(Event(1, "seconds", 1, FIRST))).ok
+        with pytest.raises(InvalidRequestError, match="taken back: move into a new folder"):
+            await site.run_mover(4)
+
+
+async def test_a_folder_that_would_be_lost_or_is_in_use_is_refused(tmp_path: Path) -> None:
+    async with Site(tmp_path) as site:
+        await site.move(4)
+        (tmp_path / "file").touch()
+        for folder, said in (
+            (site.data / "inner", "would be deleted with it"),
+            (site.data, "has moved already, and runs on"),
+            (tmp_path / "file", "is a file"),
+        ):
+            options = "--server", site.node.address, "--partitions", 8, "--data-dir", folder
+            assert said in await command("move", *options, status=2)
 
 
 @pytest.mark.parametrize("count", [2, 5])
 async def test_only_a_multiple_is_moved_to(count: int, tmp_path: Path) -> None:
     async with Site(tmp_path / "old") as site:
         site.data = tmp_path / "new" / "0"
-        with pytest.raises(InvalidRequestError, match=f"has 2 partitions.* not to {count}: 4, 6, 8, 10"):
+        with pytest.raises(InvalidRequestError, match=f"can't move to {count}: .* larger multiple of 2"):
             await site.run_mover(count)
     assert not list((tmp_path / "new").iterdir())
 
@@ -513,3 +616,12 @@ async def test_a_name_that_would_lose_its_number_stops_the_move(tmp_path: Path, 
         with pytest.raises(InvalidRequestError, match="'other' shares its hash"):
             await site.run_mover(4)
         assert (await site.client.ingest(Event("other", "seconds"))).ok
+
+
+async def test_a_server_that_requires_keys_asks_for_the_clusters_secret(tmp_path: Path) -> None:
+    async with Site(tmp_path) as site:
+        key = await site.client.keys.create("boss", "admin")
+        async with AsyncClient([site.node.address], key=key.secret) as boss:
+            await boss.keys.require()
+        options = "--server", site.node.address, "--partitions", 4, "--data-dir", tmp_path / "4"
+        assert "needs the cluster's secret" in await command("move", *options, status=2)

@@ -391,7 +391,7 @@ def merge_latest(request: QueryLatest, answers: list[EventsResult]) -> EventsPag
 
 
 def ordered_by_place(result: QueryResult, record: MetricRecord, partitioning: Partitioning) -> QueryResult:
-    """Return a result whose `ordered` has every partition that the places of its events may name, and no other one.
+    """Return a result whose `ordered` has the partitions that its accounts had until the period was sealed.
 
     So the statement of a period that was sealed before a move stays as it is.
     """

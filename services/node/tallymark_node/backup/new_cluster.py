@@ -150,7 +150,9 @@ class NewCluster:
 
 def check_unused(data_dir: Path, verb: str) -> None:
     """See that a data directory is missing or empty; `verb` says what is done into it. Raises InvalidRequestError."""
-    if data_dir.exists() and (not data_dir.is_dir() or next(data_dir.iterdir(), None) is not None):
+    if data_dir.exists() and not data_dir.is_dir():
+        raise InvalidRequestError(f"{data_dir} is a file: {verb} into a new folder")
+    if data_dir.exists() and next(data_dir.iterdir(), None) is not None:
         raise InvalidRequestError(f"{data_dir} is not empty: {verb} into a new folder")
 
 

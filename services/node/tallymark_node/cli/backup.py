@@ -153,7 +153,7 @@ async def find_coordinator(options: Options, url: str | None, prefix: str | None
 
 async def _embedded(options: Options) -> Coordinator:
     """Return the coordinator that a store embeds. A gateway knows the stores, and one of them has the coordinator."""
-    from tallymark_protocol.errors import TallymarkError, UnavailableError
+    from tallymark_protocol.errors import NotAllowedError, TallymarkError, UnavailableError
     from tallymark_protocol.messages import ClusterInfo, ClusterStatus
     from tallymark_runtime.cluster_records import CLUSTER
     from tallymark_runtime.coordinator.remote import RemoteCoordinator
@@ -182,6 +182,13 @@ async def _embedded(options: Options) -> Coordinator:
             await coordinator.close()
             continue
         return coordinator
+    if isinstance(error, NotAllowedError):
+        raise NotAllowedError(
+            "this command needs the cluster's secret, whatever key it has: name the same file in TALLYMARK_CLUSTER_SECRET_FILE for the "
+            f"server, at its start, and for the command (the server says: {error})"
+        )
+    if not stores:
+        raise UnavailableError(f"the server names no store: {error}", retriable=False)
     raise UnavailableError(
         f"no store of this server embeds the coordinator: name it by --coordinator ({error})", retriable=False
     )

@@ -78,7 +78,7 @@ async def move(
 
     If the command is cut off, run it again with the same arguments: it begins anew, or finishes the switch.
 
-    Exit status: 0 the new directory is whole; 1 or 3 it isn't, and the message says why; 130 the command was stopped.
+    Exit status: 0 the new directory is whole; 1, 2 or 3 it isn't, and the message says why; 130 the command was stopped.
     """
     from tallymark_node.cli.verify import Progress
     from tallymark_node.config import load, open_coordinator_of
@@ -135,7 +135,8 @@ async def move(
     start = (
         f"`tallymark dev --data-dir {data_dir}`"
         if new is None
-        else f"the store {settings.node_id} on it first"
+        else f"the store {settings.node_id} on it first, all roles with coordinator_prefix {settings.coordinator_prefix!r}, "
+        "and then run `tallymark cluster rebalance --copies 3`"
     )
     _report(outcome, data_dir, start, as_json=options.as_json)
 

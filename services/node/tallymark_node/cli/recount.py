@@ -67,7 +67,8 @@ class Recount:
     def _place(self, event: Any) -> tuple[int, ...]:
         """Return the sort key of an event, from the earliest to the latest."""
         time, offset = event.timestamp_ns, event.offset
-        ordered_from, since = self._ordered.get(event.partition, (offset + 1, time))
+        # A partition that is missing among others came with a later move, and has had one order from its start.
+        ordered_from, since = self._ordered.get(event.partition, (0 if self._ordered else offset + 1, time))
         if offset >= ordered_from:
             return min(time, event.stored_at_ns), 1, offset
         return min(time, since), 0, time, offset
@@ -232,8 +233,11 @@ async def recount(
             (one.event.partition, one.event.offset)
             async for one in client.list_voided(account, code, start=first_ns, end=answer.period.end_ns)
         }
+        end_offset = max(
+            answer.as_of.values(), default=0
+        )  # of the account's partition, whose offsets go on after a move
         async for event in stored:
-            if event.offset >= answer.as_of.get(event.partition, 0):
+            if event.offset >= end_offset:
                 continue  # the event came after the total
             if (event.partition, event.offset) in voided or event.load in cut:
                 continue

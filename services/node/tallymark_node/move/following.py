@@ -28,6 +28,7 @@ from tallymark_store.checkpoints import checkpoint
 from tallymark_store.copies.packed_records import unpack_records
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.freezing import to_the_end
+from tallymark_store.replication.ports import Member
 from tallymark_store.splitting.partition_split import PartitionSplit, RecordEnd
 from tallymark_store.splitting.successors import Successors
 
@@ -106,13 +107,13 @@ class Follower:
         if flushes:
             await _in_thread(split.flush)
 
-    async def finish(self, copy_ids: dict[int, str]) -> RecordEnd:
+    async def finish(self, copies: dict[int, Member]) -> RecordEnd:
         """Reach the end of the closed cluster's log, make the successors whole, and return that end. Raises as `catch_up`."""
         split = self._split
         if split is None:
             raise UnavailableError(f"partition {self._number} has to be copied anew")
         await self._follow(split, is_last=True)
-        await _in_thread(split.finish, copy_ids)
+        await _in_thread(split.finish, copies)
         return split.log_end
 
     # ------------------------------------------------------------ the log

@@ -27,6 +27,7 @@ from tallymark_ingest.node_releases import ALL_ROLES, OlderReleaseError, check_n
 from tallymark_node.backup import new_cluster
 from tallymark_node.backup.keys import check_free, write_keys
 from tallymark_node.backup.new_cluster import NewCluster
+from tallymark_node.data_folder import enclosing_data_dir
 from tallymark_node.move import switching
 from tallymark_node.move.following import Follower
 from tallymark_node.move.old_cluster import OldCluster
@@ -41,6 +42,7 @@ from tallymark_runtime.coordinator.state import Image
 from tallymark_runtime.disk import DiskError, RealDisk
 from tallymark_runtime.erasures import ERASURES, Erasure
 from tallymark_runtime.moving import Stage, Switch
+from tallymark_store.replication.ports import Member
 from tallymark_store.splitting.successors import Successors
 from tallymark_store.wal import Wal
 
@@ -120,11 +122,9 @@ class Mover:
         """
         note = _note_in(self._plan.data_dir)
         if note is None:
-            new_cluster.check_unused(self._plan.data_dir, "move")
-        elif note.partition_count != self._plan.partition_count:
-            raise InvalidRequestError(
-                f"{self._plan.data_dir} has the data of another move: move into a new folder"
-            )
+            self._check_new_folder()
+        else:
+            await self._check_finished_folder(note)
         async with contextlib.AsyncExitStack() as stack:
             self._lock(stack)
             stack.callback(self._clean)
@@ -137,6 +137,25 @@ class Mover:
                 None if self._closed_at is None else asyncio.get_running_loop().time() - self._closed_at
             )
         return Outcome(note, closed_s, has_ended)
+
+    def _check_new_folder(self) -> None:
+        new_cluster.check_unused(self._plan.data_dir, "move")
+        if (enclosing := enclosing_data_dir(self._plan.data_dir)) is not None:
+            raise InvalidRequestError(
+                f"{self._plan.data_dir} lies in the data directory {enclosing}, and would be deleted with it: move into a folder beside it"
+            )
+
+    async def _check_finished_folder(self, note: Note) -> None:
+        """See that a folder which an earlier run has finished is the successor of the server, if one answers."""
+        is_successor = note.partition_count == self._plan.partition_count
+        with contextlib.suppress(UnavailableError):
+            if (await read_cluster(await self._old.coordinator())).cluster_id == note.successor:
+                raise InvalidRequestError(f"the server has moved already, and runs on {self._plan.data_dir}")
+            is_successor = is_successor and await self._has_moved(note.successor)
+        if not is_successor:
+            raise InvalidRequestError(
+                f"{self._plan.data_dir} has the data of another move, or of one that was taken back: move into a new folder"
+            )
 
     def _lock(self, stack: contextlib.AsyncExitStack) -> None:
         disk = RealDisk(self._work)
@@ -173,6 +192,10 @@ class Mover:
 
     async def _copy_and_switch(self) -> Note:
         if self._plan.coordinator is not None:
+            if await self._plan.coordinator.get(CLUSTER) is not None:
+                raise InvalidRequestError(
+                    "the new coordinator has a cluster already: name a free prefix by --new-coordinator-prefix, or another etcd"
+                )
             await check_free(self._plan.coordinator, [])
         cluster, began = await self._old.patiently(self._checked_cluster)
         count = self._plan.partition_count
@@ -196,11 +219,9 @@ class Mover:
         cluster = await read_cluster(coordinator)
         old, new = cluster.partition_count, self._plan.partition_count
         if new <= old or new % old:
-            fitting = (
-                ", ".join(map(str, range(2 * old, limits.PARTITIONS_MAX + 1, old)[:4])) or "none is allowed"
-            )
             raise InvalidRequestError(
-                f"the cluster has {old} partitions, and moves to a multiple of that up to {limits.PARTITIONS_MAX}, not to {new}: {fitting}"
+                f"the cluster has {old} partitions, and can't move to {new}: the new number is a larger multiple of {old}, "
+                f"and at most {limits.PARTITIONS_MAX}"
             )
         await _check_nodes(coordinator)
         return cluster, (await coordinator.range(CLUSTER)).revision
@@ -260,7 +281,8 @@ class Mover:
                 if (await read_cluster(coordinator)).cluster_id != cluster.cluster_id:
                     raise ServerError("another cluster has taken the old cluster's place")
                 stored = await coordinator.range(b"")
-                ends = await _all(follower.finish(new.copy_ids) for follower in self._followers)
+                copies = {number: Member(self._plan.node_id, one) for number, one in new.copy_ids.items()}
+                ends = await _all(follower.finish(copies) for follower in self._followers)
                 move = Move(tuple(end.offset for end in ends), moved_ns)
                 new.cluster = msgspec.structs.replace(new.cluster, moves=(*cluster.moves, move))
                 for number in new.copy_ids:

@@ -316,17 +316,17 @@ def _in_one(column: pa.ChunkedArray) -> pa.DictionaryArray:
     return whole
 
 
-def compacted(table: pa.Table, words_min: int = _COMPACT_FROM) -> pa.Table:
+def compacted(table: pa.Table, *, also_small: bool = False) -> pa.Table:
     """Return the same rows with dictionaries of only the words they use: a slice of a table has the whole ones.
 
-    Dictionaries of up to `words_min` words stay as they are.
+    Small dictionaries stay as they are, unless `also_small` is set.
     """
     for place, name in enumerate(table.column_names):
         if name not in _LONG_DICTIONARIES:
             continue
         column = _in_one(table.column(place))
         words = len(column.dictionary)
-        if words <= words_min:
+        if words <= (0 if also_small else _COMPACT_FROM):
             continue
         indices = column.indices
         filled = indices.fill_null(0).to_numpy()

@@ -154,7 +154,7 @@ class Backups:
             await store.moving.renew()
             if not store.moving.is_closed:
                 raise UnavailableError("the cluster isn't closed")
-        partition = store.led(call.partition)
+        partition = store.serving(call.partition, also_closed=True)
         if call.log_from < partition.index.log_start:
             raise _gone(call.partition)
         loan = self._begin_loan(call.token, partition, call.log_from)

@@ -171,18 +171,15 @@ class Store:
         """Events that were folded since the start."""
         return self.folding.events_folded
 
-    def serving(self, number: int) -> Partition:
+    def serving(self, number: int, *, also_closed: bool = False) -> Partition:
         """Return a partition that this process leads.
 
         Raises:
-            UnavailableError: it does not, the partition's copy here is damaged, or the cluster is closed for a move.
+            UnavailableError: it does not, the partition's copy here is damaged, or the cluster is closed for a move
+                and `also_closed` isn't set.
         """
-        if self.moving.is_closed:
+        if self.moving.is_closed and not also_closed:
             raise UnavailableError(self.moving.refusal().message)
-        return self.led(number)
-
-    def led(self, number: int) -> Partition:
-        """Return a partition that this process leads, also while the cluster is closed. Raises as `serving`."""
         partition = self.partitions.get(number)
         if partition is None or partition.error is not None or partition.epoch == 0:
             raise self.refusal(number)

@@ -6,6 +6,7 @@ An event of a sealed period is never added to `out`, nor removed from it: an adj
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Container, Iterable, Iterator
 from typing import Any, Final
 
@@ -123,12 +124,17 @@ class Corrections(msgspec.Struct):
     def erase(self, accounts: Container[int]) -> None:
         """Take all texts out of the corrections that were made for some erased accounts. Their events stay out."""
         names: dict[tuple[int, str], str] = {}
-        by_name = {}
+        by_name, taken = {}, set(self.by_name)
         for number, (key, correction) in enumerate(self.by_name.items()):
             terms, choice = correction.terms, correction.terms.choice
             name = terms.name
             if choice.account_id in accounts:
-                name = names[key] = f"{ERASED_TEXT}.{number}"
+                # A move leaves a partition only some corrections, so a name of a later place may be taken.
+                free = (f"{ERASED_TEXT}.{later}" for later in itertools.count(number))
+                name = names[key] = next(
+                    one for one in free if one == terms.name or (correction.uid, one) not in taken
+                )
+                taken.add((correction.uid, name))
                 bare = EventChoice(choice.start_ns, choice.end_ns, choice.account_id)
                 amendment = (
                     None

@@ -10,11 +10,10 @@ replacement everywhere: a voided event is still subtracted from its group.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Final
 
 import numpy as np
-import numpy.typing as npt
 
 from tallymark_core.layouts import Cell, Counters, Dimension, DimensionCounters, DimensionValue
 from tallymark_protocol import limits
@@ -22,7 +21,7 @@ from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.fold import cells
 from tallymark_store.fold.day_cells import everywhere
 from tallymark_store.fold.dimensions import C_CODES, VALUES, Dimensions
-from tallymark_store.fold.erased import ERASED_TEXT, Erased
+from tallymark_store.fold.erased import ERASED_TEXT, Erased, Ints
 from tallymark_store.fold.fold import Fold
 from tallymark_store.fold.state import HELD
 
@@ -38,9 +37,9 @@ def erase(fold: Fold, accounts: Collection[int], offset: int, append_ns: int) ->
     """
     assert not fold.state.held, HELD
     erased = fold.erased.plus(accounts, offset)
-    replacements = _replacements(fold, erased)
-    if replacements:
-        fold.dimensions = _with_texts(fold.dimensions, replacements)
+    fold.dimensions = without_erased_values(
+        fold.dimensions, fold.partition, lambda: _combos_of_others(fold, erased)
+    )
     fold.erased = erased
     if fold.changes_from_ns < TIME_END_NS:
         # No change could take an amount away any more. The account's last change may be timed ahead.
@@ -50,16 +49,22 @@ def erase(fold: Fold, accounts: Collection[int], offset: int, append_ns: int) ->
     fold.corrections.erase(set(accounts))
 
 
-def _replacements(fold: Fold, erased: Erased) -> dict[int, bytes]:
-    """Return the new texts of values, by their numbers."""
-    dimensions = fold.dimensions
+def without_erased_values(
+    dimensions: Dimensions, partition: int, kept_combos: Callable[[], Ints]
+) -> Dimensions:
+    """Return dimensions in which the free values have other texts, but for the values of some combinations.
+
+    `kept_combos` returns the combinations that accounts have used which aren't erased. It is called only where there are free values.
+    """
     arrays = dimensions.arrays
     values = arrays.values[: int(dimensions.counters[DimensionCounters.VALUES])]
     is_free = arrays.dimensions[values[:, DimensionValue.OWNER], Dimension.ANY] != 0
     is_free &= values[:, DimensionValue.SINCE] != _REPLACED
     if not is_free.any():
-        return {}
-    is_used = _used_by_others(fold, erased, len(values))
+        return dimensions
+    is_used = np.zeros(VALUES + len(values), np.bool_)
+    is_used[arrays.combos[kept_combos(), C_CODES:]] = True
+    is_used = is_used[VALUES:]
     owners: defaultdict[bytes, list[int]] = defaultdict(list)  # the free dimensions, by their keys
     keys = [arrays.pool[start:end].tobytes() for start, end, _ in arrays.dimensions.tolist()]
     for owner in np.flatnonzero(arrays.dimensions[:, Dimension.ANY]).tolist():
@@ -74,17 +79,16 @@ def _replacements(fold: Fold, erased: Erased) -> dict[int, bytes]:
         owner, start, end, _ = values[number].tolist()
         equal = [] if number in replacements else numbers_of(arrays.pool[start:end].tobytes(), owner)
         if equal and not is_used[equal].any():
-            text = f"{ERASED_TEXT}.{fold.partition}.{number}".encode()
+            text = f"{ERASED_TEXT}.{partition}.{number}".encode()
             while numbers_of(text, owner):  # an event has brought this very text
                 text += b"+"
             replacements |= dict.fromkeys(equal, text)
-    return replacements
+    return _with_texts(dimensions, replacements) if replacements else dimensions
 
 
-def _used_by_others(fold: Fold, erased: Erased, value_count: int) -> npt.NDArray[np.bool_]:
-    """Return for each value whether a cell of an account that isn't erased refers to it."""
-    combo_count = fold.dimensions.combo_count
-    has_combo = np.zeros(combo_count, np.bool_)
+def _combos_of_others(fold: Fold, erased: Erased) -> Ints:
+    """Return the combinations in the cells of accounts that aren't erased."""
+    has_combo = np.zeros(fold.dimensions.combo_count, np.bool_)
     for state in everywhere(fold, -1, -(2**63), 2**63 - 1):
         count = int(state.counters[Counters.CELLS])
         for first in range(0, count, _CELLS_MAX):
@@ -94,9 +98,7 @@ def _used_by_others(fold: Fold, erased: Erased, value_count: int) -> npt.NDArray
             days = np.flatnonzero((combos != cells.PERIOD) & (combos != cells.NO_COMBO))
             is_other = erased.offsets_of(rows[days, Cell.ACCOUNT].view(np.uint64)) < 0
             has_combo[combos[days[is_other]]] = True
-    is_used = np.zeros(VALUES + value_count, np.bool_)
-    is_used[fold.dimensions.arrays.combos[:combo_count][has_combo, C_CODES:]] = True
-    return is_used[VALUES:]
+    return np.flatnonzero(has_combo)
 
 
 def _with_texts(dimensions: Dimensions, texts: dict[int, bytes]) -> Dimensions:

@@ -44,6 +44,7 @@ from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.queries.scan.record_source import WalSource
+from tallymark_store.replication.ports import Member
 from tallymark_store.splitting.account_state import AccountState
 from tallymark_store.splitting.event_ids import IdSplit
 from tallymark_store.splitting.raw_events import ArchiveSplit
@@ -185,6 +186,7 @@ class PartitionSplit:
         assert partition.applied == partition.log_end, "the log reaches the checkpoint, and is folded"
         self._flush_events()
         self._flush_ids()
+        self._totals.follow_erasures(partition.fold, self._scratch)
         floor = recycle_floor(
             self._wal.partitions, {partition.partition: partition.applied}, self._wal.synced_end.segment
         )
@@ -222,11 +224,11 @@ class PartitionSplit:
 
     # ------------------------------------------------------------ the successors' checkpoints
 
-    def finish(self, copy_ids: Mapping[int, str]) -> None:
+    def finish(self, copies: Mapping[int, Member]) -> None:
         """Make the successors whole as of the log's end.
 
         Args:
-            copy_ids: of the new copies, by partition.
+            copies: the only copy of each new partition.
 
         Raises:
             InvalidRequestError: a name would lose its number.
@@ -240,6 +242,7 @@ class PartitionSplit:
         accounts = AccountState(self._successors, self._owners, parts, fold)
         for place, share in enumerate(self._totals.shares(fold, snapshot)):
             number, disk = self._successors.numbers[place], self._checkpoints[place]
+            copy = copies[number]
             own = {name: parts[name] for name in _COMMON if name in parts}
             changed = accounts.share(place) | totals_parts(self._fold_parts(number, share, snapshot))
             assert not parts.keys() - own.keys() - changed.keys(), (
@@ -251,6 +254,9 @@ class PartitionSplit:
                 format_version=checkpoint.CELLS_FORMAT_VERSION,
                 partition=number,
                 state_file=checkpoint.state_name(manifest.offset),
+                memberships=[
+                    (-1, [(copy.node_id, copy.copy_id)])
+                ],  # without members no store takes the checkpoint
                 id_files=self._ids.files[place],
                 cell_files=share.cell_files,
                 alert_files=manifest.alert_files if number == fold.partition else [],
@@ -259,7 +265,7 @@ class PartitionSplit:
             checkpoint.publish(disk, listed)
             if earlier := checkpoint.unlisted(disk.list(), listed):
                 checkpoint.remove(disk, earlier)
-            self._raw_events.publish(place, self._archive, copy_ids[number])
+            self._raw_events.publish(place, self._archive, copy.copy_id)
 
     def _fold_parts(self, number: int, share: Share, snapshot: Mapping[str, Any]) -> dict[str, Any]:
         """Return a successor's parts of the fold's snapshot, but for those of `AccountState`."""

@@ -46,7 +46,7 @@ class ArchiveSplit:
                 for writer, rows in zip(writers, self._successors.rows(places), strict=True):
                     if len(rows):
                         # An erasure clears only the files of the account's own partition, so no word of another account may stay.
-                        writer.add(compacted(group.take(rows), words_min=0))
+                        writer.add(compacted(group.take(rows), also_small=True))
             for files, writer in zip(self._files, writers, strict=True):
                 if (made := writer.finish()) is not None:
                     files.append(made)

@@ -2,6 +2,9 @@
 
 The old partition's files of cells are split once, while the old cluster serves. The switch splits only the cells in memory, which take
 the place of older ones in the files, as in any store.
+
+A free value that only erased accounts of a successor use gets another text there: the later erasure of the value's last account
+reaches only that account's partition.
 """
 
 from __future__ import annotations
@@ -20,7 +23,9 @@ from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.spilled_files import write_cells
 from tallymark_store.fold import Fold, units
 from tallymark_store.fold.cells import CELL_BYTES, FREE, NO_COMBO, PERIOD
-from tallymark_store.fold.dimensions import C_CODES, VALUES
+from tallymark_store.fold.dimensions import C_CODES, VALUES, Dimensions
+from tallymark_store.fold.erased import NOBODY, Erased
+from tallymark_store.fold.erased_values import without_erased_values
 from tallymark_store.fold.freed_rows import close_threshold_gaps
 from tallymark_store.fold.uniques import FREE_MEMBER
 from tallymark_store.fold.unit_files import PIECE_RECORDS, merged_records
@@ -36,6 +41,7 @@ class _Filed(NamedTuple):
 
     names: list[str]  # one, or none
     combos: Ints  # the old numbers of the combinations that the file has, ascending; their new numbers count from 1
+    combos_of_others: Ints  # the same, of accounts that aren't erased
     cells: int
     members: int
 
@@ -59,7 +65,8 @@ class TotalsSplit:
     def __init__(self, successors: Successors, disks: Sequence[Disk]) -> None:
         self._successors = successors
         self._disks = disks
-        self._filed = [_Filed([], _NO_COMBOS, 0, 0) for _ in disks]
+        self._filed = [_Filed([], _NO_COMBOS, _NO_COMBOS, 0, 0) for _ in disks]
+        self._erased = NOBODY  # when the files were split
 
     # ------------------------------------------------------------ files
 
@@ -69,6 +76,7 @@ class TotalsSplit:
         Raises:
             DamagedError, DiskError: a file can't be read or written.
         """
+        self._erased = fold.erased
         if not fold.state.spilled.files:
             return
         with contextlib.ExitStack() as stack:
@@ -86,18 +94,24 @@ class TotalsSplit:
                     self._filed[place] = self._write_file(place, share)
                 scratch.remove(f"records-{place}")
 
+    def follow_erasures(self, fold: Fold, scratch: Disk) -> None:
+        """Split the files again if accounts were erased since, and the files have combinations. Raises as `split_files`."""
+        if fold.erased is not self._erased and any(len(filed.combos) for filed in self._filed):
+            self.split_files(fold, scratch)
+
     def _write_file(self, place: int, share: File) -> _Filed:
-        combos, cells, members = _NO_COMBOS, 0, 0
+        combos, of_others, cells, members = _NO_COMBOS, _NO_COMBOS, 0, 0
         for records in _pieces(share):
             kinds = _combos_of(records)
             combos = np.union1d(combos, kinds[_has_combo(kinds)])
+            of_others = np.union1d(of_others, _combos_of_others(records, self._erased))
             cells += int(np.count_nonzero((kinds != units.MEMBERS) & (kinds != units.THRESHOLDS)))
             operations = records[kinds == units.MEMBERS, Cell.LINKS]
             members += int(np.count_nonzero(operations & 0xFF) + np.count_nonzero(operations & 0xFF00))
         name, number = checkpoint.cells_name(0, 0), self._successors.numbers[place]
         renumbered = (_with_combos(records.copy(), combos) for records in _pieces(share))
         write_cells(self._disks[place], name, number, renumbered, share.size() // CELL_BYTES, cells)
-        return _Filed([name], combos, cells, members)
+        return _Filed([name], combos, of_others, cells, members)
 
     # ------------------------------------------------------------ memory
 
@@ -112,7 +126,9 @@ class TotalsSplit:
         new_rows = np.zeros(len(cells), np.int64)  # of each cell at its successor
         of_cells = self._successors.rows(places[live])
         of_members = self._successors.rows(places[members[:, Member.OWNER] & _LOW])
-        for filed, among_live, entries in zip(self._filed, of_cells, of_members, strict=True):
+        for number, filed, among_live, entries in zip(
+            self._successors.numbers, self._filed, of_cells, of_members, strict=True
+        ):
             rows = live[among_live]
             new_rows[rows] = np.arange(len(rows))
             own, own_members = cells[rows], members[entries]
@@ -122,6 +138,12 @@ class TotalsSplit:
             threshold_rows = snapshot["threshold_rows"][close_threshold_gaps(own)]
             kinds = _combos_of(own)
             combos = np.concatenate((filed.combos, np.setdiff1d(kinds[_has_combo(kinds)], filed.combos)))
+            dimensions = _dimensions_of(snapshot, combos)
+            if fold.erased.end:
+                kept = np.union1d(filed.combos_of_others, _combos_of_others(own, fold.erased))
+                dimensions = _only_with_texts_of(
+                    1 + np.flatnonzero(np.isin(combos, kept)), dimensions, number
+                )
             tables = {
                 "cells": _with_combos(own, combos),
                 "members": own_members,
@@ -129,7 +151,7 @@ class TotalsSplit:
             }
             hidden_cells, hidden_members = hidden[rows].sum(axis=0).tolist()
             spilled = filed.cells - hidden_cells, filed.members - hidden_members
-            yield Share(tables | _dimensions_of(snapshot, combos), filed.names, spilled)
+            yield Share(tables | dimensions, filed.names, spilled)
 
 
 def _pieces(share: File) -> Iterator[Ints]:
@@ -156,6 +178,12 @@ def _has_combo(combos: Ints) -> npt.NDArray[np.bool_]:
     """Return which cells or records are of a day, and of a metric with dimensions."""
     found: npt.NDArray[np.bool_] = (combos != NO_COMBO) & (combos < units.MEMBERS)
     return found
+
+
+def _combos_of_others(cells: Ints, erased: Erased) -> Ints:
+    """Return the combinations in those cells or records whose accounts aren't erased."""
+    combos = _combos_of(cells)
+    return combos[_has_combo(combos) & (erased.offsets_of(cells[:, Cell.ACCOUNT].view(np.uint64)) < 0)]
 
 
 def _with_combos(cells: Ints, combos: Ints) -> Ints:
@@ -191,6 +219,15 @@ def _dimensions_of(snapshot: Mapping[str, Any], used: Ints) -> dict[str, npt.NDA
     keys[:, Dimension.KEY_END], values[:, DimensionValue.END] = np.split(ends, [len(keys)])
     keys[:, Dimension.KEY_START], values[:, DimensionValue.START] = np.split(ends - lengths, [len(keys)])
     return {"dimension_keys": keys, "combos": combos, "dimension_values": values, "dimension_pool": pool}
+
+
+def _only_with_texts_of(
+    combos: Ints, dimensions: dict[str, npt.NDArray[Any]], partition: int
+) -> dict[str, npt.NDArray[Any]]:
+    """Return a successor's dimensions in which the free values of all other combinations are erased."""
+    if len(combos) == len(dimensions["combos"]) - 1:
+        return dimensions
+    return without_erased_values(Dimensions.restore(dimensions), partition, lambda: combos).snapshot()
 
 
 def gathered_texts(
