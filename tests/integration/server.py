@@ -170,7 +170,7 @@ class Server:
         async with self.peer() as peer:
             return await peer.call(StoreStatus(), StatusResult)
 
-    async def check_digests(self) -> list[str]:
+    async def check_digests(self, partitions: int = PARTITIONS) -> list[str]:
         """Check that each partition's state equals a recount of its log; return the digests.
 
         The digests lack their last part, that of the log's histories, because each start of `dev` begins a new one.
@@ -178,7 +178,7 @@ class Server:
         """
         digests = []
         async with self.peer() as peer, asyncio.timeout(WAIT_SECONDS_MAX):
-            for partition in range(PARTITIONS):
+            for partition in range(partitions):
                 state, again = await _state_at_rest(peer, partition), None
                 while again is None or again.applied != state.applied:
                     try:

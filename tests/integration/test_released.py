@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 from moves import move
 from released_questions import ask
-from server import Server
+from server import PARTITIONS, Server
 
 from tallymark import AsyncClient
 from tallymark_node.main import cli
@@ -49,7 +49,7 @@ async def test_what_an_earlier_release_stored_is_answered_as_then(name: str, tmp
     server = await started(name, tmp_path)
     try:
         await check_answers(name, server)
-        await server.check_digests()
+        await server.check_digests(8 if name.endswith("-moved") else PARTITIONS)
         # A store that can't read a checkpoint says so, and folds the log instead.
         assert "checkpoint cannot be used" not in server.log.read_text()
     finally:
