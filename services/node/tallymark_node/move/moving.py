@@ -227,7 +227,7 @@ class Mover:
         return cluster, (await coordinator.range(CLUSTER)).revision
 
     async def _copy(self) -> None:
-        """Copy all partitions, a few at a time. Those that are copied are followed, so that the stores can drop their logs."""
+        """Copy all partitions, a few at a time. A partition that is copied is followed, so that the stores can drop their logs."""
         turns, left = asyncio.Semaphore(COPIES_MAX), set(self._followers)
         are_copied = asyncio.Event()
 

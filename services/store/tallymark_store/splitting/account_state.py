@@ -19,7 +19,7 @@ from tallymark_store.partition.prepared import Ints
 from tallymark_store.splitting.successors import UNKNOWN, Mask, Owners, Successors
 from tallymark_store.splitting.totals import gathered_texts
 
-# The numbers that one name can have lie closer together than this. Those of different names hardly ever do.
+# The numbers that one name can have lie closer together than this. The numbers of different names hardly ever do.
 _NEIGHBOURS: Final = 1 << 20
 
 
