@@ -92,8 +92,8 @@ def _at_home(call: CorrectionCall, partitioning: Partitioning, account: int) -> 
 
 
 def _check_names_home(until: Mapping[int, int], homes: list[int]) -> None:
-    """Refuse the terms of one account that name another partition than one of its own: that partition has none of its events."""
-    if len(until) > 1 or not until.keys() <= set(homes):
+    """Refuse the terms of one account unless they name just one of its partitions: other partitions have none of its events."""
+    if until and len(until.keys() & homes) != 1:
         raise InvalidRequestError("`until` is that of the same choice's preview")
 
 

@@ -21,9 +21,8 @@ class EventOutcome(Message, frozen=True):
     reason: int  # errors.Reason
     partition: int
     offset: int  # of the original event for a duplicate or a conflict, else -1
-    origin: int = (
-        -1
-    )  # the partition that has given this offset, which a move makes another one; -1: `partition`
+    # The partition that has given this offset, which differs after a move; -1: `partition`.
+    origin: int = -1
     # The event is no duplicate, but stored at this place: see `tallymark_ingest.earlier_receipts`.
     is_stored: bool = False
 

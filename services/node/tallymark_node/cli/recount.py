@@ -233,9 +233,8 @@ async def recount(
             (one.event.partition, one.event.offset)
             async for one in client.list_voided(account, code, start=first_ns, end=answer.period.end_ns)
         }
-        end_offset = max(
-            answer.as_of.values(), default=0
-        )  # of the account's partition, whose offsets go on after a move
+        # The total is of one partition, whose offsets go on after a move.
+        end_offset = max(answer.as_of.values(), default=0)
         async for event in stored:
             if event.offset >= end_offset:
                 continue  # the event came after the total

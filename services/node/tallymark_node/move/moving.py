@@ -82,9 +82,8 @@ class Outcome(NamedTuple):
     """What a run has done."""
 
     note: Note
-    closed_s: (
-        float | None
-    )  # for which the old cluster had refused calls at the end; None: an earlier run has switched
+    # How long the old cluster had refused calls at the end; None: an earlier run has switched.
+    closed_s: float | None
     has_ended: bool  # whether the old cluster was told to end
 
 
@@ -355,9 +354,8 @@ def _taken_along(item: KeyValue, old_id: str, new_id: str, began: int) -> KeyVal
     """Return a key of the old cluster as the new cluster has it."""
     changed: msgspec.Struct | None = None
     if item.key.startswith(SENDERS) and (sender := decode_value(Sender, item)).cluster_id == old_id:
-        changed = msgspec.structs.replace(
-            sender, cluster_id=new_id
-        )  # its ledger is up to date, unlike after a restore
+        # The sender's ledger is up to date, unlike after a restore.
+        changed = msgspec.structs.replace(sender, cluster_id=new_id)
     elif item.key.startswith(ERASURES) and item.mod_revision > began:
         # Files were copied before the erasure had cleared them. The new stores clear them again.
         changed = msgspec.structs.replace(decode_value(Erasure, item), finished_ns=0)

@@ -195,9 +195,8 @@ class LeasedKeys:
                         # The leader before knew from some offset on which events count for a second metric. No event may count
                         # for one metric only because a new leader has yet to hear of the second.
                         await self._sources.renew()
-                        await (
-                            self._moving.renew()
-                        )  # a move may have copied the last records of the leader before
+                        # A move may have copied the last records of the previous leader.
+                        await self._moving.renew()
                     else:
                         await self._coordination.know_leaders()  # else the replica would ask again
                     epoch = created

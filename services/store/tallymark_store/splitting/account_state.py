@@ -158,9 +158,8 @@ class AccountState:
         return np.isin(self._owners.of(offsets), (place, UNKNOWN))
 
 
-_OF_ACCOUNTS: Final = frozenset(
-    {"grants", "months", "postings", "billings"}
-)  # the ledger's tables that name accounts
+# The ledger's tables that name accounts.
+_OF_ACCOUNTS: Final = frozenset({"grants", "months", "postings", "billings"})
 
 
 def _renumber(rows: Rows, field: str, is_kept: Mask) -> None:

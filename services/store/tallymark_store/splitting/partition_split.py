@@ -254,9 +254,8 @@ class PartitionSplit:
                 format_version=checkpoint.CELLS_FORMAT_VERSION,
                 partition=number,
                 state_file=checkpoint.state_name(manifest.offset),
-                memberships=[
-                    (-1, [(copy.node_id, copy.copy_id)])
-                ],  # without members no store takes the checkpoint
+                # Without members, no other store takes the checkpoint.
+                memberships=[(-1, [(copy.node_id, copy.copy_id)])],
                 id_files=self._ids.files[place],
                 cell_files=share.cell_files,
                 alert_files=manifest.alert_files if number == fold.partition else [],
