@@ -56,7 +56,7 @@ async def _always(*_: Any) -> bool:
 
 
 def _keep_values_of_free_dimensions() -> list[Patch]:
-    return [(erased_values, "_replacements", lambda *_: {})]
+    return [(erased_values, "without_erased_values", lambda dimensions, *_: dimensions)]
 
 
 def _take_old_segments_for_dropped() -> list[Patch]:
