@@ -122,9 +122,8 @@ def _events(file: RowGroups, group: int, rows: IntArray) -> list[tuple[int, Even
     codes: dict[int, str] = {}
     sets: dict[tuple[int, int], tuple[int, dict[str, str]]] = {}
     events = []
-    partitions = decoded.of_rows(
-        "partition", rows
-    ).tolist()  # events from before a move have another one than the file
+    # Events from before a move have another partition than their file.
+    partitions = decoded.of_rows("partition", rows).tolist()
     for row, account, partition, *fields in zip(rows.tolist(), accounts, partitions, *numbers, strict=True):
         metric, time_ns, append_ns, value, value_kind, operation, id_kind, declared, other, offset = fields
         if metric not in codes:

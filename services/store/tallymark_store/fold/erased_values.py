@@ -18,7 +18,7 @@ import numpy as np
 from tallymark_core.layouts import Cell, Counters, Dimension, DimensionCounters, DimensionValue
 from tallymark_protocol import limits
 from tallymark_protocol.zones import TIME_END_NS
-from tallymark_store.fold import cells
+from tallymark_store.fold import units
 from tallymark_store.fold.day_cells import everywhere
 from tallymark_store.fold.dimensions import C_CODES, VALUES, Dimensions
 from tallymark_store.fold.erased import ERASED_TEXT, Erased, Ints
@@ -38,7 +38,7 @@ def erase(fold: Fold, accounts: Collection[int], offset: int, append_ns: int) ->
     assert not fold.state.held, HELD
     erased = fold.erased.plus(accounts, offset)
     fold.dimensions = without_erased_values(
-        fold.dimensions, fold.partition, lambda: _combos_of_others(fold, erased)
+        fold.dimensions, fold.partition, lambda: _kept_combos(fold, erased)
     )
     fold.erased = erased
     if fold.changes_from_ns < TIME_END_NS:
@@ -86,19 +86,22 @@ def without_erased_values(
     return _with_texts(dimensions, replacements) if replacements else dimensions
 
 
-def _combos_of_others(fold: Fold, erased: Erased) -> Ints:
-    """Return the combinations in the cells of accounts that aren't erased."""
+def _kept_combos(fold: Fold, erased: Erased) -> Ints:
+    """Return the combinations in all of a fold's cells of accounts that aren't erased."""
     has_combo = np.zeros(fold.dimensions.combo_count, np.bool_)
     for state in everywhere(fold, -1, -(2**63), 2**63 - 1):
         count = int(state.counters[Counters.CELLS])
         for first in range(0, count, _CELLS_MAX):
-            rows = state.cells[first : min(first + _CELLS_MAX, count)]
-            combos = (rows[:, Cell.KEY] >> 32) & 0xFFFFFFFF
-            # A freed row has the combination of a period cell.
-            days = np.flatnonzero((combos != cells.PERIOD) & (combos != cells.NO_COMBO))
-            is_other = erased.offsets_of(rows[days, Cell.ACCOUNT].view(np.uint64)) < 0
-            has_combo[combos[days[is_other]]] = True
+            has_combo[combos_of_others(state.cells[first : min(first + _CELLS_MAX, count)], erased)] = True
     return np.flatnonzero(has_combo)
+
+
+def combos_of_others(rows: Ints, erased: Erased) -> Ints:
+    """Return the combinations in those cells or records whose accounts aren't erased."""
+    combos = units.combos_of(rows)
+    days = np.flatnonzero(units.has_combo(combos))
+    found: Ints = combos[days[erased.offsets_of(rows[days, Cell.ACCOUNT].view(np.uint64)) < 0]]
+    return found
 
 
 def _with_texts(dimensions: Dimensions, texts: dict[int, bytes]) -> Dimensions:

@@ -21,6 +21,16 @@ its checksum.
 A look-up goes through a file's range of starts, a filter, and an index of the blocks' first units.
 """
 
+from __future__ import annotations
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.layouts import Cell
+from tallymark_store.fold.cells import NO_COMBO
+
+Ints = npt.NDArray[np.int64]
+
 MEMBERS = 0xFFFFFFFC  # stands in place of a combination
 THRESHOLDS = 0xFFFFFFFD  # stands in place of a combination
 THRESHOLDS_A_RECORD = 4
@@ -29,3 +39,14 @@ MEMBERS_A_RECORD = 2
 BLOCK_BYTES = 4096
 BLOCK_WORDS = BLOCK_BYTES // 8
 BLOCK_RECORDS = 42
+
+
+def combos_of(rows: Ints) -> Ints:
+    """Return the combination of each cell or record; other kinds have a mark in its place."""
+    return (rows[:, Cell.KEY] >> 32) & 0xFFFFFFFF
+
+
+def has_combo(combos: Ints) -> npt.NDArray[np.bool_]:
+    """Return which cells or records are of a day, and of a metric with dimensions. A freed row has the mark of a period cell."""
+    found: npt.NDArray[np.bool_] = (combos != NO_COMBO) & (combos < MEMBERS)
+    return found

@@ -9,6 +9,7 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
+from tallymark_protocol.identifiers import partition_of
 from tallymark_runtime.disk import Disk
 from tallymark_store.fold.mixing import mixed
 from tallymark_store.partition.prepared import Ints
@@ -47,7 +48,7 @@ class Successors:
 
     def of_one(self, account: int) -> int:
         """Return the successor of an account."""
-        return int(self.of(np.array([account], np.uint64))[0])
+        return partition_of(account, self.new_count) // self.old_count
 
     def rows(self, places: Ints) -> Iterator[Ints]:
         """Yield for each successor its rows, ascending, given each row's successor. A row with UNKNOWN belongs to all."""

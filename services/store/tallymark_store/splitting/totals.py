@@ -24,8 +24,8 @@ from tallymark_store.checkpoints.spilled_files import write_cells
 from tallymark_store.fold import Fold, units
 from tallymark_store.fold.cells import CELL_BYTES, FREE, NO_COMBO, PERIOD
 from tallymark_store.fold.dimensions import C_CODES, VALUES, Dimensions
-from tallymark_store.fold.erased import NOBODY, Erased
-from tallymark_store.fold.erased_values import without_erased_values
+from tallymark_store.fold.erased import NOBODY
+from tallymark_store.fold.erased_values import combos_of_others, without_erased_values
 from tallymark_store.fold.freed_rows import close_threshold_gaps
 from tallymark_store.fold.uniques import FREE_MEMBER
 from tallymark_store.fold.unit_files import PIECE_RECORDS, merged_records
@@ -102,9 +102,9 @@ class TotalsSplit:
     def _write_file(self, place: int, share: File) -> _Filed:
         combos, of_others, cells, members = _NO_COMBOS, _NO_COMBOS, 0, 0
         for records in _pieces(share):
-            kinds = _combos_of(records)
-            combos = np.union1d(combos, kinds[_has_combo(kinds)])
-            of_others = np.union1d(of_others, _combos_of_others(records, self._erased))
+            kinds = units.combos_of(records)
+            combos = np.union1d(combos, kinds[units.has_combo(kinds)])
+            of_others = np.union1d(of_others, combos_of_others(records, self._erased))
             cells += int(np.count_nonzero((kinds != units.MEMBERS) & (kinds != units.THRESHOLDS)))
             operations = records[kinds == units.MEMBERS, Cell.LINKS]
             members += int(np.count_nonzero(operations & 0xFF) + np.count_nonzero(operations & 0xFF00))
@@ -136,11 +136,11 @@ class TotalsSplit:
             own_members[:, Member.OWNER] = owners & ~_LOW | new_rows[owners & _LOW]
             _relink_days(own, new_rows)
             threshold_rows = snapshot["threshold_rows"][close_threshold_gaps(own)]
-            kinds = _combos_of(own)
-            combos = np.concatenate((filed.combos, np.setdiff1d(kinds[_has_combo(kinds)], filed.combos)))
+            kinds = units.combos_of(own)
+            combos = np.concatenate((filed.combos, np.setdiff1d(kinds[units.has_combo(kinds)], filed.combos)))
             dimensions = _dimensions_of(snapshot, combos)
             if fold.erased.end:
-                kept = np.union1d(filed.combos_of_others, _combos_of_others(own, fold.erased))
+                kept = np.union1d(filed.combos_of_others, combos_of_others(own, fold.erased))
                 dimensions = _only_with_texts_of(
                     1 + np.flatnonzero(np.isin(combos, kept)), dimensions, number
                 )
@@ -170,26 +170,10 @@ def _hidden_in_files(fold: Fold) -> Ints:
     return counts
 
 
-def _combos_of(cells: Ints) -> Ints:
-    return (cells[:, Cell.KEY] >> 32) & _LOW
-
-
-def _has_combo(combos: Ints) -> npt.NDArray[np.bool_]:
-    """Return which cells or records are of a day, and of a metric with dimensions."""
-    found: npt.NDArray[np.bool_] = (combos != NO_COMBO) & (combos < units.MEMBERS)
-    return found
-
-
-def _combos_of_others(cells: Ints, erased: Erased) -> Ints:
-    """Return the combinations in those cells or records whose accounts aren't erased."""
-    combos = _combos_of(cells)
-    return combos[_has_combo(combos) & (erased.offsets_of(cells[:, Cell.ACCOUNT].view(np.uint64)) < 0)]
-
-
 def _with_combos(cells: Ints, combos: Ints) -> Ints:
     """Give cells the new numbers of their combinations; `combos` are the old numbers in the new order."""
-    old = _combos_of(cells)
-    rows = np.flatnonzero(_has_combo(old))
+    old = units.combos_of(cells)
+    rows = np.flatnonzero(units.has_combo(old))
     order = np.argsort(combos)
     new = 1 + order[np.searchsorted(combos, old[rows], sorter=order)]
     cells[rows, Cell.KEY] = cells[rows, Cell.KEY] & _LOW | new << 32
@@ -199,7 +183,7 @@ def _with_combos(cells: Ints, combos: Ints) -> Ints:
 def _relink_days(cells: Ints, new_rows: Ints) -> None:
     """Have the chains of day cells name the new rows."""
     links = cells[:, Cell.LINKS]
-    linked = np.flatnonzero((_combos_of(cells) != PERIOD) & (links & _LOW != 0))
+    linked = np.flatnonzero((units.combos_of(cells) != PERIOD) & (links & _LOW != 0))
     links[linked] = links[linked] & ~_LOW | new_rows[(links[linked] & _LOW) - 1] + 1
 
 
