@@ -19,7 +19,8 @@ from tallymark_runtime.clock import Clock
 ATTEMPTS_MAX: Final = 5  # at a report in one round
 PATIENCE_NS: Final = 60 * 10**9  # a round ends rather than wait longer
 HOLD_NS: Final = 3_600 * 10**9  # for which a refused account isn't tried
-FAILING_NS: Final = 600 * 10**9  # for which an account isn't tried whose reports alone fail
+# For which an account isn't tried whose reports alone fail, by its failures in a row. One lost answer looks the same at first.
+FAILING_NS: Final = tuple(seconds * 10**9 for seconds in (1, 5, 30, 120, 600))
 SUSPECTS_MAX: Final = 2  # accounts that are left after failures, to see whether others get through
 # Before a further attempt for a customer whom another call concerns; doubled with each one.
 BUSY_NS: Final = 100 * 10**6
@@ -70,6 +71,7 @@ class Dispatch:
         self._tally = Tally()
         self._holds: dict[int, Suspension] = {}
         self._suspects: dict[int, Suspension] = {}  # accounts that have failed, and may be all that does
+        self._strikes: dict[int, int] = {}  # by account: its suspensions for failures since its last report
         self._taken_ns = 0  # when the last report was sent that the endpoint has taken
         self._ending = asyncio.Event()  # set once nothing more will be sent
 
@@ -162,8 +164,9 @@ class Dispatch:
 
     def _leaves(self, account_id: int, customer: str, answer: Answer, first_ns: int, number: int) -> bool:
         """Return whether others go on after an account's failure: it may be the only one that fails."""
-        hold = Suspension(customer, self._clock.now_ns() + FAILING_NS, answer.error, is_refused=False)
-        if self._taken_ns > first_ns:
+        pause_ns = FAILING_NS[min(self._strikes.get(account_id, 0), len(FAILING_NS) - 1)]
+        hold = Suspension(customer, self._clock.now_ns() + pause_ns, answer.error, is_refused=False)
+        if self._taken_ns > first_ns or account_id in self._strikes:
             self._hold(account_id, hold)
             return True
         if number == 0 or not self.waiting or len(self._suspects) == SUSPECTS_MAX:
@@ -175,6 +178,7 @@ class Dispatch:
         """Leave accounts alone that have failed before this one got through."""
         self._taken_ns = max(self._taken_ns, began_ns)
         self._suspects.pop(account_id, None)
+        self._strikes.pop(account_id, None)
         for suspect, hold in self._suspects.items():
             self._hold(suspect, hold)
         self._suspects.clear()
@@ -182,6 +186,8 @@ class Dispatch:
     def _hold(self, account_id: int, hold: Suspension) -> None:
         self._holds[account_id] = hold
         self._tally.refused[account_id] = hold.cause
+        if not hold.is_refused:
+            self._strikes[account_id] = self._strikes.get(account_id, 0) + 1
 
     def _refused(self, account_id: int, customer: str, answer: Answer) -> None:
         """Leave an account alone for a while; or, if the endpoint refuses all reports, the endpoint."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import datetime as dt
 import json
+import random
 from collections import defaultdict
 from collections.abc import Callable
 from typing import Any
@@ -268,6 +269,7 @@ class StripeServer:
         self.url = ""
         self._account = account
         self._host = host
+        self._rng = random.Random(0)
         self._runner: web.AppRunner | None = None
 
     async def __aenter__(self) -> StripeServer:
@@ -305,7 +307,7 @@ class StripeServer:
         begun = self._account.begin(headers, body)
         if isinstance(begun, tuple):
             return _answer(*begun)
-        await asyncio.sleep(0.001)
+        await asyncio.sleep(self._rng.random() / 100)  # so that answers overtake each other
         status, content = self._account.end(begun, body)
         if fault == "after":
             return _broken(request)

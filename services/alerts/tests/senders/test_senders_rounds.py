@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 
 import pytest
 
@@ -211,6 +212,55 @@ async def test_a_customer_whose_reports_fail_holds_up_nobody_else() -> None:
     for _ in range(2):
         await scene.rounds.run()
     assert scene.total("cus_7") == 3
+
+
+@pytest.mark.parametrize("lost", [1, 2])
+def test_lost_answers_delay_an_account_for_seconds(lost: int) -> None:
+    """Reports of other accounts get through meanwhile, as if the endpoint failed with this account alone."""
+
+    async def run() -> None:
+        scene = Scene()
+        send, failures = scene.outlet.send, [stripe.answer(500, b"")] * lost
+
+        async def lose(report: Report) -> Answer:
+            if report.account_id == 7 and failures:
+                await asyncio.sleep(1)
+                return failures.pop()
+            return await send(report)
+
+        scene.outlet.send = lose  # type: ignore[method-assign]
+        for account in range(1, 20):
+            for hour in range(4):
+                scene.books.use(account, START_NS + hour * HOUR)
+        for _ in range(3):
+            await scene.rounds.run()
+            await asyncio.sleep(30)
+        assert (failures, scene.total("cus_7"), sum(scene.account.totals.values())) == ([], 4, 76)
+
+    run_virtual(run())
+
+
+@virtual
+async def test_an_account_that_keeps_failing_is_tried_every_ten_minutes() -> None:
+    """Each attempt slows all accounts down, so attempts get rare."""
+    scene = Scene()
+    send, tried_s = scene.outlet.send, []
+
+    async def fail_one(report: Report) -> Answer:
+        if report.account_id != 7:
+            return await send(report)
+        tried_s.append(scene.clock.now_ns() // 10**9)
+        return stripe.answer(500, b"")
+
+    scene.outlet.send = fail_one  # type: ignore[method-assign]
+    for _ in range(120):
+        for account in range(1, 20):
+            scene.books.use(account, START_NS)
+        await scene.rounds.run()
+        await asyncio.sleep(30)
+    pauses_s = [later - earlier for earlier, later in itertools.pairwise(tried_s) if later - earlier >= 30]
+    assert pauses_s[0] < 60
+    assert all(600 <= pause_s < 660 for pause_s in pauses_s[-3:])
 
 
 @virtual
