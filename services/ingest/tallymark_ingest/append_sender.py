@@ -78,6 +78,7 @@ class Round(msgspec.Struct, eq=False):
     firsts: list[int]  # see `split.Split`
     left: int = 0  # appends that requests to come should wait for
     requests: int = 0  # of the round, once it counts among the rounds that requests wait for
+    linger_ns: int = 0  # how long the next round waits for the callers of this round
 
 
 class Append(msgspec.Struct, eq=False):
@@ -149,6 +150,8 @@ class AppendSender:
         self._look_ns = 0  # when to look next for appends that are out for long
         self.rounds = 0  # under way, and waited for by new requests
         self._round_requests = 0  # requests in them
+        self._awaited = 0  # requests that the callers of rounds that have ended may still send
+        self._linger_ns = 0  # when the wait for these requests ends
         self._retries: list[
             tuple[int, int, Append]
         ] = []  # heap of (due_ns, tie, append); stale entries are skipped
@@ -230,10 +233,15 @@ class AppendSender:
         """Let no request wait for this append any more."""
         if append.is_counted:
             append.is_counted = False
-            append.round.left -= 1
-            if not append.round.left:
-                self.rounds -= 1
-                self._round_requests -= append.round.requests
+            round_ = append.round
+            round_.left -= 1
+            if round_.left:
+                return
+            self.rounds -= 1
+            self._round_requests -= round_.requests
+            if round_.linger_ns:
+                self._awaited = round_.requests + (self._awaited if self._now_ns < self._linger_ns else 0)
+                self._linger_ns = self._now_ns + round_.linger_ns
 
     # ------------------------------------------------------------ queued
 

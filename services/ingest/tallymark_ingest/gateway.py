@@ -11,6 +11,10 @@ partition: a **round**. What a round costs, at the gateway and at every copy, ha
 so under load new requests wait for company, at most `coalesce_ns_max`, and a single caller waits for nobody: see
 `_waits_for_company`. SYNC and ASYNC requests never share an append.
 
+**Lingering.** A round over many partitions is dear, and its callers come back one by one. So the next round waits until as
+many requests have come as that round had, for about the time that a round costs. Otherwise the first callers to come back
+each get a round of their own.
+
 **One answer.** Every request is answered exactly once. A request that is not resolved at its deadline gets a receipt that
 names the partitions without an answer, so its caller can send the same chunk again.
 """
@@ -91,6 +95,9 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True):
     full_round_bytes: int = 256 * 1024
     # Both bounds hold for each so many partitions of a round, because each partition costs a record.
     full_round_partitions: int = 16
+    # After a round over so many partitions the gateway lingers, so long for each partition. With 16 lingering gained nothing.
+    linger_partitions_min: int = 32
+    linger_ns_per_partition: int = 150_000
     # How long a request waits for others at most, and a quarter of its timeout.
     coalesce_ns_max: int = 20_000_000
     pending_bytes_max: int = 64 * 1024 * 1024  # of requests and appends together; more is refused
@@ -204,6 +211,8 @@ class Gateway(AppendSender):
             due = self._release_ns if due is None or self._release_ns < due else due
             if self.rounds and self._look_ns < due:
                 due = self._look_ns
+            if self._awaited and self._linger_ns < due:
+                due = self._linger_ns
         if self._retries and (due is None or self._retries[0][0] < due):
             due = self._retries[0][0]
         return due
@@ -258,6 +267,8 @@ class Gateway(AppendSender):
             self._release_ns = release
         if deadline < self.soonest_ns:
             self.soonest_ns = deadline
+        if self._awaited:
+            self._awaited -= 1
         self._waiting_count += 1
         self._waiting_events += events
         self._waiting_bytes += size
@@ -273,6 +284,9 @@ class Gateway(AppendSender):
         for _ in range(_ROUNDS_PER_TICK):
             if not self._waiting_count:
                 return
+            if self._awaited and self._lingers(now_ns):
+                self.soonest_ns = min(self.soonest_ns, self._linger_ns)
+                break
             if self.rounds and self._waits_for_company(now_ns):
                 break
             for place, requests in enumerate(self._waiting):
@@ -312,6 +326,12 @@ class Gateway(AppendSender):
         self._done(append, now_ns)
 
     # ------------------------------------------------------------ splitting
+
+    def _lingers(self, now_ns: int) -> bool:
+        """Return whether the waiting requests shall wait on for the callers of a round that has ended."""
+        if now_ns >= min(self._linger_ns, self._release_ns):
+            self._awaited = 0
+        return self._awaited > 0
 
     def _waits_for_company(self, now_ns: int) -> bool:
         """Return whether the waiting requests shall wait on for company, while rounds are under way.
@@ -392,6 +412,8 @@ class Gateway(AppendSender):
                 Append(partition, header, data, size, chunks, counts, members, members[0].kind, round_)
             )
         self._spread = len(appends)
+        if self._spread >= self.config.linger_partitions_min:
+            round_.linger_ns = self._spread * self.config.linger_ns_per_partition
         # Only now: queueing can fail an append at once, and a request must know by then what else it waits for.
         for append in appends:
             self._queue(append, now_ns)

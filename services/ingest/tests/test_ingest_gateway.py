@@ -178,6 +178,45 @@ def test_a_round_of_many_partitions_is_full_later(spread, waits):
     assert len(send(3, 10)) == spread
 
 
+def _after_a_round_of_three_callers(**options):
+    """Return a gateway that has answered a round over all partitions at time 0, and a function that sends one more request."""
+    gateway = _gateway(linger_ns_per_partition=MS, **options)
+    chunk = [Ev(account=_account(partition)) for partition in range(P)]
+    for number in range(3):
+        gateway.ingest("c", number, encode_chunk(chunk, sequence=number), 0, 0)
+    gateway.tick(0)
+    _serve(gateway, _leaders(), gateway.take_appends())
+
+    def send(number, now, timeout_ms=0):
+        gateway.ingest("c", number, encode_chunk(chunk, sequence=number), timeout_ms, now)
+        gateway.tick(now)
+        return [len(append.requests) for append in gateway.take_appends()]
+
+    return gateway, send
+
+
+def test_the_callers_of_a_round_over_many_partitions_share_the_next_round():
+    _, send = _after_a_round_of_three_callers(linger_partitions_min=P)
+    assert [send(3, MS), send(4, 2 * MS), send(5, 3 * MS)] == [[], [], [3] * P]
+
+
+def test_the_gateway_does_not_linger_after_a_round_over_few_partitions():
+    _, send = _after_a_round_of_three_callers(linger_partitions_min=P + 1)
+    assert send(3, MS) == [1] * P
+
+
+@pytest.mark.parametrize(("timeout_ms", "due"), [(0, P * MS), (4, 2 * MS)])
+def test_lingering_ends_when_the_callers_stay_away(timeout_ms, due):
+    """A request with a short timeout waits for a quarter of it at most."""
+    gateway, send = _after_a_round_of_three_callers(linger_partitions_min=P)
+    gateway.next_deadline()
+    assert send(3, MS, timeout_ms) == []
+    assert gateway.soonest_ns <= due
+    assert gateway.next_deadline() == due
+    gateway.tick(due)
+    assert len(gateway.take_appends()) == P
+
+
 def test_async_and_sync_never_share_an_append():
     """Each kind has payloads of its own, and its header names the kind."""
     gateway, leaders = _gateway(), _leaders()
