@@ -185,3 +185,14 @@ async def test_a_new_folder_gets_a_process_for_each_core_and_equally_many_partit
     status = json.loads(await command("cluster", "status", "--json", "--server", dev.address))
     assert len(status["partitions"]) == cores * math.ceil(4 / cores)
     assert await dev.stop() == 0
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("options", "partitions"), [((), 6), (("--partitions", "4"), 4)])
+async def test_a_given_number_of_partitions_holds_even_if_it_is_the_default(dev, options, partitions):
+    del dev.environment["TALLYMARK_PARTITION_COUNT"]
+    dev.use("--processes", "3", *options)
+    await dev.start()
+    status = json.loads(await command("cluster", "status", "--json", "--server", dev.address))
+    assert len(status["partitions"]) == partitions
+    assert await dev.stop() == 0

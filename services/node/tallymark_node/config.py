@@ -192,6 +192,13 @@ def load(
     Raises:
         InvalidRequestError: the file cannot be read, or a setting is unknown or of the wrong kind.
     """
+    return with_defaults(given_values(path, environment, overrides))
+
+
+def given_values(
+    path: Path | None, environment: Mapping[str, str], overrides: Mapping[str, Any] | None = None
+) -> dict[str, Any]:
+    """Return the values that the file, the environment and the overrides name. The later source wins."""
     values: dict[str, Any] = {}
     kinds = get_type_hints(Settings)
     if path is not None:
@@ -211,8 +218,13 @@ def load(
     unknown = sorted(set(values) - set(kinds))
     if unknown:
         raise InvalidRequestError(f"unknown setting {unknown[0]!r}; there are: {', '.join(sorted(kinds))}")
+    return values
+
+
+def with_defaults(values: Mapping[str, Any]) -> Settings:
+    """Return the settings for the given values. Raises InvalidRequestError for a value of the wrong kind or out of bounds."""
     if opening.is_etcd(str(values.get("coordinator"))):
-        values.setdefault("replication_factor", CLUSTER_REPLICATION_FACTOR)
+        values = {"replication_factor": CLUSTER_REPLICATION_FACTOR, **values}
     try:
         settings = msgspec.convert(values, Settings)
     except msgspec.ValidationError as error:

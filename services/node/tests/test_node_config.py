@@ -206,7 +206,7 @@ def test_a_mistyped_variable_is_a_warning_at_the_start(
     """The warning goes to standard error, and the other settings hold."""
     monkeypatch.setenv("TALLYMARK_ZOEN", "z1")
     monkeypatch.setenv("TALLYMARK_PORT", "5")
-    assert serve._settings(None, {}) == load(None, {"TALLYMARK_PORT": "5"})
+    assert serve._settings(None, {}) == (load(None, {"TALLYMARK_PORT": "5"}), {"port"})
     captured = capsys.readouterr()
     assert captured.out == ""
     assert "warning: the variable TALLYMARK_ZOEN is no setting" in captured.err
