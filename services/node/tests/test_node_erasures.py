@@ -32,6 +32,7 @@ from tallymark import (
     Reason,
     UnavailableError,
     UniqueType,
+    current_billing_period,
 )
 from tallymark_alerts import webhooks
 from tallymark_alerts.senders.spans import DELAY_NS
@@ -351,6 +352,19 @@ async def test_queries_that_need_erased_content_are_refused(tmp_path: Path) -> N
         assert row.group["user"] == "later"
         rows = await client.breakdown(number, "calls", DAYS, group_by="user")
         assert sorted(row.group["user"].split(".")[0] for row in rows) == ["shared", *["tallymark"] * 3]
+
+
+async def test_the_refusal_of_a_grouped_distinct_count_advises_a_query_that_works(tmp_path: Path) -> None:
+    """Sets by groups are read from raw events, also for whole billing periods."""
+    period = current_billing_period()
+    schema = MetricSchema(code="seats", agg_type=AggType.COUNT_UNIQUE, filters=[DimensionFilter(key="team")])
+    async with dev.running(settings_of(tmp_path)) as node, AsyncClient([node.address]) as client:
+        await client.metrics.create(schema)
+        await client.ingest([Event(NAME, "seats", 7, None, {"team": "red"})])
+        erased = await client.accounts.erase(NAME, wait=60)
+        with pytest.raises(InvalidRequestError, match="whole billing periods without filters and groups"):
+            await client.breakdown(erased.account_id, "seats", period, group_by="team")
+        assert (await client.query(erased.account_id, "seats", period)).unique == 1
 
 
 async def test_a_value_goes_with_the_last_account_that_used_it(tmp_path: Path) -> None:

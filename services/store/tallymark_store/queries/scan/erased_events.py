@@ -80,6 +80,7 @@ def check_rows(
     account: int | None,
     intervals: tuple[IntArray, IntArray],
     needs_free_values: bool,
+    counts_distinct: bool,
 ) -> None:
     """Refuse a scan that counts an archived event by something that was erased of the event.
 
@@ -90,6 +91,7 @@ def check_rows(
         account: of the scan; None: all accounts.
         intervals: the starts and the ends of the scan's sorted intervals.
         needs_free_values: whether the scan filters or groups by a dimension without declared values.
+        counts_distinct: whether the metric counts distinct values, whose sets are kept only for whole billing periods.
 
     Raises:
         InvalidRequestError: the scan needs such an event's free value, or its value is a string.
@@ -107,7 +109,11 @@ def check_rows(
     if is_needed.any():
         first = int(np.broadcast_to(accounts, is_needed.shape)[is_needed][0])
         what = "values of a dimension without declared values" if needs_free_values else "strings"
-        kept = "whole days in the metric's time zone" if needs_free_values else "whole billing periods"
+        kept = (
+            "whole billing periods without filters and groups"
+            if counts_distinct
+            else "whole days in the metric's time zone"
+        )
         raise InvalidRequestError(
             f"this query needs {what} of raw events, and account {first} was erased: ask for {kept}, or for another account",
             code=ErrorCode.EVENTS_DROPPED,

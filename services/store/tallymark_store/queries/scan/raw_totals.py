@@ -148,6 +148,7 @@ class TotalsScan:
                 account=account,
                 intervals=(self._starts, self._ends),
                 needs_free_values=is_free,
+                counts_distinct=metric.aggregation.counts_distinct,
             )
         self._code = np.frombuffer(metric.code.encode(), np.uint8)
         self._tables = DimensionTables(metric, filters, group_by)
