@@ -5,6 +5,7 @@ import json
 import math
 import os
 import re
+import shutil
 import signal
 import sys
 from collections import Counter
@@ -196,3 +197,27 @@ async def test_a_given_number_of_partitions_holds_even_if_it_is_the_default(dev,
     status = json.loads(await command("cluster", "status", "--json", "--server", dev.address))
     assert len(status["partitions"]) == partitions
     assert await dev.stop() == 0
+
+
+@pytest.mark.exhaustive
+async def test_a_missing_folder_is_named_and_can_be_put_back(dev, tmp_path):
+    dev.use("--processes", "2")
+    await dev.start()
+    await dev.check_replicas()
+    async with AsyncClient(dev.address) as client:
+        await client.metrics.create(MetricSchema(code="calls"))
+        await client.ingest([Event(account, "calls") for account in range(40)])
+    assert await dev.stop() == 0
+    assert "is missing" not in dev.output()
+
+    folder = dev.data / "store-2"
+    folder.rename(tmp_path / "away")
+    await dev.start()
+    assert f"the folder {folder} is missing" in dev.output()
+    await dev.stop()
+
+    shutil.rmtree(folder)
+    (tmp_path / "away").rename(folder)
+    await dev.start()
+    async with AsyncClient(dev.address) as client:
+        assert (await client.query(None, "calls", (0, 2**62))).count == 40

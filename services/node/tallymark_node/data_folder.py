@@ -27,6 +27,13 @@ def store_count(data_dir: Path) -> int:
     return max((int(name[1]) for name in found if name), default=1)
 
 
+def missing_stores(data_dir: Path) -> list[Path]:
+    """Return the folders that a data directory of several stores has lost."""
+    count = store_count(data_dir)
+    folders = (store_folder(data_dir, number) for number in range(1, count + 1))
+    return [folder for folder in folders if count > 1 and not folder.is_dir()]
+
+
 def note_store_count(data_dir: Path, count: int) -> None:
     """Name the last store beside the coordinator's state, so that the loss of that store's folder is noticed."""
     (data_dir / "coordinator" / f"store-{count}{_MARK}").touch()

@@ -19,7 +19,13 @@ import msgspec
 
 from tallymark_framing.connecting import join_address, split_address
 from tallymark_node.config import Settings
-from tallymark_node.data_folder import is_put_back, note_store_count, store_count, store_folder
+from tallymark_node.data_folder import (
+    is_put_back,
+    missing_stores,
+    note_store_count,
+    store_count,
+    store_folder,
+)
 from tallymark_node.dev import Place, api_listen
 from tallymark_node.moved_away import following_move
 from tallymark_node.protection import follow_keys, new_secret, protected
@@ -122,6 +128,11 @@ async def running(
         gateway, address = await listen(join_address(settings.host, settings.port))
         stack.enter_context(gateway)
         api = stack.enter_context((await listen(api_listen(settings)))[0])
+        for folder in missing_stores(Path(settings.data_dir)):
+            report(
+                f"the folder {folder} is missing, so its partitions refuse calls: stop the server, and put the folder back "
+                "in place of the empty one that this start makes. Restore a backup only if the folder is lost"
+            )
         _mark_restored(Path(settings.data_dir), count)
         listens = [inherited_address(one.fileno()) for one in (gateway, api)]
         workers = []
@@ -149,7 +160,9 @@ async def _partition_count(
         wanted = count * math.ceil(wanted / count)
     partitions = wanted if is_new else (await read_cluster(coordinator)).partition_count
     if partitions < count:
-        report(f"there are {partitions} partitions: only as many of the {count} processes store usage")
+        report(
+            f"only {partitions} of the {count} processes can store usage: `tallymark move` makes more partitions"
+        )
     return wanted
 
 

@@ -155,7 +155,7 @@ def _report_constants(config: StoreConfig, ports: Ports, cluster: Cluster) -> No
     if config.is_partition_count_set and cluster.partition_count != config.partition_count:
         ports.report(
             f"this cluster was created with {cluster.partition_count} partitions, and keeps them: the setting "
-            f"of {config.partition_count} is ignored"
+            f"of {config.partition_count} is ignored; `tallymark move` gives a cluster more partitions"
         )
     if config.is_dedup_window_set and cluster.dedup_window_ns != config.dedup_window_ns:
         ports.report(
