@@ -40,7 +40,7 @@ def pieces(
         size = len(rest)
         try:
             while size < PIECE_BYTES or not parts:
-                part = stream.read1(PIECE_BYTES)
+                part = stream.read1(PIECE_BYTES - size % PIECE_BYTES)  # no more than fills the piece
                 parts.append(part)
                 size += len(part)
                 if not part or is_waiting():

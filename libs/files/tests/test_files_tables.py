@@ -241,6 +241,15 @@ def test_a_large_file_is_read_in_pieces():
     assert last.fields_of([len(last.lines) - 1])[len(last.lines) - 1][0] == str(count - 1)
 
 
+def test_no_piece_of_short_rows_exceeds_its_size():
+    """The reader's memory grows with the rows of a piece."""
+    row = b"acme,2026-11-01,5\n"
+    table = table_of(gzip.compress(b"customer,at,gb\n" + row * 500_000, 1))
+    counts = [len(part.lines) for part in table.rows(["gb"])]
+    assert sum(counts) == 500_000
+    assert max(counts) <= PIECE_BYTES // len(row)
+
+
 def test_a_cut_file_gives_its_rows_and_then_its_end():
     """Nobody may take a part for the whole."""
     rows = "a,b\n" + "".join(f"{n},{n * n}\n" for n in range(200_000))

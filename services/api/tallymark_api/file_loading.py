@@ -57,8 +57,9 @@ from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkE
 from tallymark_protocol.instants import to_ns
 from tallymark_runtime.tls import CertificateFiles, node_context
 
-_IN_FLIGHT: Final = 2
-_REQUEST_EVENTS: Final = 50_000
+# Other callers' events wait behind a file's events in the gateway and the store, so a file has one small request under way.
+_IN_FLIGHT: Final = 1
+_REQUEST_EVENTS: Final = 10_000
 _OPTION: Final = re.compile(r"--([a-z]+(?:-[a-z]+)*)")
 _FULL: Final = 0.75  # of the memory that this process may have
 
