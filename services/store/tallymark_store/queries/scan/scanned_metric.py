@@ -149,38 +149,55 @@ class DimensionTables:
 
     def add_groups(self, groups: Sequence[GroupKey]) -> list[int]:
         """Return the numbers of groups, which get one where they are new. Call it before the scan's first step."""
-        numbers = []
-        for group in groups:
-            codes = tuple(self._code(place, *value) for place, value in enumerate(group))
-            if codes not in self._group_numbers:
-                if self.groups_used == len(self.groups):
-                    self.groups = doubled(self.groups)
-                self.groups[self.groups_used, : self.width] = codes
-                self._group_numbers[codes] = self.groups_used
-                self.groups_used += 1
-            numbers.append(self._group_numbers[codes])
+        # The loop waits meanwhile, and there may be tens of thousands of groups: so each array is written once.
+        columns = [self._codes(place, values) for place, values in enumerate(zip(*groups, strict=True))]
+        numbers, new = [], []
+        for codes in zip(*columns, strict=True) if columns else [()] * len(groups):
+            number = self._group_numbers.get(codes)
+            if number is None:
+                number = self._group_numbers[codes] = self.groups_used + len(new)
+                new.append(codes)
+            numbers.append(number)
+        if new:
+            first, self.groups_used = self.groups_used, self.groups_used + len(new)
+            while self.groups_used > len(self.groups):
+                self.groups = doubled(self.groups)
+            self.groups[first : self.groups_used, : self.width] = new
         self._index_values()
         self._index_groups()
         return numbers
 
-    def _code(self, place: int, kind: int, value: str) -> int:
-        """Return the code of a group's value, which joins the values if it is new."""
-        if kind != 0:
-            return k.CODE_MISSING if kind == 1 else k.CODE_OTHER
+    def _codes(self, place: int, values: Sequence[tuple[int, str]]) -> list[int]:
+        """Return the codes of the groups' values at one place. New values join the table of values."""
         d = self.dims[:, layouts.ScanDimension.GROUP].tolist().index(place)
-        encoded = value.encode()
-        number = self._value_numbers.get((d, encoded))
-        if number is None:
-            number = self._value_numbers[d, encoded] = self.values_used
-            while number + limits.DIMENSIONS_MAX >= len(self.values):
-                self.values = doubled(self.values)
-            start, end = self.pool_used, self.pool_used + len(encoded)
-            while end + _SPARE_BYTES > len(self.pool):
-                self.pool = np.concatenate((self.pool, np.zeros(len(self.pool), np.uint8)))
-            self.pool[start:end] = np.frombuffer(encoded, np.uint8)
-            self.values[number] = (d, start, end, 0, 1)
-            self.values_used, self.pool_used = number + 1, end
-        return k.CODE_VALUES + number
+        codes, new = [], []
+        for kind, value in values:
+            if kind != 0:
+                codes.append(k.CODE_MISSING if kind == 1 else k.CODE_OTHER)
+                continue
+            encoded = value.encode()
+            number = self._value_numbers.get((d, encoded))
+            if number is None:
+                number = self._value_numbers[d, encoded] = self.values_used + len(new)
+                new.append(encoded)
+            codes.append(k.CODE_VALUES + number)
+        if new:
+            self._add_values(d, new)
+        return codes
+
+    def _add_values(self, d: int, values: list[bytes]) -> None:
+        """Append new values of a dimension to the table of values, and their text to the pool."""
+        bounds = np.cumsum([self.pool_used, *map(len, values)])
+        used, end = self.values_used + len(values), int(bounds[-1])
+        while used + limits.DIMENSIONS_MAX > len(self.values):
+            self.values = doubled(self.values)
+        while end + _SPARE_BYTES > len(self.pool):
+            self.pool = np.concatenate((self.pool, np.zeros(len(self.pool), np.uint8)))
+        self.pool[self.pool_used : end] = np.frombuffer(b"".join(values), np.uint8)
+        self.values[self.values_used : used] = np.column_stack(
+            np.broadcast_arrays(d, bounds[:-1], bounds[1:], 0, 1)
+        )
+        self.values_used, self.pool_used = used, end
 
     def grow_values(self) -> None:
         """Make room for more values, or for their text where that is what lacks (`values_used` and `pool_used` say how much there is)."""
