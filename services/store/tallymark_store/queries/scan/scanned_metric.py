@@ -151,7 +151,8 @@ class DimensionTables:
         """Return the numbers of groups, which get one where they are new. Call it before the scan's first step."""
         # The loop waits meanwhile, and there may be tens of thousands of groups: so each array is written once.
         columns = [self._codes(place, values) for place, values in enumerate(zip(*groups, strict=True))]
-        numbers, new = [], []
+        numbers = []
+        new: list[tuple[int, ...]] = []
         for codes in zip(*columns, strict=True) if columns else [()] * len(groups):
             number = self._group_numbers.get(codes)
             if number is None:
@@ -170,7 +171,8 @@ class DimensionTables:
     def _codes(self, place: int, values: Sequence[tuple[int, str]]) -> list[int]:
         """Return the codes of the groups' values at one place. New values join the table of values."""
         d = self.dims[:, layouts.ScanDimension.GROUP].tolist().index(place)
-        codes, new = [], []
+        codes = []
+        new: list[bytes] = []
         for kind, value in values:
             if kind != 0:
                 codes.append(k.CODE_MISSING if kind == 1 else k.CODE_OTHER)
