@@ -58,8 +58,8 @@ demo: $(VENV)/.server core ## meter a git repository's history, show totals, lea
 
 # Many tests wait, for a lease to run out or a process to end: with two workers, two processors are idle for a third of
 # `make test`, and with three for a twentieth. The faults of clusters in `make test-all` go by the clock, so there each
-# worker has a processor to itself.
-PYTEST = $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
+# worker has a processor to itself. A crashed worker ends the run: its replacement would get a finished file, and wait for ever.
+PYTEST = $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 test: $(VENV)/.test etcd network systemd browser node core ## what every change runs: units, scenarios, 200 simulator seeds, a small cluster
 	$(PYTEST) -n $(or $(WORKERS),3) -m "not exhaustive"
 
