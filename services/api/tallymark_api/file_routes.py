@@ -97,7 +97,7 @@ async def load_file(around: Surroundings, call: Call) -> Answer:
         if codes is None
         else FileToLoad(around.way(), codes.codes, [*codes.applied])
     )
-    stored: FileStored = await read.reader.ask(order, seconds=limits.FILE_LOAD_SECONDS)
+    stored = await _store(read.reader, order)
     versions, others = {}, []
     if codes is not None:
         await codes.complete(read.found.metrics, rejected=stored.rejected)
@@ -107,6 +107,16 @@ async def load_file(around: Surroundings, call: Call) -> Answer:
     created = [schema.code for schema in read.found.new]
     done = msgspec.structs.replace(stored.done, versions=versions, other_loads=others, created=created)
     return Answer(200, done)
+
+
+async def _store(reader: FileReader, order: FileToLoad) -> FileStored:
+    """Have the reader store its file's events. Raises ProblemError, which says that the failure has undone nothing."""
+    try:
+        stored: FileStored = await reader.ask(order, seconds=limits.FILE_LOAD_SECONDS)
+    except ProblemError as error:
+        detail = f"{error.problem.detail}; a part of the file may be stored, and counts once if the file comes again"
+        raise ProblemError(msgspec.structs.replace(error.problem, detail=detail)) from error
+    return stored
 
 
 def _mark(call: Call) -> str:

@@ -62,6 +62,18 @@ def test_a_file_that_takes_too_much_memory_is_refused(api):
     wait_until(lambda: not readers())
 
 
+def test_a_load_that_ends_at_a_limit_says_that_a_part_may_be_stored(api, monkeypatch):
+    """Another load completes the file."""
+    file = b"customer,at,cut_off\nacme,2026-11-01,5\nacme,2026-11-02,7\n"
+    path = "/v1/files?metric=cut_off&value=cut_off"
+    with monkeypatch.context() as patch:
+        patch.setattr(limits, "FILE_LOAD_SECONDS", 0.0)
+        status, found, _ = api("POST", path, body=file)
+    assert (status, "a part of the file may be stored" in found["detail"]) == (413, True)
+    assert api("POST", path, body=file)[0] == 200
+    assert api("GET", "/v1/usage?metric=cut_off&period=all")[1]["total"] == "12"
+
+
 @pytest.mark.parametrize("right", ["read", "token"])
 async def test_a_key_that_stores_nothing_is_refused_before_its_file_comes(node, api, right):
     """The answer is there while the body isn't."""
