@@ -427,6 +427,21 @@ async def test_a_shared_value_goes_with_its_last_account_in_another_successor(
     await verified(site.data)
 
 
+async def test_values_that_are_erased_before_and_after_a_move_stay_apart(tmp_path: Path) -> None:
+    """The heir numbers its values anew, and the first replacement has gone to another successor."""
+    leaving, staying = apart(8)[3], apart(8)[1]
+    async with Site(tmp_path) as site:
+        await site.client.metrics.create(SCHEMAS[0])
+        for account, value in ((leaving, 1), (staying, 10)):
+            await site.client.ingest(Event(account, "seconds", value, FIRST, {"team": f"team-{value}"}))
+        await site.client.accounts.erase(leaving, wait=60)
+        await site.move(8)
+        await site.client.accounts.erase(staying, wait=60)
+        rows = await site.client.breakdown(None, "seconds", ALWAYS, group_by=["team"])
+        assert sorted(row.value.sum for row in rows) == [1, 10]
+    await verified(site.data)
+
+
 async def test_corrections_of_accounts_that_are_erased_before_and_after_a_move_stay_apart(
     tmp_path: Path,
 ) -> None:

@@ -25,7 +25,7 @@ from tallymark_store.fold.erased import ERASED_TEXT, Erased, Ints
 from tallymark_store.fold.fold import Fold
 from tallymark_store.fold.state import HELD
 
-_REPLACED: Final = -1  # as the first offset of a value: its text is a replacement
+REPLACED: Final = -1  # as the first offset of a value: its text is a replacement
 _CELLS_MAX: Final = 1 << 20  # that are looked at in one step
 
 
@@ -59,7 +59,7 @@ def without_erased_values(
     arrays = dimensions.arrays
     values = arrays.values[: int(dimensions.counters[DimensionCounters.VALUES])]
     is_free = arrays.dimensions[values[:, DimensionValue.OWNER], Dimension.ANY] != 0
-    is_free &= values[:, DimensionValue.SINCE] != _REPLACED
+    is_free &= values[:, DimensionValue.SINCE] != REPLACED
     if not is_free.any():
         return dimensions
     is_used = np.zeros(VALUES + len(values), np.bool_)
@@ -113,7 +113,7 @@ def _with_texts(dimensions: Dimensions, texts: dict[int, bytes]) -> Dimensions:
         row = values[number]
         pool[row[DimensionValue.START] : row[DimensionValue.END]] = 0
         row[DimensionValue.START], row[DimensionValue.END] = end, end + len(text)
-        row[DimensionValue.SINCE] = _REPLACED
+        row[DimensionValue.SINCE] = REPLACED
         end += len(text)
     parts["dimension_pool"] = np.concatenate((pool, np.frombuffer(b"".join(texts.values()), np.uint8)))
     return Dimensions.restore(parts, seed=dimensions.arrays.seed)

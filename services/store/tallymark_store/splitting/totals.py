@@ -25,7 +25,7 @@ from tallymark_store.fold import Fold, units
 from tallymark_store.fold.cells import CELL_BYTES, FREE, NO_COMBO, PERIOD
 from tallymark_store.fold.dimensions import C_CODES, VALUES, Dimensions
 from tallymark_store.fold.erased import NOBODY
-from tallymark_store.fold.erased_values import combos_of_others, without_erased_values
+from tallymark_store.fold.erased_values import REPLACED, combos_of_others, without_erased_values
 from tallymark_store.fold.freed_rows import close_threshold_gaps
 from tallymark_store.fold.uniques import FREE_MEMBER
 from tallymark_store.fold.unit_files import PIECE_RECORDS, merged_records
@@ -138,7 +138,7 @@ class TotalsSplit:
             threshold_rows = snapshot["threshold_rows"][close_threshold_gaps(own)]
             kinds = units.combos_of(own)
             combos = np.concatenate((filed.combos, np.setdiff1d(kinds[units.has_combo(kinds)], filed.combos)))
-            dimensions = _dimensions_of(snapshot, combos)
+            dimensions = _dimensions_of(snapshot, combos, is_heir=number == fold.partition)
             if fold.erased.end:
                 kept = np.union1d(filed.combos_of_others, combos_of_others(own, fold.erased))
                 dimensions = _only_with_texts_of(
@@ -187,7 +187,7 @@ def _relink_days(cells: Ints, new_rows: Ints) -> None:
     links[linked] = links[linked] & ~_LOW | new_rows[(links[linked] & _LOW) - 1] + 1
 
 
-def _dimensions_of(snapshot: Mapping[str, Any], used: Ints) -> dict[str, npt.NDArray[Any]]:
+def _dimensions_of(snapshot: Mapping[str, Any], used: Ints, *, is_heir: bool) -> dict[str, npt.NDArray[Any]]:
     """Return the dimensions of a snapshot with some combinations only, and without the free values that these don't use."""
     keys, values = snapshot["dimension_keys"].copy(), snapshot["dimension_values"]
     combos = snapshot["combos"][np.concatenate(([NO_COMBO], used))]
@@ -195,6 +195,9 @@ def _dimensions_of(snapshot: Mapping[str, Any], used: Ints) -> dict[str, npt.NDA
         (np.ones(VALUES, np.bool_), keys[values[:, DimensionValue.OWNER], Dimension.ANY] == 0)
     )
     is_kept[combos[:, C_CODES:]] = True
+    if is_heir:
+        # Replacements have the partition's number in their text, so the heir has to know them all, or it would give one out again.
+        is_kept[VALUES:] |= values[:, DimensionValue.SINCE] == REPLACED
     combos[:, C_CODES:] = (is_kept.cumsum() - 1)[combos[:, C_CODES:]]
     values = values[is_kept[VALUES:]]
     starts = np.concatenate((keys[:, Dimension.KEY_START], values[:, DimensionValue.START]))
