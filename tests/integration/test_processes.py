@@ -98,7 +98,8 @@ async def test_a_folder_of_one_process_is_taken_over_and_outlives_the_parent(dev
         assert "processes=2" in dev.output()
     await command("backup", tmp_path / "backup", "--server", dev.address)
     assert await dev.stop() == 0
-    assert "nothing is wrong" in await command("verify", "--data-dir", dev.data)
+    verified = json.loads(await command("verify", "--json", "--data-dir", dev.data))
+    assert (verified["ok"], verified["looked_at"]["partitions"]) == (True, PARTITIONS)
 
     (dev.data / "store-2").rename(tmp_path / "lost")
     assert "store-2 is not a store's data directory" in await command(

@@ -102,7 +102,7 @@ class StoreDirectory:
             self._check_recovery(found)
             is_log_sound = report.count == count
             for number in self.numbers(wal):
-                report.looked_at("partitions")
+                report.looked_at_partition(number)
                 PartitionCheck(self, wal, found, number).run()
         finally:
             wal.close()

@@ -1,6 +1,6 @@
 """The report of a verification: bounded findings, notes, advice and progress.
 
-A **finding** is a difference between what is there and what was written or counted; it fails the verification. A **note** tells of a
+A **finding** is a difference between the data and what was written or counted; it fails the verification. A **note** tells of a
 file without meaning, or of a check that was left out; it fails nothing.
 """
 
@@ -14,7 +14,7 @@ FINDINGS_MAX = 1_000  # findings that are kept; all are counted
 
 
 class Finding(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One difference between what is there and what should be."""
+    """One difference between the found and the expected data."""
 
     sentence: str  # for a person
     file: str = ""  # path in the data directory
@@ -45,6 +45,7 @@ class Report:
         self.advice: list[str] = []
         self.counted: dict[str, int] = {}
         self.progress = progress
+        self._partitions: set[int] = set()
 
     def find(
         self,
@@ -74,3 +75,8 @@ class Report:
     def looked_at(self, what: str, count: int = 1) -> None:
         """Count verified things of a kind."""
         self.counted[what] = self.counted.get(what, 0) + count
+
+    def looked_at_partition(self, number: int) -> None:
+        """Count a partition once, however many stores know it."""
+        self._partitions.add(number)
+        self.counted["partitions"] = len(self._partitions)
