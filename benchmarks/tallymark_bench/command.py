@@ -18,7 +18,7 @@ from tallymark_bench import alert_delivery, failover, kernels, large_archive, me
 from tallymark_bench.figures import Figure, Options
 from tallymark_bench.measured_cluster import LEASE_TTL_S
 from tallymark_bench.scenarios import COMPARED, SCENARIOS
-from tallymark_node.config import Settings
+from tallymark_node.config import SETTINGS
 from tallymark_runtime.loops import new_event_loop
 
 _QUICK = Options(
@@ -162,7 +162,7 @@ def _rate_of(text: str) -> int | None:
 
 def _settings_of(pairs: Sequence[str]) -> dict[str, str]:
     settings = dict(pair.partition("=")[::2] for pair in pairs)
-    unknown = sorted(settings.keys() - set(Settings.__struct_fields__))
+    unknown = sorted(settings.keys() - SETTINGS.keys())
     if unknown:
         raise click.BadParameter(f"there is no setting {unknown[0]!r}", param_hint="--set")
     return settings

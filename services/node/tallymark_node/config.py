@@ -12,7 +12,7 @@ import re
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, get_type_hints
+from typing import Any
 
 import msgspec
 
@@ -125,6 +125,16 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     webhook_retry_s: float = limits.WEBHOOK_RETRY_FIRST_S  # from the first attempt to the second
     sender_interval_s: float = limits.SENDER_INTERVAL_S  # between two looks for usage to report
 
+    # No setting: the names of the settings that the user has set to their defaults.
+    given_defaults: frozenset[str] = frozenset()
+
+    def is_set(self, name: str) -> bool:
+        """Return whether the user has chosen a setting's value, even if that is the default."""
+        return name in self.given_defaults or getattr(self, name) != SETTINGS[name].default
+
+
+SETTINGS = {field.name: field for field in msgspec.structs.fields(Settings) if field.name != "given_defaults"}
+
 
 def open_coordinator_of(settings: Settings, rng: random.Random) -> Coordinator:
     """Return the coordinator of another process that settings name. Raises InvalidRequestError."""
@@ -192,15 +202,14 @@ def load(
     Raises:
         InvalidRequestError: the file cannot be read, or a setting is unknown or of the wrong kind.
     """
-    return with_defaults(given_values(path, environment, overrides))
+    return _with_defaults(_given_values(path, environment, overrides))
 
 
-def given_values(
+def _given_values(
     path: Path | None, environment: Mapping[str, str], overrides: Mapping[str, Any] | None = None
 ) -> dict[str, Any]:
     """Return the values that the file, the environment and the overrides name. The later source wins."""
     values: dict[str, Any] = {}
-    kinds = get_type_hints(Settings)
     if path is not None:
         try:
             values.update(tomllib.loads(path.read_text(encoding="utf-8")))
@@ -210,18 +219,18 @@ def given_values(
             raise InvalidRequestError(f"the configuration {path} is not valid TOML: {error}") from None
     for name, text in environment.items():
         field = name.removeprefix(ENV_PREFIX).lower()
-        if name.startswith(ENV_PREFIX) and field in kinds:
-            values[field] = _convert(name, text, kinds[field])
+        if name.startswith(ENV_PREFIX) and field in SETTINGS:
+            values[field] = _convert(name, text, SETTINGS[field].type)
     values.update({name: value for name, value in (overrides or {}).items() if value is not None})
     if type(values.get("processes")) is int:
         values["processes"] = str(values["processes"])
-    unknown = sorted(set(values) - set(kinds))
+    unknown = sorted(set(values) - set(SETTINGS))
     if unknown:
-        raise InvalidRequestError(f"unknown setting {unknown[0]!r}; there are: {', '.join(sorted(kinds))}")
+        raise InvalidRequestError(f"unknown setting {unknown[0]!r}; there are: {', '.join(sorted(SETTINGS))}")
     return values
 
 
-def with_defaults(values: Mapping[str, Any]) -> Settings:
+def _with_defaults(values: Mapping[str, Any]) -> Settings:
     """Return the settings for the given values. Raises InvalidRequestError for a value of the wrong kind or out of bounds."""
     if opening.is_etcd(str(values.get("coordinator"))):
         values = {"replication_factor": CLUSTER_REPLICATION_FACTOR, **values}
@@ -234,7 +243,8 @@ def with_defaults(values: Mapping[str, Any]) -> Settings:
         if not least <= value <= most:  # true for NaN
             raise InvalidRequestError(f"{name} must be {least} to {most}, not {value}")
     _check_texts(settings)
-    return settings
+    given_defaults = frozenset(name for name in values if not settings.is_set(name))
+    return msgspec.structs.replace(settings, given_defaults=given_defaults)
 
 
 def unknown_variables(environment: Mapping[str, str]) -> list[str]:
@@ -242,7 +252,7 @@ def unknown_variables(environment: Mapping[str, str]) -> list[str]:
 
     Such variables are no errors: they may be of other programs or other versions.
     """
-    known = {name.upper() for name in get_type_hints(Settings)}
+    known = {name.upper() for name in SETTINGS}
     warnings = []
     for name in sorted(environment):
         rest = name.removeprefix(ENV_PREFIX)

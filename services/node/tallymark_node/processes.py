@@ -94,9 +94,7 @@ def process_count(settings: Settings) -> int:
 
 
 @contextlib.asynccontextmanager
-async def running(
-    settings: Settings, count: int, report: Callable[[str], None], *, is_partition_count_set: bool = False
-) -> AsyncIterator[Server]:
+async def running(settings: Settings, count: int, report: Callable[[str], None]) -> AsyncIterator[Server]:
     """Start the coordinator and `count` workers; stop them at the end.
 
     Raises:
@@ -120,9 +118,7 @@ async def running(
         shared = msgspec.structs.replace(
             _share_of(settings, count),
             coordinator=f"tcp://{await server.start()}",
-            partition_count=await _partition_count(
-                settings, count, coordinator, report, is_set=is_partition_count_set
-            ),
+            partition_count=await _partition_count(settings, count, coordinator, report),
         )
         stack.push_async_callback(server.close, deadline_s=0)
         gateway, address = await listen(join_address(settings.host, settings.port))
@@ -151,12 +147,12 @@ async def running(
 
 
 async def _partition_count(
-    settings: Settings, count: int, coordinator: Coordinator, report: Callable[[str], None], *, is_set: bool
+    settings: Settings, count: int, coordinator: Coordinator, report: Callable[[str], None]
 ) -> int:
     """Return the setting for the workers. Unless it is set, each process of a new server gets equally many partitions."""
     wanted = settings.partition_count
     is_new = await coordinator.get(CLUSTER) is None
-    if is_new and not is_set and wanted == Settings().partition_count:
+    if is_new and not settings.is_set("partition_count"):
         wanted = count * math.ceil(wanted / count)
     partitions = wanted if is_new else (await read_cluster(coordinator)).partition_count
     if partitions < count:

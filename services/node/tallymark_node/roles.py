@@ -28,7 +28,6 @@ from tallymark_store import service as store
 from tallymark_store.wal import WalConfig
 
 LEASE_TTL_S = 10.0
-_DEFAULTS = Settings()
 
 
 def store_config(settings: Settings, listen: str) -> store.StoreConfig:
@@ -56,9 +55,8 @@ def store_config(settings: Settings, listen: str) -> store.StoreConfig:
         memory_bytes=settings.memory_bytes,
         account_names_max=settings.account_names_max,
         dedup_window_ns=settings.dedup_window_seconds * 10**9,
-        # Where the cluster ignores a setting, the store says so only if the setting is not at its default.
-        is_partition_count_set=settings.partition_count != _DEFAULTS.partition_count,
-        is_dedup_window_set=settings.dedup_window_seconds != _DEFAULTS.dedup_window_seconds,
+        is_partition_count_set=settings.is_set("partition_count"),
+        is_dedup_window_set=settings.is_set("dedup_window_seconds"),
         replication_factor=settings.replication_factor,
         zone=settings.zone,
         # With an embedded coordinator there is no other store that could take partitions over sooner.

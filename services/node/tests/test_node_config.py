@@ -206,7 +206,7 @@ def test_a_mistyped_variable_is_a_warning_at_the_start(
     """The warning goes to standard error, and the other settings hold."""
     monkeypatch.setenv("TALLYMARK_ZOEN", "z1")
     monkeypatch.setenv("TALLYMARK_PORT", "5")
-    assert serve._settings(None, {}) == (load(None, {"TALLYMARK_PORT": "5"}), {"port"})
+    assert serve._settings(None, {}) == load(None, {"TALLYMARK_PORT": "5"})
     captured = capsys.readouterr()
     assert captured.out == ""
     assert "warning: the variable TALLYMARK_ZOEN is no setting" in captured.err
@@ -220,6 +220,14 @@ def test_the_error_of_a_port_in_use_says_how_to_choose_another() -> None:
     shown = serve._start_problem(error, Settings(), "query")
     assert "--port" not in shown
     assert "choose another by TALLYMARK_PORT" in shown
+
+
+def test_a_constant_that_the_user_sets_to_its_default_counts_as_set() -> None:
+    """So a store reports that the cluster has another value."""
+    config = roles.store_config(load(None, {}, {"partition_count": 4}), "l:0")
+    assert (config.is_partition_count_set, config.is_dedup_window_set) == (True, False)
+    with pytest.raises(InvalidRequestError, match="unknown setting 'given_defaults'"):
+        load(None, {}, {"given_defaults": ["port"]})
 
 
 def test_constants_at_their_defaults_count_as_not_set() -> None:

@@ -6,11 +6,10 @@ import re
 import subprocess
 from pathlib import Path, PurePosixPath
 
-import msgspec
 import pytest
 
 from tallymark_node import telemetry_page
-from tallymark_node.config import ROLES, Settings, load
+from tallymark_node.config import ROLES, SETTINGS, Settings, load
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGE = (ROOT / "docs" / "deploy.md").read_text(encoding="utf-8")
@@ -40,13 +39,14 @@ def test_the_deployment_page_lists_every_setting_with_its_default() -> None:
     The page's rule gives the name of its environment variable.
     """
     table = {name: row[1:] for row in rows(columns=4) for name in re.findall(r"`(\w+)`", row[0])}
-    assert set(table) == {field.name for field in msgspec.structs.fields(Settings)}
-    for field in msgspec.structs.fields(Settings):
+    assert set(table) == set(SETTINGS)
+    for field in SETTINGS.values():
         default, role, effect = table[field.name]
         assert default == (f"`{field.default}`" if field.default != "" else ""), field.name
         assert role in {"all", *ROLES}
         assert len(effect) > 10
-        assert load(None, {f"TALLYMARK_{field.name.upper()}": str(field.default)}) == Settings()
+        loaded = load(None, {f"TALLYMARK_{field.name.upper()}": str(field.default)})
+        assert loaded == Settings(given_defaults=frozenset({field.name}))
 
 
 def test_the_deployment_page_lists_the_variables_of_the_compose_file() -> None:
@@ -99,7 +99,7 @@ def test_deployment_files_give_only_existing_settings(path: Path) -> None:
     """A misspelt environment variable would have no effect."""
     text = {"compose": COMPOSE, "image": DOCKERFILE, "page": PAGE}.get(str(path)) or path.read_text()
     given = variables(text) - {"TALLYMARK_ROLE"}  # the unit's own variable
-    assert given <= {f"TALLYMARK_{field.name.upper()}" for field in msgspec.structs.fields(Settings)}
+    assert given <= {f"TALLYMARK_{name.upper()}" for name in SETTINGS}
 
 
 def test_the_compose_file_has_valid_settings() -> None:

@@ -66,9 +66,9 @@ def dev(config: Path | None, **given: Any) -> None:
     Prints a line starting with `ready` when it serves. SIGTERM and Ctrl-C stop it. The data stays in its folder, and
     the next start goes on from there.
     """
-    settings, named = _settings(config, given)
-    data_dir, is_set = Path(settings.data_dir).resolve(), "partition_count" in named
-    run_server(settings, lambda stop: _dev(settings, data_dir, stop, is_partition_count_set=is_set))
+    settings = _settings(config, given)
+    data_dir = Path(settings.data_dir).resolve()
+    run_server(settings, lambda stop: _dev(settings, data_dir, stop))
 
 
 @click.command()
@@ -87,7 +87,7 @@ def run(role: str, config: Path | None) -> None:
     Every setting can be given as an environment variable, too: TALLYMARK_ and its name in capitals, such as
     TALLYMARK_PORT. Prints a line starting with `ready` when it serves.
     """
-    settings, _ = _settings(config, {})
+    settings = _settings(config, {})
     if settings.processes not in {"", "1"}:
         raise click.UsageError(
             "the setting processes is for `tallymark dev`: start a role once for each core"
@@ -164,19 +164,17 @@ def _report(text: str) -> None:
     click.echo(text, err=True)
 
 
-def _settings(config: Path | None, overrides: dict[str, Any]) -> tuple[Settings, set[str]]:
-    """Return the settings, and the names of the settings that the user has set."""
-    from tallymark_node.config import given_values, unknown_variables, with_defaults
+def _settings(config: Path | None, overrides: dict[str, Any]) -> Settings:
+    from tallymark_node.config import load, unknown_variables
     from tallymark_protocol.errors import TallymarkError
 
     try:
-        given = given_values(config, os.environ, overrides)
-        settings = with_defaults(given)
+        settings = load(config, os.environ, overrides)
     except TallymarkError as error:
         raise failure(error) from error
     for warning in unknown_variables(os.environ):
         _report(f"warning: {warning}")
-    return settings, set(given)
+    return settings
 
 
 def run_server(
@@ -270,9 +268,7 @@ def _start_problem(error: Exception, settings: Settings | None, role: str | None
     return f"can't start: {error}"
 
 
-async def _dev(
-    settings: Settings, data_dir: Path, stop: asyncio.Event, *, is_partition_count_set: bool
-) -> int:
+async def _dev(settings: Settings, data_dir: Path, stop: asyncio.Event) -> int:
     from tallymark_node import dev as node_module
     from tallymark_node.data_folder import store_count
     from tallymark_runtime.process import settle
@@ -281,9 +277,7 @@ async def _dev(
         from tallymark_node import processes
 
         if (count := processes.process_count(settings)) > 1:
-            async with processes.running(
-                settings, count, _report, is_partition_count_set=is_partition_count_set
-            ) as server:
+            async with processes.running(settings, count, _report) as server:
                 click.echo(f"ready {server.addresses} data={data_dir}")
                 _end_once_moved(server.moving, _report)
                 return await until(stop, server.failed)
