@@ -23,6 +23,8 @@ from __future__ import annotations
 
 import copy
 import functools
+import weakref
+from collections.abc import Hashable
 from typing import Any, NamedTuple
 
 import msgspec
@@ -56,6 +58,8 @@ ROLE_USAGE, ROLE_OVERAGE, ROLE_ALERTS = range(3)
 _END = TIME_END_NS
 _KNOWN_MAX = 1_024  # how many payloads' metric tables are remembered
 _KNOWN_BYTES_MAX = 4_096  # the largest metric table that is remembered
+# A zone's days take 850 KB, and the partitions of a process mostly need the same tables in the same order.
+_SHARED_BOUNDS: weakref.WeakValueDictionary[Hashable, Ints] = weakref.WeakValueDictionary()
 
 
 class SchemaArrays(ArrayGroup):
@@ -180,6 +184,7 @@ class SchemaTable:
         self._slot_of_code: dict[str, int] = {}  # live metrics only
         self._places: list[tuple[int, int, int]] = []  # of the tables in `bounds`; see `_place`
         self._tables: dict[tuple[Any, ...], tuple[int, int, int]] = {}  # the same places, by period and zone
+        self._bounds_key: tuple[Hashable, ...] = ()  # the keys of the tables in `bounds`, in their order
         # By slot the columns from S_PERIOD on by the zone's calendar, if the cells have other boundaries.
         self._calendars: dict[int, Ints] = {}
         self._calendar: SchemaArrays | None = None  # `arrays` with these columns, made at the first use
@@ -315,7 +320,7 @@ class SchemaTable:
             new = self._boundaries(calendar[columns])
             boundaries = joined(self._boundaries(row[Metric.PERIOD_KIND :][columns]), new, from_ns)
             if boundaries is not new:
-                cells[columns] = K_TABLE, *self._place(boundaries)
+                cells[columns] = K_TABLE, *self._place(boundaries, boundaries.tobytes())
         row[Metric.PERIOD_KIND :] = cells
         self.arrays.cache[slot] = 0
         self._calendars.pop(slot, None)
@@ -376,11 +381,11 @@ class SchemaTable:
     def _place_table(self, period: tuple[PeriodType, int] | None, zone: ZoneTable) -> tuple[int, int, int]:
         key = (period, zone.name, tuple(zone.instants), tuple(zone.offsets))
         if key not in self._tables:
-            self._tables[key] = self._place(_table(*key))
+            self._tables[key] = self._place(_table(*key), key)
         return self._tables[key]
 
-    def _place(self, table: Ints) -> tuple[int, int, int]:
-        """Put a table of boundaries into `bounds` once. Return its place, its number of starts, and their distance."""
+    def _place(self, table: Ints, key: Hashable) -> tuple[int, int, int]:
+        """Put a table of boundaries, which `key` identifies, into `bounds` once. Return its place, its number of starts, and their distance."""
         count, bounds = len(table) - 1, self.arrays.bounds
         for place in self._places:
             if place[1] == count and np.array_equal(bounds[place[0] : place[0] + len(table)], table):
@@ -388,13 +393,20 @@ class SchemaTable:
         # The end of time cuts the last period off, so its length doesn't count.
         step = (int(table[-2]) - int(table[0])) // max(count - 1, 1)
         self._places.append((len(bounds), count, max(step, 1)))
-        self.arrays = self.arrays.replace(bounds=np.concatenate((bounds, table)) if len(bounds) else table)
+        self._bounds_key += (key,)
+        longer = _SHARED_BOUNDS.get(self._bounds_key) if len(bounds) else table
+        if longer is None:
+            longer = _SHARED_BOUNDS[self._bounds_key] = np.concatenate((bounds, table))
+            longer.setflags(write=False)
+        self.arrays = self.arrays.replace(bounds=longer)
         return self._places[-1]
 
     def copy(self) -> SchemaTable:
         """Return a copy with arrays of its own."""
         # Records and boundaries never change, and the cache of payloads' metrics refers to this table's arrays.
-        kept: dict[int, Any] = {id(one): one for one in (*self._records, self.arrays.bounds)}
+        kept: dict[int, Any] = {
+            id(one): one for one in (*self._records, self.arrays.bounds, self._bounds_key)
+        }
         return copy.deepcopy(self, kept | {id(self.known_metrics): {}})
 
     # ------------------------------------------------------------ reading

@@ -22,6 +22,7 @@ from tallymark_runtime.zone_data import ZoneKeeper
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.clock_changes import joined
 from tallymark_store.fold.digests import digest_of
+from tallymark_store.fold.schemas import day_bounds
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 from tallymark_store.replication.fitness import Fitness
 
@@ -282,6 +283,20 @@ def test_a_clock_change_in_the_future_moves_no_cells() -> None:
         # The running month keeps its cell, and the next month begins by the new clocks.
         for period in (NOVEMBER, DECEMBER):
             assert schemas.period_of(0, period.start_ns) == (period.start_ns, period.end_ns)
+
+
+def test_partitions_share_their_boundaries_while_these_are_equal() -> None:
+    """The third partition learns of the clock changes at another time, so other days of it move."""
+    record = of_vancouver(1, "sum")
+    tables = first, second, third = SchemaTable(), SchemaTable(), SchemaTable()
+    for schemas in tables:
+        schemas.put(record, 0)
+    assert first.arrays.bounds is second.arrays.bounds is third.arrays.bounds
+    for schemas, append_ns in zip(tables, (LATE, LATE, LATE + 5 * DAY), strict=True):
+        schemas.put(changed(record, VANCOUVER, append_ns), 1)
+    assert first.arrays.bounds is second.arrays.bounds
+    early, late = (day_bounds(schemas.arrays, 0, LATE + 3 * DAY)[0] for schemas in (first, third))
+    assert late - early == HOUR
 
 
 def test_a_month_with_a_moved_start_keeps_its_crossed_thresholds() -> None:
