@@ -37,8 +37,9 @@ def link_freed_rows(cells: Ints, members: Ints, rows: Ints, counters: Ints) -> b
 def close_threshold_gaps(cells: Ints) -> Ints:
     """Have cells name rows of thresholds that follow each other from the first one on. Return where each of these rows has been."""
     keys, links = cells[:, Cell.KEY], cells[:, Cell.LINKS]
-    is_period = ((keys >> 32) & 0xFFFFFFFF == PERIOD) & (keys != FREE)
-    owners = np.flatnonzero(is_period & ((links >> 8) & 0xFF > 0))
+    # One pass over all cells, which may be gigabytes. PERIOD is the highest combination, and few cells are of periods.
+    periods = np.flatnonzero(keys.view(np.uint64) >= np.uint64(PERIOD << 32))
+    owners = periods[(keys[periods] != FREE) & ((links[periods] >> 8) & 0xFF > 0)]
     counts = (links[owners] >> 8) & 0xFF
     before = ((links[owners] >> 32) & 0xFFFFFFFF) - 1
     after = np.cumsum(counts) - counts

@@ -61,6 +61,10 @@ class Index:
         self.shards[:SHARDS, CAPACITY] = capacity
         self._make_table(capacity)
         self._advised = 0
+        if capacity > _CAPACITY_LARGE:
+            self.advise()
+            # The core reads an entry before it writes there. A page that is read first faults twice, and interrupts other threads.
+            self.table.reshape(SHARDS, -1)[:, :capacity] = 0
 
     def _make_table(self, capacity: int) -> None:
         """Make an empty table in which each shard has room for at least so many entries."""
