@@ -9,6 +9,7 @@ import os
 import random
 import time
 from pathlib import Path
+from unittest import mock
 
 import aiohttp
 import msgspec
@@ -577,6 +578,24 @@ async def test_a_move_that_was_cut_off_is_finished_by_another_run(cut_off: str, 
         await site.move(4)
         assert (await site.client.query(1, "seconds", ALWAYS)).total == (11 if cut_off == "finish" else 1)
     assert sorted(await asyncio.to_thread(os.listdir, tmp_path)) == ["2", "4"]
+
+
+async def test_a_move_outlasts_the_loss_of_its_first_connection(tmp_path: Path, monkeypatch) -> None:
+    async with Site(tmp_path) as site:
+        outcomes = [UnavailableError("the connection was lost"), await site.coordinator()]
+        monkeypatch.setattr(site, "coordinator", mock.AsyncMock(side_effect=outcomes))
+        assert (await site.run_mover(4)).has_ended
+
+
+async def test_a_server_that_ends_at_the_first_call_is_reported_as_absent(tmp_path: Path) -> None:
+    def end(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        server.close()
+        writer.close()
+
+    async with await asyncio.start_server(end, "127.0.0.1", 0) as server:
+        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        options = "--server", address, "--partitions", 4, "--data-dir", tmp_path / "4"
+        assert "no Tallymark server answers" in await command("move", *options, status=3)
 
 
 async def test_the_old_folder_serves_again_only_when_an_operator_puts_it_back(tmp_path: Path) -> None:

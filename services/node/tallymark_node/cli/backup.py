@@ -187,6 +187,7 @@ async def _embedded(options: Options) -> Coordinator:
             "this command needs the cluster's secret, whatever key it has: name the same file in TALLYMARK_CLUSTER_SECRET_FILE for the "
             f"server, at its start, and for the command (the server says: {error})"
         )
+    await probe(options)  # the server may have ended meanwhile
     if not stores:
         raise UnavailableError(f"the server names no store: {error}", retriable=False)
     raise UnavailableError(

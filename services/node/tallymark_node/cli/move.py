@@ -133,7 +133,7 @@ async def move(
     if outcome.closed_s is not None and new is None:
         await _wait_for_the_port(options)
     start = (
-        f"`tallymark dev --data-dir {data_dir}`"
+        f"`tallymark dev --data-dir {data_dir}`, with --processes for several cores"
         if new is None
         else f"the store {settings.node_id} on it first, all roles with coordinator_prefix {settings.coordinator_prefix!r}, "
         "and then run `tallymark cluster rebalance --copies 3`"

@@ -175,7 +175,7 @@ class Mover:
     async def _earlier_switch(self) -> Note | None:
         """Return the note of an earlier run that has marked the old cluster; else remove what earlier runs have left."""
         note = _note_in(self._made)
-        await self._old.coordinator()  # a wrong address fails at once
+        await self._old.patiently(self._old.coordinator, 0.0)  # a wrong address fails after a few attempts
         if await self._old.patiently(partial(self._has_moved, "" if note is None else note.successor)):
             return note
         (self._made / NOTE).unlink(missing_ok=True)
