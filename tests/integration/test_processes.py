@@ -202,6 +202,9 @@ async def test_a_given_number_of_partitions_holds_even_if_it_is_the_default(dev,
 
 @pytest.mark.exhaustive
 async def test_a_missing_folder_is_named_and_can_be_put_back(dev, tmp_path):
+    """The second store has taken its partitions over from the first one."""
+    await dev.start()
+    assert await dev.stop() == 0
     dev.use("--processes", "2")
     await dev.start()
     await dev.check_replicas()
@@ -213,12 +216,23 @@ async def test_a_missing_folder_is_named_and_can_be_put_back(dev, tmp_path):
 
     folder = dev.data / "store-2"
     folder.rename(tmp_path / "away")
-    await dev.start()
-    assert f"the folder {folder} is missing" in dev.output()
-    await dev.stop()
+    for _ in ("no folder", "an empty folder"):
+        with pytest.raises(AssertionError, match=f"the folder {folder} is missing"):
+            await dev.start()
+        folder.mkdir(exist_ok=True)
 
-    shutil.rmtree(folder)
-    (tmp_path / "away").rename(folder)
+    (tmp_path / "away").replace(folder)
     await dev.start()
     async with AsyncClient(dev.address) as client:
         assert (await client.query(None, "calls", (0, 2**62))).count == 40
+    assert "is older" not in dev.output()
+    assert await dev.stop() == 0
+
+    shutil.rmtree(folder)
+    (folder / "wal").mkdir(parents=True)
+    await dev.start()
+    accounts = {partition_of(account, PARTITIONS): account for account in range(40)}.values()
+    async with AsyncClient(dev.address, timeout=5) as client:
+        asked = (client.query(account, "calls", (0, 2**62)) for account in accounts)
+        found = await asyncio.gather(*asked, return_exceptions=True)
+    assert [one.count for one in found if not isinstance(one, Exception)] == [1] * (PARTITIONS // 2)

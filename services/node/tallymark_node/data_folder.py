@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -21,17 +22,23 @@ def enclosing_data_dir(path: Path) -> Path | None:
 
 def store_count(data_dir: Path) -> int:
     """Return the number of stores that a data directory has, or should have; 1 for a new directory."""
-    names = [wal.parent.name for wal in data_dir.glob("store-*/wal")]
-    names += [mark.stem for mark in data_dir.glob(f"coordinator/store-*{_MARK}")]
+    return max(_highest(wal.parent.name for wal in data_dir.glob("store-*/wal")), _noted_count(data_dir))
+
+
+def _noted_count(data_dir: Path) -> int:
+    return _highest(mark.stem for mark in data_dir.glob(f"coordinator/store-*{_MARK}"))
+
+
+def _highest(names: Iterable[str]) -> int:
     found = (re.fullmatch(r"store-([1-9][0-9]{0,2})", name) for name in names)
     return max((int(name[1]) for name in found if name), default=1)
 
 
 def missing_stores(data_dir: Path) -> list[Path]:
-    """Return the folders that a data directory of several stores has lost."""
-    count = store_count(data_dir)
+    """Return the folders that a data directory of several stores has lost. An empty folder, such as a mount point, is lost too."""
+    count = _noted_count(data_dir)  # a start that was cut off may have made only some of its new folders
     folders = (store_folder(data_dir, number) for number in range(1, count + 1))
-    return [folder for folder in folders if count > 1 and not folder.is_dir()]
+    return [folder for folder in folders if count > 1 and not (folder / "wal").is_dir()]
 
 
 def note_store_count(data_dir: Path, count: int) -> None:

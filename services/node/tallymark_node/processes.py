@@ -100,6 +100,7 @@ async def running(settings: Settings, count: int, report: Callable[[str], None])
     Raises:
         TallymarkError, OSError, DiskError: why the server can't start.
     """
+    _check_folders(Path(settings.data_dir))
     clock, secret = RealClock(), new_secret()
     async with contextlib.AsyncExitStack() as stack:
         coordinator = open_coordinator(settings)
@@ -124,11 +125,6 @@ async def running(settings: Settings, count: int, report: Callable[[str], None])
         gateway, address = await listen(join_address(settings.host, settings.port))
         stack.enter_context(gateway)
         api = stack.enter_context((await listen(api_listen(settings)))[0])
-        for folder in missing_stores(Path(settings.data_dir)):
-            report(
-                f"the folder {folder} is missing, so its partitions refuse calls: stop the server, and put the folder back "
-                "in place of the empty one that this start makes. Restore a backup only if the folder is lost"
-            )
         _mark_restored(Path(settings.data_dir), count)
         listens = [inherited_address(one.fileno()) for one in (gateway, api)]
         workers = []
@@ -144,6 +140,15 @@ async def running(settings: Settings, count: int, report: Callable[[str], None])
         note_store_count(Path(settings.data_dir), count)
         await _spread(address)
         yield Server(f"{addresses} processes={count}", (coordinator.failed,), moving)
+
+
+def _check_folders(data_dir: Path) -> None:
+    """Raise InvalidRequestError for a missing store: after a start on a new folder, the store would refuse its real folder as outdated."""
+    if missing := missing_stores(data_dir):
+        raise InvalidRequestError(
+            f"the folder {missing[0]} is missing or has no log: put the folder back, and start again. If the folder is lost, "
+            f"restore a backup; or give its partitions up for good, and serve the others, after `mkdir -p {missing[0] / 'wal'}`"
+        )
 
 
 async def _partition_count(

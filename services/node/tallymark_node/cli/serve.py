@@ -50,7 +50,7 @@ _LAST_NEWS_S = (
     "--partitions",
     "partition_count",
     type=click.IntRange(1, PARTITIONS_MAX),
-    help="The number of partitions, set at the first start; `tallymark move` raises it. [default: 4]",
+    help="The number of partitions, set at the first start; `tallymark move` raises it. [default: 4, rounded up to a multiple of the processes]",
 )
 @click.option(
     "--processes",

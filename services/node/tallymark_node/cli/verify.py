@@ -54,7 +54,7 @@ def verify(
     After a power cut the end of the log may be reported: the next start removes such bytes of an unfinished write.
     The command needs memory for two copies of one partition's state.
 
-    Exit status: 0 no findings; 1 there are findings.
+    Exit status: 0 no findings; 1 there are findings; 2 a store's folder is missing.
     """
     options = current_options(server, as_json, timeout)
     from tallymark_protocol.errors import UnavailableError
