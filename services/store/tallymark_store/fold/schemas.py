@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import copy
 import functools
+import hashlib
 import weakref
 from collections.abc import Hashable
 from typing import Any, NamedTuple
@@ -320,7 +321,10 @@ class SchemaTable:
             new = self._boundaries(calendar[columns])
             boundaries = joined(self._boundaries(row[Metric.PERIOD_KIND :][columns]), new, from_ns)
             if boundaries is not new:
-                cells[columns] = K_TABLE, *self._place(boundaries, boundaries.tobytes())
+                cells[columns] = (
+                    K_TABLE,
+                    *self._place(boundaries, hashlib.sha256(boundaries.tobytes()).digest()),
+                )
         row[Metric.PERIOD_KIND :] = cells
         self.arrays.cache[slot] = 0
         self._calendars.pop(slot, None)
