@@ -7,6 +7,7 @@ import contextlib
 import datetime as dt
 import os
 import random
+import socket
 import time
 from pathlib import Path
 from unittest import mock
@@ -588,14 +589,14 @@ async def test_a_move_outlasts_the_loss_of_its_first_connection(tmp_path: Path, 
 
 
 async def test_a_server_that_ends_at_the_first_call_is_reported_as_absent(tmp_path: Path) -> None:
-    def end(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        server.close()
-        writer.close()
-
-    async with await asyncio.start_server(end, "127.0.0.1", 0) as server:
-        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.setblocking(False)
+        address = f"127.0.0.1:{server.getsockname()[1]}"
         options = "--server", address, "--partitions", 4, "--data-dir", tmp_path / "4"
-        assert "no Tallymark server answers" in await command("move", *options, status=3)
+        said = asyncio.create_task(command("move", *options, status=3))
+        probe, _ = await asyncio.get_running_loop().sock_accept(server)
+        probe.close()
+    assert "no Tallymark server answers" in await said
 
 
 async def test_the_old_folder_serves_again_only_when_an_operator_puts_it_back(tmp_path: Path) -> None:
