@@ -15,9 +15,14 @@ def store_folder(data_dir: Path, number: int) -> Path:
     return data_dir / ("store" if number == 1 else f"store-{number}")
 
 
+def holds_store(folder: Path) -> bool:
+    """Return whether a folder has a store's log."""
+    return (folder / "wal").is_dir()
+
+
 def enclosing_data_dir(path: Path) -> Path | None:
     """Return the data directory in which a path lies; None if it lies in none."""
-    return next((parent for parent in path.parents if (store_folder(parent, 1) / "wal").is_dir()), None)
+    return next((parent for parent in path.parents if holds_store(store_folder(parent, 1))), None)
 
 
 def store_count(data_dir: Path) -> int:
@@ -38,7 +43,7 @@ def missing_stores(data_dir: Path) -> list[Path]:
     """Return the folders that a data directory of several stores has lost. An empty folder, such as a mount point, is lost too."""
     count = _noted_count(data_dir)  # a start that was cut off may have made only some of its new folders
     folders = (store_folder(data_dir, number) for number in range(1, count + 1))
-    return [folder for folder in folders if count > 1 and not (folder / "wal").is_dir()]
+    return [folder for folder in folders if count > 1 and not holds_store(folder)]
 
 
 def note_store_count(data_dir: Path, count: int) -> None:

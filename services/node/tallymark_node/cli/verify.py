@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from tallymark_node.cli.common import STATUS_REFUSED, STATUS_USAGE, Failure, current_options, global_options
-from tallymark_node.data_folder import store_count, store_folder
+from tallymark_node.data_folder import holds_store, store_count, store_folder
 
 if TYPE_CHECKING:
     from tallymark_runtime.cluster_records import Cluster
@@ -108,7 +108,7 @@ def verify_directory(data_dir: Path, dedup_window_seconds: int | None, progress:
     if not stores[0].is_dir() and len(stores) == 1:
         stores = [data_dir]
     for store in stores:
-        if not (store / "wal").is_dir():
+        if not holds_store(store):
             raise Failure(
                 f"{data_dir if len(stores) == 1 else store} is not a store's data directory", STATUS_USAGE
             )
