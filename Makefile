@@ -18,7 +18,7 @@ export ZIG_GLOBAL_CACHE_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/zig
 .PHONY: help demo test test-all core check format bench clean
 
 help: ## what there is
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
 
 # Debian splits ensurepip off into python3-venv; a machine with plain Python gets it here.
 $(BIN)/python:
@@ -56,24 +56,41 @@ $(VENV)/.peers: pyproject.toml | $(BIN)/python
 demo: $(VENV)/.server core ## meter a git repository's history, show totals, leave the server up
 	@$(BIN)/tallymark demo
 
-# Many tests wait, for a lease to run out or a process to end: with two workers, two processors are idle for a third of
-# `make test`, and with three for a twentieth. The faults of clusters in `make test-all` go by the clock, so there each
-# worker has a processor to itself. A crashed worker ends the run: its replacement would get a finished file, and wait for ever.
-PYTEST = $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder --max-worker-restart 0
-test: $(VENV)/.test etcd network systemd browser node core ## what every change runs: units, scenarios, 200 simulator seeds, a small cluster
-	$(PYTEST) -n $(or $(WORKERS),3) -m "not exhaustive"
+# The tiers of tests are explained in tests/plugins/tiers.py.
+# Many tests wait, for a lease to run out or a process to end, so there are more workers than the two processors. The faults
+# of clusters in the long tier go by the clock, so there each worker has a processor to itself. A crashed worker ends the run: its
+# replacement would get a finished file, and wait for ever.
+PYTEST = $(BIN)/python -m pytest --max-worker-restart 0
+BY_FILE = --dist loadfile --no-loadscope-reorder
+.PHONY: ci test-ci test-long test-sim test-slow test-part test-tools catching-seeds
+test: $(VENV)/.test etcd core ## two minutes: units, scenarios, a few seeds of each simulator, a killed server, a small cluster
+	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),4) --tier quick
 
-test-all: test test-sim compiler peers aarch64 clients pythons ## the rest as well: every fault, every flipped byte, two thousand simulator seeds
-	$(PYTEST) -n $(or $(WORKERS),2) -m exhaustive --ignore tests/sim
+ci: TIER = quick,ci
+ci: check test test-ci integration ## twenty minutes: everything that must hold before a change lands; .ci/run calls it
 
-# The simulator's tests share no fixtures, and tests/sim/conftest.py limits their time.
-.PHONY: test-sim catching-seeds
-SIMULATE = $(BIN)/python -m pytest tests/sim -m exhaustive -n $(or $(WORKERS),2) --maxschedchunk 1 -o faulthandler_timeout=0
-test-sim: $(VENV)/.test core compiler ## the simulator's share of test-all: thousands of seeds, and the deliberate defects
-	$(SIMULATE)
+test-ci: $(VENV)/.test etcd network systemd browser node compiler core ## the tier `ci`: slower units, screens, clients, snippets, faults, released data, deliberate defects
+	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),3) --tier ci
 
-catching-seeds: $(VENV)/.test core compiler ## note for each deliberate defect a seed that catches it, which test-sim tries first
-	TALLYMARK_RECORD_SEEDS=1 $(SIMULATE) -k is_caught
+test-long: $(VENV)/.test core compiler ## every test, then new seeds until MINUTES=… are over; ONLY=… names a part
+	@$(BIN)/python -m tests.long_run $(if $(MINUTES),--minutes $(MINUTES)) $(if $(ONLY),--only $(ONLY))
+
+test-all: test test-ci test-sim test-slow ## every test but those of containers
+
+# The simulator's tests share no fixtures.
+test-sim: $(VENV)/.test core compiler ## the simulator's fixed seeds, and the deliberate defects
+	$(PYTEST) --maxschedchunk 1 -n $(or $(WORKERS),2) $(or $(TESTS),tests/sim) --tier $(or $(TIER),ci,long)
+
+test-slow: test-tools
+	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),2) --tier long --ignore tests/sim
+
+test-part: test-tools
+	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),2) $(TESTS)
+
+test-tools: $(VENV)/.test etcd network systemd browser node compiler peers aarch64 clients pythons core ## install all that tests outside containers need
+
+catching-seeds: $(VENV)/.test core compiler ## note for each deliberate defect a seed that catches it, which its test tries first
+	TALLYMARK_RECORD_SEEDS=1 $(PYTEST) -n $(or $(WORKERS),2) tests/sim -k is_caught
 
 # An editable installation has the library that was compiled last: this one is as new as its sources.
 CORE := libs/core/tallymark_core/native
@@ -86,7 +103,7 @@ core: $(CORE)/tallymark_core.so ## compile the native core, if its sources have 
 # pytest doesn't look into tests/containers unless it is told to: everything else runs without an engine.
 integration: $(VENV)/.test kubectl ## images, a cluster of containers, the compose file, and the Kubernetes manifests; needs no registry
 	@.ci/install-docker
-	@.ci/start-docker bash -c '.ci/build-images && exec $(BIN)/python -m pytest tests/containers'
+	@.ci/start-docker bash -c '.ci/build-images && exec $(BIN)/python -m pytest $(or $(TESTS),tests/containers) $(if $(TIER),--tier $(TIER))'
 
 HOST ?= 127.0.0.1:7001
 SECONDS ?= 30
@@ -95,10 +112,13 @@ GENERATORS ?= 1
 load: $(VENV)/.server core ## a load on HOST=host:port[,host:port] for SECONDS=…, with USERS=… and GENERATORS=…
 	$(BIN)/python -m tallymark_bench.load --host $(HOST) --seconds $(SECONDS) --users $(USERS) --generators $(GENERATORS)
 
+PROFILE ?= stores
 START ?= 0
 SEEDS ?= 1000
-sim: $(VENV)/.test core ## the simulator: SEEDS=… seeds from START=… on; a failing one's history is printed
-	$(BIN)/python -m tests.sim.run --start $(START) --seeds $(SEEDS) --workers 2
+export OPTIONS
+sim: $(VENV)/.test core $(if $(SANITIZED),compiler) ## the simulator's PROFILE=…: one SEED=…, or SEEDS=… from START=… on; OPTIONS='{…}', SANITIZED=1
+	@$(BIN)/python -m tests.sim.run --profile $(PROFILE) --start $(or $(SEED),$(START)) --seeds $(if $(SEED),1,$(SEEDS)) \
+		--workers $(or $(WORKERS),2) $(if $(OPTIONS),--options "$$OPTIONS") $(if $(SANITIZED),--sanitized)
 
 TARGET ?= chunks
 fuzz: $(VENV)/.test core compiler ## look for bytes that break the native core: TARGET=… (a folder of libs/core/fuzz/corpus), SECONDS=…
@@ -152,6 +172,17 @@ wheels: | $(BIN)/python ## build wheels into DIST=…: for Linux on x86-64 and A
 	export TALLYMARK_WHEEL_FOR=aarch64; $(WHEEL)
 	export TALLYMARK_CORE=0; $(WHEEL)
 	cd $(DIST) && sha256sum tallymark-*.whl > SHA256SUMS
+
+.PHONY: image release
+IMAGE ?= tallymark
+image: ## build the image IMAGE=…, on BASE_IMAGE=…, and save it in DIST=…
+	docker build -f deploy/compose/Dockerfile $(if $(BASE_IMAGE),--build-arg BASE_IMAGE=$(BASE_IMAGE)) -t $(IMAGE) .
+	mkdir -p $(DIST)
+	set -o pipefail; docker save $(IMAGE) | gzip > $(DIST)/tallymark-image.tar.gz
+
+release: IMAGE = tallymark:$(TAG)
+release: wheels image ## attach the wheels and the image to a draft release of TAG=… on GitHub
+	gh release create $(TAG) --draft --verify-tag $(DIST)/tallymark-* $(DIST)/SHA256SUMS
 
 compiler: ## install the C compiler whose sanitizers watch the native core in a test
 	@.ci/install-compiler
@@ -211,10 +242,9 @@ bench-cluster: $(VENV)/.server etcd ## the performance of a cluster on this mach
 bench-peers: $(VENV)/.peers core peers ## Tallymark, PostgreSQL and Redis at the same work, side by side
 	$(BIN)/tallymark bench --peers
 
-MINUTES ?= 15
 RATE ?= 300000
 soak: $(VENV)/.server ## load, queries, archive and recycling for MINUTES=…, at RATE=… events/s or RATE=max
-	$(BIN)/tallymark bench --soak $(MINUTES) --rate $(RATE) $(SOAK)
+	$(BIN)/tallymark bench --soak $(or $(MINUTES),15) --rate $(RATE) $(SOAK)
 
 EVENTS ?= 1_000_000_000
 bench-archive: $(VENV)/.server ## a store with EVENTS=… in its archive; needs 32 GiB of disk for a thousand million, below TMPDIR

@@ -22,6 +22,8 @@ from tallymark_bench.scenarios import SCENARIOS
 from tallymark_bench.server_readings import Probe, Reading
 from tallymark_bench.soak_load import BATCH, COMBINATIONS, KINDS, Generator, Ints, Ledger
 
+pytestmark = pytest.mark.ci
+
 ACCOUNTS = 3_000
 NOW = 1_763_000_000 * 10**9
 
@@ -198,7 +200,7 @@ def test_bad_arguments_of_bench_are_refused(arguments: list[str], said: str) -> 
     assert said in result.output
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_a_small_archive_is_measured_and_moved() -> None:
     """The benchmark compares the totals itself, and raises if one differs."""
     plan = large_archive.Plan(events=100_000, accounts=1_000, seconds=0.1, move_to=8)
@@ -224,7 +226,7 @@ def test_a_benchmark_of_a_cluster_needs_etcd(arguments: list[str], monkeypatch: 
     assert result.stderr.startswith("Error: a cluster needs etcd, and there is none on the PATH: `make etcd`")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name", ["keys", "names", "http", "takes", "grants", "voids", "corrections", "amounts", "scaling"]
 )

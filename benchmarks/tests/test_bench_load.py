@@ -13,6 +13,8 @@ from tallymark_bench.load import GENERATORS_CALLS
 from tallymark_node import dev
 from tallymark_node.config import Settings
 
+pytestmark = pytest.mark.ci
+
 ALWAYS = (0, 2**62)
 
 
@@ -39,7 +41,7 @@ async def stored(address: str) -> int:
     return count
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.timeout(300)
 async def test_a_load_counts_what_the_server_has(tmp_path: Path) -> None:
     """Users and a generator make all their calls, none fails, and the server has every event that was counted."""

@@ -17,6 +17,8 @@ from tallymark_bench.peers.comparison import Start, check_counting, compare, mea
 from tallymark_bench.peers.loads import LOADS, ROWS, Span, SystemLoad
 from tallymark_bench.peers.work import BATCH, CALLERS, Batch, Workload
 
+pytestmark = pytest.mark.ci
+
 SPAN = Span(1_000, warm_seconds=10)
 
 
@@ -109,7 +111,7 @@ async def test_a_system_that_counts_repeated_ids_is_not_measured() -> None:
         await check_counting("twice", _Memory(takes=2))
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize(
     "start", [tallymark_system.tallymark, postgresql_system.postgresql, redis_system.redis]
 )
@@ -119,6 +121,7 @@ async def test_each_system_counts_a_repeated_id_once(start: Start) -> None:
         await check_counting(start.__name__, system)
 
 
+@pytest.mark.ci
 async def test_a_round_measures_every_row() -> None:
     """A round has a figure of each system for each row of the table."""
     names = ["one", "other"]

@@ -13,6 +13,8 @@ import pytest
 from tallymark_node import dev
 from tallymark_node.config import Settings
 
+pytestmark = pytest.mark.ci
+
 FOLDER = Path(__file__).resolve().parents[1]
 
 EXPECTED = {

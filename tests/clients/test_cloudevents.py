@@ -21,6 +21,8 @@ from tallymark import (
 
 from .conftest import ADMIN
 
+pytestmark = pytest.mark.ci
+
 DATA = {"tokens": 812, "model": "small"}
 
 

@@ -62,7 +62,7 @@ async def program(node, address):
     return lambda text: text.replace("ADDRESS", address).replace("SECRET", secret)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_a_client_in_typescript(program, address):
     tools = INSTALLED / "node_modules/.bin"
     with tempfile.TemporaryDirectory(dir=INSTALLED) as folder:
@@ -88,7 +88,7 @@ async def test_a_client_in_typescript(program, address):
         assert await run("node", "main.js", cwd=folder) == "912\n"
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_a_client_in_python(program, address, tmp_path):
     tools = INSTALLED / "python/bin"
     given = {"cwd": tmp_path, "no_proxy": "*", "PATH": f"{tools}:{os.environ['PATH']}"}

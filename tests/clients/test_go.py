@@ -34,7 +34,7 @@ async def run_go(node, *arguments, folder=MODULE):
     return output.decode()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_the_go_client_works(node, tmp_path):
     """Its whole surface, the examples, and the program of its page. The race detector watches."""
     await run_go(

@@ -23,7 +23,7 @@ ON_EVERY_PYTHON = [
     "libs/framing",
     "services/api/tests/test_api_routes.py",
     "services/api/tests/test_api_file_limits.py",
-    "tests/sim/test_sim_calls.py::test_sim_calls[0]",
+    "tests/sim/calls/test_sim_calls.py::test_sim_calls",
 ]
 PROGRAM = """
 import asyncio, pathlib, sys
@@ -45,7 +45,7 @@ async def installed(folder, *packages, **environment):
     return python
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize("others", [OLDEST, []], ids=["oldest", "newest"])
 async def test_the_sdk_works_beside_googles_client(node, tmp_path, others):
     python = await installed(tmp_path, ROOT, "google-cloud-storage", *others, TALLYMARK_CORE="0")
@@ -60,7 +60,7 @@ async def test_the_sdk_works_beside_googles_client(node, tmp_path, others):
     )
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.timeout(600)
 async def test_the_wheels_need_an_old_glibc_only_and_serve_without_the_packages_of_buckets(tmp_path):
     await run("make", "wheels", f"DIST={tmp_path}", cwd=ROOT)
@@ -84,7 +84,7 @@ async def test_the_wheels_need_an_old_glibc_only_and_serve_without_the_packages_
             assert b"pip install 'tallymark[server]'" in (await backup.communicate())[0]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("version", sorted(set(PYTHONS) - {"{}.{}".format(*sys.version_info)}))
 async def test_another_version_of_python_passes_the_tests(tmp_path, version):
@@ -99,6 +99,6 @@ async def test_another_version_of_python_passes_the_tests(tmp_path, version):
         str(ROOT / folder) for folder in PYPROJECT["tool"]["hatch"]["build"]["dev-mode-dirs"]
     )
     printed = await run(
-        python, "-m", "pytest", "-m", "not exhaustive", *ON_EVERY_PYTHON, cwd=ROOT, PYTHONPATH=sources
+        python, "-m", "pytest", "--tier=quick,ci", *ON_EVERY_PYTHON, cwd=ROOT, PYTHONPATH=sources
     )
     assert f"Python {version}." in printed

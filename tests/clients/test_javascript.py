@@ -23,6 +23,8 @@ from tests.screens.browser import browser
 from .conftest import ADMIN
 from .javascript import INSTALLED, PACKAGE, PROGRAMS, ROOT, install, run, started
 
+pytestmark = pytest.mark.ci
+
 BLOCK = re.compile(r"^```js\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 EXAMPLES = BLOCK.findall((ROOT / "docs/javascript.md").read_text())
 PAGE = "".join(EXAMPLES)
@@ -51,10 +53,8 @@ async def test_the_clients_own_tests_pass(address):
     "runtime",
     [
         pytest.param(["node"], id="node"),
-        pytest.param([BIN / "bun"], marks=pytest.mark.exhaustive, id="bun"),
-        pytest.param(
-            [BIN / "deno", "run", "--allow-net", "--allow-env"], marks=pytest.mark.exhaustive, id="deno"
-        ),
+        pytest.param([BIN / "bun"], marks=pytest.mark.long, id="bun"),
+        pytest.param([BIN / "deno", "run", "--allow-net", "--allow-env"], marks=pytest.mark.long, id="deno"),
     ],
 )
 async def test_the_page_runs_and_prints_what_it_says(project, address, runtime):
@@ -101,7 +101,7 @@ async def test_a_page_of_a_named_site_reads_with_a_token_and_in_no_other_way(tmp
                         assert (await answer.json())["code"] == "foreign_origin"
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_the_types_take_the_page_and_refuse_mistakes(beside_others):
     mistakes = [
         'client.ingest({ account: "acme" });',
@@ -168,7 +168,7 @@ async def counted(client, count):
     return found
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_the_express_example_meters_and_limits(beside_others, client, address, unused_tcp_port):
     program = shutil.copy(PACKAGE / "examples/express.js", beside_others / "app.js")
     async with started(
@@ -186,7 +186,7 @@ async def test_the_express_example_meters_and_limits(beside_others, client, addr
     assert (await client.query("acme", "api_calls", ALL_TIME)).count == 3
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_the_next_example_meters(beside_others, client, address, unused_tcp_port):
     shutil.copytree(PACKAGE / "examples/next", beside_others, dirs_exist_ok=True)
     given = {
@@ -201,7 +201,7 @@ async def test_the_next_example_meters(beside_others, client, address, unused_tc
         assert await counted(client, 2) == 2
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_an_edge_worker_stores_events_after_its_answer(tmp_path, client, address, unused_tcp_port):
     shutil.copytree(PACKAGE / "src", tmp_path / "worker")
     (tmp_path / "worker/worker.js").write_text(f"""import {{ Client }} from "./index.js";
@@ -224,7 +224,7 @@ async def test_an_edge_worker_stores_events_after_its_answer(tmp_path, client, a
         assert await counted(client, 2) == 2
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_each_event_counts_once_though_answers_are_lost_and_the_server_is_killed(
     project, tmp_path, unused_tcp_port
 ):

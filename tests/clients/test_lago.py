@@ -15,6 +15,8 @@ from tallymark_runtime.clock import RealClock
 
 from .conftest import ADMIN
 
+pytestmark = pytest.mark.ci
+
 MARCH_16 = 1_647_388_800  # of 2022
 
 

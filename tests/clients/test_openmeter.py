@@ -10,6 +10,8 @@ from openmeter.models import MeterCreate
 
 from .conftest import ADMIN
 
+pytestmark = pytest.mark.ci
+
 DAY = dt.datetime(2026, 11, 30, tzinfo=dt.UTC)
 
 

@@ -27,6 +27,8 @@ from tallymark_protocol.periods import ALL_TIME
 from .conftest import ADMIN
 from .javascript import PACKAGE, PROGRAMS, ROOT, run
 
+pytestmark = pytest.mark.ci
+
 PAGE = (ROOT / "docs/opentelemetry.md").read_text()
 NOW = time.time_ns()
 TYPE = [DimensionFilter(key="type")]

@@ -10,7 +10,7 @@ from .conftest import ADMIN
 from .javascript import INSTALLED, PROGRAMS, run
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_openmeters_javascript_client_works_unchanged(address):
     """It makes a meter, sends events and reads usage; a repeat counts once."""
     program = INSTALLED / "openmeter_client.mjs"
@@ -23,7 +23,7 @@ async def test_openmeters_javascript_client_works_unchanged(address):
     }
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize("product", ["openmeter", "lago"])
 async def test_litellm_reports_to_an_address_in_its_environment(node, address, product):
     """Its callbacks need variables of the environment, and nothing else."""

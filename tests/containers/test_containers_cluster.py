@@ -6,9 +6,12 @@ import pytest
 from engine import PARTITIONS, Container, cluster, wait_until
 from smoke import Ledger, accounts_of_partitions, alerts_arrive, smoke
 
+pytestmark = pytest.mark.long
+
 FAILOVER_SECONDS_MAX = 60.0
 
 
+@pytest.mark.ci
 @pytest.mark.timeout(600)
 async def test_quickstart_and_failover() -> None:
     """A leader's container is killed: writes to its partitions succeed again, and nothing is lost or doubled."""

@@ -6,6 +6,8 @@ import pytest
 from engine import IMAGE, compose, wait_until
 from smoke import Ledger, accounts_of_partitions, alerts_arrive, smoke
 
+pytestmark = pytest.mark.long
+
 SERVICES = [
     "alerts1",
     "alerts2",
@@ -49,6 +51,7 @@ async def test_compose_comes_up_and_survives_members() -> None:
         await ledger.check()
 
 
+@pytest.mark.ci
 def test_the_image_runs_as_an_ordinary_user_with_the_native_core() -> None:
     """Nothing runs as root, the core fits, and neither compiler nor build tools are left."""
     script = (

@@ -11,6 +11,8 @@ from manifests import FOLDER, PAGE, Manifests, container_of, labels_of, port_of,
 
 from tallymark_node.config import ROLES, load, unknown_variables
 
+pytestmark = pytest.mark.ci
+
 OLDEST, NEWEST = "1.30", "1.37"
 
 

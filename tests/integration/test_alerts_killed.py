@@ -24,7 +24,7 @@ from cluster import Cluster
 
 from tallymark import AsyncClient
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 ROUNDS = 4
 BETWEEN_EVENTS = 300  # acknowledged between two deaths

@@ -14,7 +14,7 @@ from webhook_receivers import Receiver, Receivers
 
 from tallymark import AsyncClient
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 KINDS = ("good", "500", "reset", "hang", "mixed")
 ROUNDS = 2

@@ -12,10 +12,12 @@ from collections import defaultdict
 import pytest
 from click.testing import CliRunner
 from server import Server
-from tests.sim.amount_model import SECOND, as_counted, bounds_of, count, now_of, period_of
+from tests.sim.amounts.model import SECOND, as_counted, bounds_of, count, now_of, period_of
 
 from tallymark import AggType, AsyncClient, DimensionFilter, Event, MetricSchema, Period, PeriodType
 from tallymark_node.main import cli
+
+pytestmark = pytest.mark.ci
 
 DAY = 86_400 * SECOND
 NOW = time.time_ns()
@@ -202,7 +204,7 @@ async def wait_archived(server):
 
 @pytest.mark.parametrize(
     ("seed", "accounts", "spills"),
-    [(0, 3, True), *(pytest.param(seed, 50, False, marks=pytest.mark.exhaustive) for seed in range(1, 11))],
+    [(0, 3, True), *(pytest.param(seed, 50, False, marks=pytest.mark.long) for seed in range(1, 11))],
 )
 async def test_random_histories_are_counted_exactly(tmp_path, seed, accounts, spills):
     """Ten seeds of ten metrics with 50 accounts each make 5,000 histories. With `spills`, cells lie in files in the end."""

@@ -14,7 +14,7 @@ from cluster_load import World
 from tallymark import AsyncClient, MetricSchema
 from tallymark_store.archive.manifest import NAME, Manifest, decode
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 ARCHIVING = {"archive": "on", "archive_events": 50, "archive_interval_seconds": 0.3, "memory_bytes": 1}
 WAIT_SECONDS_MAX = 120.0

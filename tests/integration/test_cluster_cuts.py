@@ -8,7 +8,7 @@ import pytest
 from cluster_load import Worlds
 from network import Network
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 STORES = ("store-1", "store-2", "store-3")
 
@@ -69,6 +69,7 @@ async def test_leader_cut_off_from_etcd(world, network, deaf):
         network.heal()
 
 
+@pytest.mark.ci
 async def test_two_stores_apart(world, network):
     """If two stores can't reach each other but both reach the third, every partition takes writes."""
     async with world.load():

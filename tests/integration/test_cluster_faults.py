@@ -18,7 +18,7 @@ from tallymark_runtime.disk import RealDisk
 from tallymark_store.wal import RECORD_HEADER_BYTES, open_wal
 from tallymark_store.wal.format import segment_name
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 # Without checkpoints a start reads the whole log.
 NO_CHECKPOINTS = {
@@ -27,6 +27,7 @@ NO_CHECKPOINTS = {
 }
 
 
+@pytest.mark.ci
 async def test_leaders_killed(world):
     """The store with the most leaderships is killed again and again; others take over, and it comes back."""
     for _ in range(2):
@@ -38,6 +39,7 @@ async def test_leaders_killed(world):
             await victim.start()
 
 
+@pytest.mark.ci
 async def test_all_stores_killed(world):
     """After all stores were killed at once, every acknowledged event is on their disks."""
     async with world.load():

@@ -16,7 +16,7 @@ from processes import POLL_SECONDS
 from tallymark import TallymarkError
 from tallymark_protocol.messages import ClusterInfo, ClusterStatus, PartitionStatus, StoreDigest
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 COPIES = 3
 MOVE_SECONDS_MAX = 120

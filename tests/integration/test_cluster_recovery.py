@@ -16,7 +16,7 @@ from processes import POLL_SECONDS
 from tallymark import AsyncClient, MetricSchema
 from tallymark_runtime.cluster_records import METRICS, metric_of
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 NOTICE_SECONDS_MAX = 60
 

@@ -14,7 +14,7 @@ from tallymark import AsyncClient, Event, MetricSchema, PeriodType
 from tallymark_runtime.cluster_records import METRICS, metric_of
 from tallymark_runtime.coordinator import open_remote
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 ACCOUNTS = 40
 CHANGES = 300  # changes in etcd beforehand, so that its revisions are above the metrics' uids

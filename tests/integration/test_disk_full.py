@@ -24,7 +24,7 @@ from tallymark import (
 )
 from tallymark_protocol.errors import ErrorCode
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 MIB = 1024 * 1024
 ACCOUNTS = 8
@@ -190,6 +190,7 @@ def small(tmp_path):
         disk.unmount()
 
 
+@pytest.mark.ci
 async def test_a_full_disk(small):
     """Writes on a full disk go on by themselves as soon as there is room, without a restart."""
     server, make_room = small

@@ -21,6 +21,8 @@ from ready_made import ReadyMade
 from tallymark import AggType, AsyncClient, Event, MetricSchema
 from tallymark_runtime.loops import new_event_loop
 
+pytestmark = pytest.mark.ci
+
 # How many Python functions run for a call. Whoever makes the way shorter lowers the number.
 BOUNDS = {
     ("one event", "server"): 104,

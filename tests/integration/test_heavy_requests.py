@@ -20,7 +20,7 @@ import pytest
 
 from tallymark import Client, DimensionFilter, Event, MetricSchema
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 ADMIN = "an administrator's key for tests"
 MEMORY_MAX = 1024 * 1024 * 1024  # of the server and its processes

@@ -69,7 +69,7 @@ class Trial:
         await self.load.wait_acknowledged(self.rng.randrange(400))
 
 
-@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.long)])
 async def test_kill_under_load(server, seed):
     """A kill between two answers loses no event, with callers that wait and callers that come back."""
     async with Trial(server, seed).running() as trial:
@@ -78,7 +78,7 @@ async def test_kill_under_load(server, seed):
         assert trial.load.failures, "some caller saw the server die"
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_kill_while_files_are_written(server):
     """A kill at any step of a checkpoint, or while a segment is prepared, loses no event."""
     files = [
@@ -94,7 +94,7 @@ async def test_kill_while_files_are_written(server):
             await trial.die(functools.partial(server.die_writing, pattern, steps), riding=False)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_kill_while_archiving(server):
     """After a kill at any step of archiving, merging and dropping the log, all raw events can be read."""
     server.environment |= {
@@ -120,7 +120,7 @@ async def test_kill_while_archiving(server):
         assert server.recycled, "some log was dropped"
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_kill_while_ids_are_spilled(server):
     """After a kill at any step of writing, spilling and merging files of ids, all ids are remembered.
 
@@ -141,7 +141,7 @@ async def test_kill_while_ids_are_spilled(server):
         await trial.check(settled=True)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_kill_while_starting(server):
     """A server killed again and again during its start recovers at the next one."""
     async with Trial(server, 4).running() as trial:
@@ -182,7 +182,7 @@ def _descriptors(pid: int) -> list[str]:
     return links
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_kill_when_idle(server):
     """A kill after all answers, at once or later, changes nothing."""
     async with Trial(server, 5).running() as trial:
@@ -203,7 +203,7 @@ async def test_kill_when_idle(server):
             await trial.repeater.repeat()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_stop_under_load(server):
     """SIGTERM under load gives status 0 soon, and loses no acknowledged event."""
     async with Trial(server, 6).running() as trial:

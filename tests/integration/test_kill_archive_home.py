@@ -11,7 +11,7 @@ from test_kill import Trial
 
 from tallymark import AsyncClient, TallymarkError
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 async def test_kill_while_files_go_home(server, tmp_path):

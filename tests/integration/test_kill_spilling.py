@@ -7,7 +7,7 @@ import pytest
 from server import Server
 from test_kill import Trial
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 @pytest.fixture

@@ -26,6 +26,8 @@ from tallymark_protocol.errors import ErrorCode, WireError
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.moving import MOVE
 
+pytestmark = pytest.mark.ci
+
 GRANTED = 400  # to each account that takes
 TAKERS = range(100, 108)
 
@@ -117,7 +119,7 @@ async def move_with_kills(server: Moving, data: Path, partitions: int, kills: in
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("kills", [0, pytest.param(20, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("kills", [0, pytest.param(20, marks=pytest.mark.long)])
 async def test_moves_under_load_lose_and_double_nothing(kills: int, tmp_path: Path) -> None:
     """Callers wait or repeat, totals and limits are exact, and every event keeps its place."""
     server, rng, enough = Moving(tmp_path), random.Random(kills), asyncio.Event()
@@ -169,7 +171,7 @@ with Client([sys.argv[1]]) as client:
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize("release", ["f14e689", "present"])
 async def test_an_sdk_repeats_its_chunks_after_a_move(release: str, tmp_path: Path, monkeypatch) -> None:
     """The old server has stored one chunk without an answer, and has answered that it stored half of another one, and none of a third."""
@@ -222,7 +224,7 @@ async def test_an_sdk_repeats_its_chunks_after_a_move(release: str, tmp_path: Pa
 # ---------------------------------------------------------------- clusters
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.timeout(600)
 async def test_a_cluster_moves_to_a_new_cluster_in_the_same_etcd(tmp_path: Path, monkeypatch) -> None:
     """The old processes end. The new cluster begins with one store, and gets three copies while it serves."""

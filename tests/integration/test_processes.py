@@ -27,6 +27,8 @@ from tallymark_protocol.messages import ClusterInfo, ClusterStatus
 from tallymark_runtime.peer import PeerClient
 from tallymark_runtime.randomness import new_random
 
+pytestmark = pytest.mark.ci
+
 
 class Dev(RoleProcess):
     """`tallymark dev`, which stands for a cluster in a `World`."""
@@ -116,7 +118,7 @@ async def test_a_folder_of_one_process_is_taken_over_and_outlives_the_parent(dev
     await world.check()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.timeout(600)
 async def test_twenty_killed_workers_lose_and_double_nothing(dev):
     dev.use("--processes", "2")
@@ -133,7 +135,7 @@ async def test_twenty_killed_workers_lose_and_double_nothing(dev):
     assert "nothing is wrong" in await command("verify", "--data-dir", dev.data)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_the_other_worker_answers_while_one_cannot_start(dev):
     """The workers know each other although keys are required, and callers without a key are refused."""
     dev.use("--processes", "2")
@@ -167,7 +169,7 @@ async def test_the_other_worker_answers_while_one_cannot_start(dev):
             await client.query_realtime(1, "calls")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_a_new_folder_gets_a_process_for_each_core_and_equally_many_partitions(dev):
     """HTTP callers reach the workers at one address, too."""
     del dev.environment["TALLYMARK_PARTITION_COUNT"]
@@ -189,7 +191,7 @@ async def test_a_new_folder_gets_a_process_for_each_core_and_equally_many_partit
     assert await dev.stop() == 0
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize(("options", "partitions"), [((), 6), (("--partitions", "4"), 4)])
 async def test_a_given_number_of_partitions_holds_even_if_it_is_the_default(dev, options, partitions):
     del dev.environment["TALLYMARK_PARTITION_COUNT"]
@@ -200,7 +202,7 @@ async def test_a_given_number_of_partitions_holds_even_if_it_is_the_default(dev,
     assert await dev.stop() == 0
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_a_missing_folder_is_named_and_can_be_put_back(dev, tmp_path):
     """The second store has taken its partitions over from the first one."""
     await dev.start()

@@ -13,6 +13,8 @@ from server import PARTITIONS, Server
 from tallymark import AsyncClient
 from tallymark_node.main import cli
 
+pytestmark = pytest.mark.ci
+
 FOLDER = Path(__file__).parent / "released"
 BY_PARTITION = {"months", "adjustments"}  # questions whose lists are in the order of partitions
 
@@ -58,7 +60,7 @@ async def test_what_an_earlier_release_stored_is_answered_as_then(name: str, tmp
 
 @pytest.mark.parametrize(
     "name",
-    [name if name == "3e057cd" else pytest.param(name, marks=pytest.mark.exhaustive) for name in NAMES],
+    [name if name == "3e057cd" else pytest.param(name, marks=pytest.mark.long) for name in NAMES],
 )
 async def test_what_an_earlier_release_stored_is_answered_alike_after_moves(
     name: str, tmp_path: Path

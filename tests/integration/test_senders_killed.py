@@ -15,7 +15,7 @@ from tallymark_alerts.senders.spans import DELAY_NS
 sys.path.append(str(Path(__file__).resolve().parents[2] / "services" / "alerts" / "tests" / "senders"))
 from stripe_account import DAY, HOUR, KEY, METER, StripeAccount, StripeServer
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 DAYS = 30
 CUSTOMERS = [f"cus_{number}" for number in range(4)]

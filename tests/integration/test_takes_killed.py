@@ -19,13 +19,14 @@ from tallymark import (
 from tallymark_protocol.features import grant_event
 from tallymark_protocol.identifiers import partition_of
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 GRANTED = 10_000
 CALLERS = 64
 KILLS = 3
 
 
+@pytest.mark.ci
 async def test_exactly_what_was_granted_is_taken(tmp_path):
     """64 callers share 10,000 calls. Each repeats an unanswered call under its id until it has an answer."""
     cluster = Cluster(tmp_path)

@@ -35,7 +35,7 @@ from tallymark_store.wal.format import (
     segment_name,
 )
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 ACCOUNT = 3
 PARTITION = partition_of(ACCOUNT, PARTITIONS)
@@ -303,6 +303,7 @@ async def test_damaged_at_every_byte(server, checkpoint):
                         assert state.digests[number] == whole.digests[number]
 
 
+@pytest.mark.ci
 async def test_torn_through_the_process(server):
     """After a torn record the server starts, and stores the torn chunk once when it is sent again."""
     prepared = await prepare(server, checkpoint=True, marker=False)
@@ -324,6 +325,7 @@ async def test_torn_through_the_process(server):
         server.kill()
 
 
+@pytest.mark.ci
 async def test_damaged_through_the_process(server):
     """With a damaged record the server serves all other partitions; the error names the file and the remedy."""
     prepared = await prepare(server, checkpoint=False, marker=True)

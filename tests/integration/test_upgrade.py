@@ -28,7 +28,7 @@ from tallymark import (
 
 PROGRAMS = Path(__file__).parent / "released" / "5e4f8a0-programs.tar.xz"
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")
@@ -97,6 +97,7 @@ with Client([sys.argv[1]]) as client:
 """
 
 
+@pytest.mark.ci
 async def test_an_earlier_sdk_works_beside_metrics_that_it_does_not_know(earlier: str, server) -> None:
     await server.start()
     async with AsyncClient([server.address]) as client:

@@ -50,7 +50,7 @@ def check_order(alerts: list[Alert]) -> None:
         assert positions == sorted(set(positions))
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in (1, 2))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))])
 async def test_a_consumer_that_crashes_misses_nothing(tmp_path: Path, seed: int) -> None:
     """A consumer saves its offsets now and then, dies anywhere, and goes on from the saved ones, under load."""
     rng = random.Random(seed)

@@ -34,7 +34,7 @@ async def address(tmp_path: Path) -> AsyncIterator[str]:
         yield node.address
 
 
-@pytest.mark.exhaustive
+@pytest.mark.ci
 @pytest.mark.parametrize("name", sorted(EXAMPLES))
 async def test_example(name: str, address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An example has the results that the page states."""

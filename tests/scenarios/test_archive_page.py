@@ -153,7 +153,7 @@ def _text(event_id: Any) -> str:
     return event_id.hex() if isinstance(event_id, bytes) else str(event_id)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.ci
 async def test_a_month_is_counted_from_the_files_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

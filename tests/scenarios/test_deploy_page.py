@@ -50,7 +50,7 @@ def test_the_file_of_settings_is_one(tmp_path: Path) -> None:
     assert (settings.node_id, settings.port, settings.replication_factor) == ("store-a", 7021, 3)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.ci
 @pytest.mark.timeout(300)
 async def test_a_cluster_of_plain_processes(tmp_path: Path) -> None:
     """The page's lines, with free ports, start six ready processes, and the quickstart counts."""

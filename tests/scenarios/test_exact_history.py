@@ -33,7 +33,7 @@ DECLARED = {"area": AREAS, "kind": []}
 DIMENSIONS = [DimensionFilter(key="area", values=AREAS), DimensionFilter(key="kind")]
 ZONES = ("UTC", "America/New_York", "Asia/Kolkata", "America/Asuncion")
 
-long = functools.partial(pytest.param, marks=pytest.mark.exhaustive)
+long = functools.partial(pytest.param, marks=pytest.mark.long)
 
 HISTORY_METRICS = [
     MetricSchema(
@@ -341,7 +341,7 @@ def zone_facts(schemas, rng, ahead):
     return facts
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize("archive", ["off", "on"])
 async def test_zones_and_periods_are_counted_exactly(tmp_path, archive):
     """Every answer equals the oracle's for every period type, in zones with and without clock changes."""
@@ -373,7 +373,7 @@ async def test_zones_and_periods_are_counted_exactly(tmp_path, archive):
     assert (min(log_starts) > 0) == (archive == "on")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize("archive", [long("off"), "on"])
 async def test_days_of_very_many_combinations_are_counted_exactly(tmp_path, archive):
     """A day with more dimension combinations than cells is as exact as other days, also after a restart."""
@@ -408,7 +408,7 @@ async def test_days_of_very_many_combinations_are_counted_exactly(tmp_path, arch
     assert meter.n_duplicates >= len(facts) // 5
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 def test_synthetic_history_has_the_real_ones_shape():
     """The synthetic history has the real one's size, skew, repeated times, years and disorder, and is always the same."""
     changes = synthetic_history(seed=1)

@@ -10,7 +10,7 @@ import test_exact_history as history
 
 from tallymark_store.checkpoints import spilling
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.long
 
 
 class SpillingScene(history.Scene):

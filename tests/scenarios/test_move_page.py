@@ -9,10 +9,13 @@ import signal
 import sys
 from pathlib import Path
 
+import pytest
 from snippets import blocks_of
 from test_deploy_page import ROOT, free_ports
 
 from tallymark import AsyncClient, Event, MetricSchema
+
+pytestmark = pytest.mark.ci
 
 (LINE,) = [
     text for kind, text in blocks_of((ROOT / "docs" / "move.md").read_text(encoding="utf-8")) if kind == "sh"

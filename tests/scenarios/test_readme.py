@@ -17,6 +17,8 @@ import tallymark
 from tallymark_node import dev
 from tallymark_node.config import Settings
 
+pytestmark = pytest.mark.ci
+
 ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 SDK = (ROOT / "docs" / "sdk.md").read_text(encoding="utf-8")
@@ -59,8 +61,8 @@ def test_make_targets_that_the_readme_names_exist() -> None:
 
 
 def test_links_lead_somewhere() -> None:
-    """Every relative link of the README and of docs/ leads to a file."""
-    for page in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]:
+    """Every relative link of the pages at the top and in docs/ leads to a file."""
+    for page in [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]:
         for link in re.findall(r"\]\(([^)#:]+)\)", page.read_text(encoding="utf-8")):
             assert (page.parent / link).exists(), f"{page.name}: {link}"
 
@@ -115,7 +117,6 @@ async def test_every_snippet_runs_in_order(blocks: list[tuple[str, str]], tmp_pa
                         await run_command(command, node.address, tmp_path)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.timeout(300)
 async def test_roles_run_alone_without_etcd(tmp_path: Path) -> None:
     """The five commands of the page on deployment start a server that counts."""

@@ -16,6 +16,8 @@ from tallymark_protocol.periods import ALL_TIME
 from . import sample, screenshots
 from .browser import browser
 
+pytestmark = pytest.mark.ci
+
 ADMIN = "an administrator's key for tests"
 FLAWS = Path(__file__).with_name("flaws.js").read_text()
 LOOKS = list(itertools.product((360, 768, 1_280, 2_560), ("light", "dark")))

@@ -30,6 +30,8 @@ from . import sample
 from .browser import SAVED, browser
 from .test_looks import ADMIN, flaws_of
 
+pytestmark = pytest.mark.ci
+
 SCRIPT = "<img src=x onerror=alert(1)>"
 MARCH, APRIL = (dt.datetime(2025, month, 10, tzinfo=dt.UTC) for month in (3, 4))
 GB = MetricSchema(code="gb", agg_type=AggType.SUM, decimals=1, period_type=PeriodType.CALENDAR)

@@ -32,6 +32,8 @@ from .browser import SAVED, browser
 sys.path.append(str(Path(__file__).resolve().parents[2] / "services" / "alerts" / "tests" / "senders"))
 from stripe_account import HOUR, KEY, METER, StripeAccount, StripeServer
 
+pytestmark = pytest.mark.ci
+
 ADMIN = "an administrator's key for tests"
 SCRIPT = "<img src=x onerror=alert(1)>"
 NOON = dt.datetime(2026, 11, 30, 12, tzinfo=dt.UTC)

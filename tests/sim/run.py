@@ -1,102 +1,133 @@
-"""Run seeds by hand: `python -m tests.sim.run --start 0 --seeds 1000`. It prints the trace of a failing seed."""
+"""Run seeds of one profile of the simulator, as `make sim` does. A failure prints its trace and the command that repeats it."""
 
 from __future__ import annotations
 
 import argparse
+import contextlib
+import faulthandler
+import math
 import multiprocessing
+import os
+import signal
 import sys
 import time
+from collections import Counter
+from collections.abc import Iterator
+from multiprocessing.connection import Connection, wait
 
-from .simulation import Failure, Options, Result, run_seed
+import msgspec
+
+from . import sanitized
+from .profile import IS_SANITIZED, NAMES, TRACE_LINES, BaseOptions, Failure, Profile, profile_named
+
+SEED_TIMEOUT_S = 3_600  # a seed takes about a second, but may wait for an idle processor
+
+Outcome = Counter[str] | Failure
 
 
-def _work(task: tuple[int, int, Options]) -> tuple[list[Result], tuple[int, str, str] | None]:
-    """Run some seeds. Return the results, and the first failure: seed, message, trace."""
-    start, stop, options = task
+def outcomes(
+    profile: Profile, options: BaseOptions, seeds: range, workers: int, seconds: float = math.inf
+) -> Iterator[Outcome]:
+    """Run seeds in child processes, and yield the outcome of each. A worker starts no second seed after `seconds`."""
+    context = multiprocessing.get_context("fork")
+    deadline = time.perf_counter() + seconds
+    running = {}
+    try:
+        for number in range(min(workers, len(seeds))):
+            share = seeds[number::workers]
+            receiver, sender = context.Pipe(duplex=False)
+            worker = context.Process(target=_work, args=(profile, options, share, deadline, sender))
+            worker.start()
+            sender.close()
+            running[receiver] = worker, iter(share)
+        while running:
+            for receiver in wait(list(running)):
+                worker, pending = running[receiver]
+                seed = next(pending, None)
+                try:
+                    yield receiver.recv()
+                except EOFError:
+                    del running[receiver]
+                    receiver.close()
+                    worker.join()
+                    if worker.exitcode:
+                        yield Failure(seed, f"the process ended with status {worker.exitcode}", "", "")
+    finally:
+        for receiver, (worker, _) in running.items():
+            worker.kill()
+            worker.join()
+            receiver.close()
+
+
+def _work(profile: Profile, options: BaseOptions, seeds: range, deadline: float, sender: Connection) -> None:
     sys.unraisablehook = lambda _: None  # killed processes leave unfinished coroutines
-    results: list[Result] = []
-    for seed in range(start, stop):
+    # A seed that hangs ends the worker, with its stack. The timer thread of faulthandler would deadlock after a fork.
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    faulthandler.register(signal.SIGALRM, file=sys.__stderr__, chain=True)
+    for seed in seeds:
+        signal.alarm(SEED_TIMEOUT_S)
         try:
-            results += [run_seed(seed, options)]
+            sender.send(profile.run_seed(seed, options))
         except Failure as failure:
-            return results, (seed, f"{failure}\n{failure.where}", failure.trace)
-    return results, None
+            sender.send(failure)
+        if time.perf_counter() >= deadline:
+            return
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--profile", choices=NAMES, default="stores")
+    parser.add_argument("--start", type=int, default=0, help="the first seed")
+    parser.add_argument("--seeds", type=int, default=1_000, help="how many")
+    parser.add_argument("--seconds", type=float, default=math.inf, help="stop after this time")
+    parser.add_argument("--workers", type=int, default=1)
+    parser.add_argument("--options", default="{}", help="fields of the profile's Options, as a JSON object")
+    parser.add_argument("--sanitized", action="store_true", help="check the native core's use of memory")
+    parser.add_argument("--keep-going", action="store_true", help="list all failing seeds, without traces")
+    parser.add_argument("--lines", type=int, default=TRACE_LINES, help="of a failing seed's trace")
+    return parser
 
 
 def main() -> int:
-    """Run."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--start", type=int, default=0)
-    parser.add_argument("--seeds", type=int, default=1_000)
-    parser.add_argument("--workers", type=int, default=1)
-    parser.add_argument("--kinds", default=None, help="kinds of faults, comma-separated; drawn by default")
-    parser.add_argument("--destructive", action="store_true")
-    parser.add_argument("--recycle", choices=("on", "off"), default=None, help="drop logs; drawn by default")
-    parser.add_argument(
-        "--spills",
-        choices=("on", "off"),
-        default=None,
-        help="no memory for ids, cells and alerts; drawn by default",
-    )
-    parser.add_argument(
-        "--renews",
-        choices=("on", "off"),
-        default=None,
-        help="delete metrics and create them again; drawn by default",
-    )
-    parser.add_argument("--keep-going", action="store_true")
-    parser.add_argument("--lines", type=int, default=400, help="lines of a failing seed's trace")
+    """Run the seeds, print what has happened in them, and return the exit status."""
+    parser = _parser()
     args = parser.parse_args()
-    kinds = None if args.kinds is None else tuple(kind for kind in args.kinds.split(",") if kind)
-    recycle = None if args.recycle is None else args.recycle == "on"
-    spills = None if args.spills is None else args.spills == "on"
-    renews = None if args.renews is None else args.renews == "on"
-    options = Options(
-        kinds=kinds, is_destructive=args.destructive, recycle=recycle, spills=spills, renews=renews
-    )
-    size = 1 if args.keep_going else 10
-    tasks = [
-        (start, min(start + size, args.start + args.seeds), options)
-        for start in range(args.start, args.start + args.seeds, size)
-    ]
+    if args.seeds < 1 or args.workers < 1:
+        parser.error("--seeds and --workers must be at least 1")
+    if args.sanitized and IS_SANITIZED not in os.environ:
+        os.execve(
+            sys.executable, [sys.executable, "-m", __spec__.name, *sys.argv[1:]], sanitized.environment()
+        )
+    profile = profile_named(args.profile)
+    try:
+        options = msgspec.json.decode(args.options, type=profile.options)
+    except msgspec.DecodeError as error:
+        parser.error(
+            f"--options: {error}; the profile has: {', '.join(profile.options.__struct_fields__) or 'none'}"
+        )
+    seeds = range(args.start, args.start + args.seeds)
     began = time.perf_counter()
-    done: list[Result] = []
-    failed = 0
-    pool = multiprocessing.get_context("fork").Pool(args.workers) if args.workers > 1 else None
-    for results, failure in pool.imap(_work, tasks) if pool else map(_work, tasks):
-        done += results
-        if failure is not None:
-            failed += 1
-            seed, message, trace = failure
-            if args.keep_going:
-                print(f"seed {seed}: {message.splitlines()[0]}")
+    passed = failed = 0
+    happened: Counter[str] = Counter()
+    with (
+        sanitized.small_buffers() if args.sanitized else contextlib.nullcontext(),
+        contextlib.closing(outcomes(profile, options, seeds, args.workers, args.seconds)) as found,
+    ):
+        for outcome in found:
+            if not isinstance(outcome, Failure):
+                passed += 1
+                happened += outcome
                 continue
-            print("\n".join(trace.splitlines()[-args.lines :]))
-            print(message)
-            print(f"again: make sim START={seed} SEEDS=1")
-            break
-    if pool:
-        pool.terminate()
-    took = time.perf_counter() - began
-    count = max(len(done), 1)
-    faults: dict[str, int] = {}
-    for result in done:
-        for kind, times in result.faults.items():
-            faults[kind] = faults.get(kind, 0) + times
+            failed += 1
+            if not args.keep_going:
+                print(profile.report(outcome, options, args.lines))
+                break
+            print(f"{str(outcome).splitlines()[0]}\nrepeat: {profile.command(outcome.seed, options)}")
     print(
-        f"{len(done)} seeds, {failed} failed, {1e3 * took / count:.0f} ms each; "
-        f"{sum(r.acknowledged for r in done)} events acknowledged, {sum(r.commits for r in done)} records committed "
-        f"in {sum(r.epochs for r in done)} epochs; new writes {sum(r.live_ms for r in done) // count} ms after healing "
-        f"({max((r.live_ms for r in done), default=0)} at most)"
+        f"{profile.name}: {passed} seeds passed, {failed} failed, from {args.start} on, in {time.perf_counter() - began:.0f} s"
     )
-    print(
-        f"{sum(r.recycled_bytes > 0 for r in done)} seeds dropped {sum(r.recycled_bytes for r in done) // 1024} KiB of log, "
-        f"{sum(r.installed > 0 for r in done)} of them installed {sum(r.installed for r in done)} snapshots; "
-        f"{sum(r.archived for r in done)} events archived, {sum(r.merges for r in done)} merges, "
-        f"{sum(r.dropped for r in done)} dropped, {sum(r.homed for r in done) // 1024} KiB went home; "
-        f"{sum(r.spilled > 0 for r in done)} seeds spilled {sum(r.spilled for r in done)} units and alert records"
-    )
-    print("faults:", ", ".join(f"{kind} {times}" for kind, times in sorted(faults.items())))
+    if happened:
+        print("  in all:", ", ".join(f"{name} {count}" for name, count in sorted(happened.items())))
     return 1 if failed else 0
 
 

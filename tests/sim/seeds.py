@@ -1,17 +1,44 @@
-"""The fixed seeds of test runs, in steps small enough to be shared among workers."""
+"""The fixed seeds of tests: their batches, and the check that a seed determines its run."""
 
 from __future__ import annotations
 
-from .simulation import Failure, Options, run_seeds
+import subprocess
+import sys
 
-STEP = 20
+import pytest
+
+from .profile import ROOT, Profile
+
+_PRINT_DIGESTS = """
+import hashlib
+from tests.sim.profile import profile_named, undisturbed
+profile = profile_named({name!r})
+for seed in {seeds!r}:
+    with undisturbed():
+        simulation = profile.simulation(seed, profile.options())
+        simulation.run()
+        print(hashlib.sha256(simulation.trace.text().encode()).hexdigest())
+"""
 
 
-def check(start: int, options: Options | None = None, *, count: int = STEP) -> None:
-    """Run `count` seeds from `start` on; a failure comes with its trace and how to repeat it."""
-    try:
-        run_seeds(range(start, start + count), options)
-    except Failure as failure:
-        trace = "\n".join(failure.trace.splitlines()[-300:])
-        message = f"{trace}\n\n{failure.where}\n{failure}\nagain: make sim START={failure.seed} SEEDS=1"
-        raise AssertionError(message) from None
+def batches(seeds: range, *marks: pytest.MarkDecorator, size: int = 20) -> list[object]:
+    """Return parameters of a test, each a range of at most `size` seeds, so that workers share the seeds."""
+    parts = [seeds[start : start + size] for start in range(0, len(seeds), size)]
+    return [pytest.param(part, marks=marks, id=f"{part[0]}-{part[-1]}") for part in parts]
+
+
+def check_reproducible(profile: Profile, seeds: range) -> None:
+    """Check that each seed gives the same history, event by event, in two processes with different hash seeds."""
+    first, second = (
+        subprocess.run(
+            [sys.executable, "-c", _PRINT_DIGESTS.format(name=profile.name, seeds=seeds)],
+            cwd=ROOT,
+            env={"PYTHONHASHSEED": hash_seed, "PATH": ""},
+            capture_output=True,
+            text=True,
+            check=True,
+        ).stdout.split()
+        for hash_seed in ("1", "2")
+    )
+    assert len(first) == len(seeds)
+    assert first == second

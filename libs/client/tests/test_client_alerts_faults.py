@@ -13,6 +13,8 @@ from tallymark.connections import gateways
 from tallymark_protocol import messages as m
 from tallymark_protocol.errors import ErrorCode, WireError
 
+pytestmark = pytest.mark.ci
+
 FAULTS = (
     None,
     WireError(int(ErrorCode.CLOSED), True, "going away"),

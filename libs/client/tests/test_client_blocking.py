@@ -268,6 +268,7 @@ def in_child(work) -> None:
     assert os.waitstatus_to_exitcode(status) == 0
 
 
+@pytest.mark.ci
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_threads_of_a_forked_child(client, gateway):
     """The threads of a forked child may begin at the same time, as the workers of a preloaded web server do."""
@@ -282,6 +283,7 @@ def test_threads_of_a_forked_child(client, gateway):
     assert sorted(gateway.cluster.counted()) == sorted([1, *range(2, 18)] * 5)[4:]
 
 
+@pytest.mark.ci
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_a_forked_child_waits_for_a_gateway(client, gateway):
     """A forked child waits for a gateway that is away as its parent does, but for nothing of its parent's."""
@@ -353,6 +355,7 @@ def test_a_parent_knows_nothing_of_what_its_child_sends(client, gateway):
     assert (caught.value.receipt.unknown, caught.value.receipt.not_stored) == ([0], [])
 
 
+@pytest.mark.ci
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_a_parent_that_reaches_nobody_knows_nothing_either(client, gateway, monkeypatch):
     """After a fork, a parent that reaches no gateway doesn't take its earlier knowledge of a chunk for certain."""

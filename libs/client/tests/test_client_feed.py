@@ -124,7 +124,7 @@ def test_pinned_later():
     assert feed.reading == feed.covered == {0: 7}
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @given(st.randoms(use_true_random=False), st.integers(1, 9), st.booleans())
 def test_every_alert_once_in_order_and_again_after_a_crash(rng: random.Random, size, is_filtered):
     """Every alert comes in order and at least once, and only once between crashes, in any interleaving."""

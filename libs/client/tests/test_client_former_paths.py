@@ -69,6 +69,7 @@ def test_a_former_path_has_all_its_names(module):
     assert getattr(tallymark, module) is found
 
 
+@pytest.mark.ci
 def test_a_former_path_can_be_the_first_import():
     program = "from tallymark.results import Usage; import tallymark.receipt as receipts; receipts.Receipt"
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -150,6 +150,7 @@ async def test_lost_connection_is_retried_under_the_same_identity(client, gatewa
     assert len(gateway.requests) == 3
 
 
+@pytest.mark.ci
 async def test_many_calls_through_a_bad_network(client, gateway):
     """Dropped connections, refusals and lost answers, at random: each event counts once."""
     rng = random.Random(7)
@@ -402,6 +403,7 @@ async def test_cancelled_call_stays_resolvable(client, gateway):
     assert gateway.cluster.counted() == [1, 2]
 
 
+@pytest.mark.ci
 async def test_cancelled_when_the_call_has_failed(client, gateway):
     """If a call is cancelled before it goes on with its exception, asyncio has nothing to complain of."""
     complaints = []
@@ -639,6 +641,7 @@ async def test_timeouts_that_are_none(client):
     assert (await client.ingest(events(1), timeout=float("inf"))).n_stored == 1
 
 
+@pytest.mark.ci
 async def test_columns(client, gateway):
     """Columns are stored like events, bad rows reported, large ones split."""
     accounts = np.arange(100_050, dtype=np.int64)

@@ -8,6 +8,8 @@ from fake_gateway import FakeGateway, silent, until
 from tallymark import AsyncClient, Event, IngestError
 from tallymark_protocol import limits
 
+pytestmark = pytest.mark.ci
+
 COUNT = limits.CHUNK_METRICS_MAX + 10  # events, each of its own metric: two chunks
 
 

@@ -18,7 +18,7 @@ RUNS = {
     "unit_files": 15_000,
 }
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")

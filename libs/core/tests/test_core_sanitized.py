@@ -23,7 +23,7 @@ TESTS = [
 ]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.timeout(1_200)
 def test_the_core_touches_no_memory_but_its_own():
     """All tests that call it directly pass with sanitizers."""
@@ -37,8 +37,7 @@ def test_the_core_touches_no_memory_but_its_own():
         "-x",
         "-p",
         "no:cacheprovider",
-        "-m",
-        "not exhaustive",
+        "--tier=quick,ci",
         *TESTS,
     ]
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)

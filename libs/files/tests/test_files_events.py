@@ -526,6 +526,7 @@ def test_ids_of_a_column_are_those_that_programs_send():
     assert ids_of(text, metric="minutes", id="id") == [90001, "007", "x-1"]
 
 
+@pytest.mark.ci
 def test_numbers_of_equal_events_are_right_for_any_number_of_events():
     """Those that no longer fit into memory are in a file."""
     generator = np.random.default_rng(1)
@@ -554,6 +555,7 @@ def test_a_look_has_the_totals_of_every_month():
     assert (look.first[3].account, look.first[3].value) == ("b", 5)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("times", [2, 3, 9])
 @pytest.mark.parametrize("said", [{}, {"metric": "minutes"}])
 def test_a_row_that_comes_again_whole_is_asked_about(said, times):

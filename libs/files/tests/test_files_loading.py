@@ -174,6 +174,7 @@ async def test_in_order_one_request_waits_for_the_other(tmp_path):
     assert (client.calls, client.under_way_max) == (7, 1)
 
 
+@pytest.mark.ci
 async def test_a_load_can_be_cancelled(tmp_path):
     """The reading thread ends first, because it uses a file that the caller is about to close."""
     text = "a,v\n" + "".join(f"{n},{n}\n" for n in range(900_000))

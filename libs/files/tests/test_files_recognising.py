@@ -240,6 +240,7 @@ def test_a_file_without_any_readable_row_says_why():
         events_of("[[1, 2], [3, 4]]")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("depth", [600, 2_000])
 @pytest.mark.parametrize("form", ["%s\n%s\n", "[%s, %s]", '{"data": [%s, %s]}'])
 def test_objects_may_be_nested_deep(depth, form):

@@ -63,6 +63,7 @@ def calc(*rows):
 TABLE = [(1, [("customer", 1), ("gb", 1)]), (1, [("acme", 1), ("5", 1)])]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("data", "words"),
     [

@@ -226,6 +226,7 @@ def test_an_encoding_that_the_bytes_dont_show_is_doubted(word, encoding):
     assert cells_of(table_of(data, encoding=encoding))[1] == [[word, "1"]]
 
 
+@pytest.mark.ci
 def test_a_large_file_is_read_in_pieces():
     """Lines keep their numbers, and no cell is cut."""
     count = 3 * PIECE_BYTES // 40
@@ -250,6 +251,7 @@ def test_no_piece_of_short_rows_exceeds_its_size():
     assert max(counts) <= PIECE_BYTES // len(row)
 
 
+@pytest.mark.ci
 def test_a_cut_file_gives_its_rows_and_then_its_end():
     """Nobody may take a part for the whole."""
     rows = "a,b\n" + "".join(f"{n},{n * n}\n" for n in range(200_000))
@@ -337,6 +339,7 @@ def test_a_log_may_change_its_columns():
         cells_of(table)
 
 
+@pytest.mark.ci
 def test_a_long_workbook_is_read_whole():
     """And its rows have the numbers that a spreadsheet shows."""
     book = openpyxl.Workbook(write_only=True)

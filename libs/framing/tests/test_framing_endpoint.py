@@ -7,6 +7,8 @@ import gc
 import weakref
 from typing import Any
 
+import pytest
+
 from tallymark_framing.endpoint import FramedProtocol
 from tallymark_framing.write_turns import turn_of
 from tallymark_protocol.connection import Connection, Role
@@ -104,6 +106,7 @@ async def test_a_deferred_callback_that_fails_harms_nobody_else() -> None:
     assert [str(error) for error in told] == ["a defect"]
 
 
+@pytest.mark.ci
 def test_a_turn_does_not_keep_its_loop():
     """A loop that nobody uses any more is freed, with all that its callbacks hold."""
     loop = asyncio.new_event_loop()

@@ -34,6 +34,7 @@ def exported(billings, label, zone=UTC):
     return AccountMonths(billings).named(named_period(label), END_NS, zone)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ZONES)
 def test_months_begin_with_the_billing_day_and_end_in_their_export(name):
     """For all 31 days, by Python's own time zones."""
@@ -48,6 +49,7 @@ def test_months_begin_with_the_billing_day_and_end_in_their_export(name):
         assert f"{before:%Y-%m}" == label
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ZONES)
 def test_successive_exports_have_neither_gap_nor_overlap(name):
     """Each month is exported once it is over everywhere, with the billings that were set by then; later ones change no export."""

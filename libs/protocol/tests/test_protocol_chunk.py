@@ -363,6 +363,7 @@ def test_columns_unsigned_values():
     assert [e[2] for e in decode(columns("m", 5, big).chunks[0].data)] == [1, 2**63, 2**64 - 1]
 
 
+@pytest.mark.ci
 def test_columns_of_equal_ids_and_property_sets():
     """Rows of bytes are ids, and sets of properties stand for the same as a list of each property."""
     sets = [{"region": "eu"}, {"region": "eu", "plan": "free"}, {"plan": "free"}]

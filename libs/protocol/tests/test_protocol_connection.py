@@ -298,6 +298,7 @@ def test_an_announced_length_allocates_nothing():
         tracemalloc.stop()
 
 
+@pytest.mark.ci
 def test_a_large_frame_in_small_pieces_is_not_copied_for_each():
     """Memory stays near the frame's size, and the work is linear: 2 MiB in 64-byte pieces is done at once."""
     client, server = pair()

@@ -269,6 +269,7 @@ def test_valid_chunks_and_payloads_are_accepted():
         check_accepted(buffer, columns, data, before)
 
 
+@pytest.mark.ci
 def test_mutated_bytes_are_refused_or_readable():
     """Mutated bytes give a status with a sentence, or columns that a simple reader can read to the end."""
     rng = random.Random(2)
@@ -420,6 +421,7 @@ def test_chunk_tables_must_add_up(counts):
 # ---------------------------------------------------------------- beside a page that can't be read
 
 
+@pytest.mark.ci
 def test_nothing_is_read_outside_of_the_bytes():
     """Bytes that end, or begin, at an unreadable page: any read beyond them would kill the process."""
     result = subprocess.run(

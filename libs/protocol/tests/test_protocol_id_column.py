@@ -29,6 +29,7 @@ def test_numbers_around_each_change_of_length(edge):
         assert id_column(ids) == one_by_one(ids)
 
 
+@pytest.mark.ci
 @given(
     st.one_of(
         st.lists(kind, min_size=1, max_size=6)

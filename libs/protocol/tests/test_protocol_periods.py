@@ -58,6 +58,7 @@ def first_second_at(date: dt.date, name: str) -> int:
 # --- days, by brute force ------------------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 @seeded(80)
 @given(zones_and_instants)
 @example(("America/Asuncion", utc(2023, 10, 1, 4)))
@@ -134,6 +135,7 @@ period_types = st.sampled_from(list(PeriodType))
 cycle_days = st.integers(1, 28)
 
 
+@pytest.mark.ci
 @seeded(300)
 @given(zones_and_instants, period_types, cycle_days)
 def test_periods_tile_the_line(case, period_type, cycle_day):
@@ -151,6 +153,7 @@ def test_periods_tile_the_line(case, period_type, cycle_day):
         assert period_of(period.start_ns - 1, period_type, cycle_day, zone).end_ns == period.start_ns
 
 
+@pytest.mark.ci
 @seeded(40)
 @given(zones_and_instants, cycle_days)
 @example(("Pacific/Apia", utc(2011, 12, 30, 12)), 1)

@@ -38,7 +38,7 @@ def distinct_names() -> list[str]:
     return list({zone_data(name): name for name in NAMES}.values())
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 def test_every_zone_agrees_with_zoneinfo_around_its_transitions_and_in_between():
     """Each change lies exactly where zoneinfo has it, and steps of 80 days find no other."""
     names = distinct_names()
@@ -54,6 +54,7 @@ def test_every_zone_agrees_with_zoneinfo_around_its_transitions_and_in_between()
             assert reference_offset(zone, seconds) == table.offset_at(seconds), (name, seconds)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "name",
     ["Africa/Casablanca", "Africa/El_Aaiun", "Africa/Cairo", "America/Argentina/San_Luis", "Asia/Gaza"],

@@ -164,6 +164,7 @@ def test_a_slow_store_makes_its_writer_wait(server: BucketServer) -> None:
     assert len(server.objects["of/us/a/one"]) == pieces * len(PIECE)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("conditions", ["heeded", "ignored", "refused"])
 def test_one_name_is_given_to_one_object_at_most(
     server: BucketServer, monkeypatch: pytest.MonkeyPatch, conditions: str
@@ -251,6 +252,7 @@ def key_of(server: BucketServer) -> str:
     return server.requests[-1].headers["authorization"].partition("Credential=")[2].partition("/")[0]
 
 
+@pytest.mark.ci
 def test_credentials_come_from_the_url_the_environment_or_a_profile(
     server: BucketServer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -422,6 +424,7 @@ def test_azure_credentials_in_the_environment_override_a_login(
     assert server.requests[-1].headers["authorization"].startswith("SharedKey account:")
 
 
+@pytest.mark.ci
 def test_azure_credentials_may_be_a_certificate(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """The environment names its file. The test looks at the settings and opens no client."""
     file = tmp_path / "certificate.pem"

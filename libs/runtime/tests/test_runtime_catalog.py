@@ -182,6 +182,7 @@ async def test_simultaneous_callers_share_a_read(coordinator: MemoryCoordinator)
     await metrics.close()
 
 
+@pytest.mark.ci
 async def test_a_late_error_without_a_caller_is_ignored(coordinator: MemoryCoordinator) -> None:
     """All callers were cancelled before the error came."""
     deaf = Deaf(coordinator)

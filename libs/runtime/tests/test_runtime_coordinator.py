@@ -865,6 +865,7 @@ async def test_an_unreachable_coordinator_is_an_error_within_the_timeout():
     await remote.close()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("operation", ["get", "range", "txn", "poll", "lease_grant", "lease_keepalive"])
 async def test_the_coordinators_service_refuses_malformed_calls(operation):
     """Any bytes give an error of the protocol."""

@@ -202,6 +202,7 @@ async def test_a_transaction_that_changes_a_key_twice_is_refused(coordinator, et
 # ---------------------------------------------------------------- leases
 
 
+@pytest.mark.ci
 async def test_a_lease_that_runs_out_deletes_its_keys_in_one_revision(coordinator, etcd):
     """The keys are in order, as with the embedded coordinator. Nothing can use or renew the lease any more."""
     lease = await coordinator.lease_grant(1)
@@ -285,6 +286,7 @@ async def test_a_follower_behind_the_compaction_lists_the_keys_again(coordinator
     await following.aclose()
 
 
+@pytest.mark.ci
 async def test_a_long_history_comes_whole_and_in_order(coordinator, etcd):
     """It has more revisions than etcd sends at once. No revision is split over two items."""
     start = await coordinator.put(b"h/start", b"") + 1
@@ -303,6 +305,7 @@ async def test_a_long_history_comes_whole_and_in_order(coordinator, etcd):
 # ---------------------------------------------------------------- faults
 
 
+@pytest.mark.ci
 async def test_a_watch_survives_a_restart_of_etcd(coordinator, etcd):
     """Changes from before and after the restart come once."""
     revision = (await coordinator.range(b"")).revision
@@ -322,6 +325,7 @@ async def test_a_watch_survives_a_restart_of_etcd(coordinator, etcd):
     await other.close()
 
 
+@pytest.mark.ci
 async def test_the_client_leaves_a_killed_member(coordinator, three):
     """Reads go on without an error and watches without a gap. Changes are possible again soon."""
     await coordinator.put(b"k", b"1")
@@ -336,7 +340,7 @@ async def test_the_client_leaves_a_killed_member(coordinator, three):
     await watch.aclose()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_the_client_leaves_a_stopped_member(coordinator, three):
     """The member accepts connections and never answers.
 
@@ -360,7 +364,7 @@ async def test_the_client_leaves_a_stopped_member(coordinator, three):
     await watch.aclose()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_a_watch_alone_notices_a_stopped_member(coordinator, three):
     """The client has no other calls."""
     other = EtcdCoordinator(
@@ -384,7 +388,7 @@ async def test_a_watch_alone_notices_a_stopped_member(coordinator, three):
     await other.close()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_an_etcd_without_a_quorum_answers_nothing(three):
     """Even reads fail, as they could be outdated. With a quorum the client goes on."""
     coordinator = connect(three, timeout_s=1.0)
@@ -405,7 +409,7 @@ async def test_an_etcd_without_a_quorum_answers_nothing(three):
     await coordinator.close()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_a_watch_gives_each_change_once_while_members_fail(three):
     """Members are killed, stopped and restarted during many writes. The watched changes equal the history."""
     writer, reader = connect(three, seed=1), connect(three, seed=2)
@@ -464,6 +468,7 @@ async def test_a_watch_gives_each_change_once_while_members_fail(three):
     await reader.close()
 
 
+@pytest.mark.ci
 async def test_an_unreachable_etcd_is_an_error_within_the_timeout(etcd):
     """The error names an address."""
     etcd.kill()
@@ -481,6 +486,7 @@ async def test_an_unreachable_etcd_is_an_error_within_the_timeout(etcd):
     await coordinator.close()
 
 
+@pytest.mark.ci
 async def test_a_lost_connection_does_not_end_the_callers_own_deadline(coordinator, etcd):
     """grpclib ends calls by cancelling their task, and a deadline around the call could take that for its own end."""
     impatient = connect(etcd, seed=2, timeout_s=0.5)

@@ -159,6 +159,7 @@ async def next_of(iterator):
 # ---------------------------------------------------------------- repetition, and the choice of members
 
 
+@pytest.mark.ci
 async def test_a_read_is_repeated_at_the_next_member():
     """The first member answers with a retriable error, and the second one doesn't answer."""
     async with playing(3) as (coordinator, members):
@@ -172,6 +173,7 @@ async def test_a_read_is_repeated_at_the_next_member():
         )
 
 
+@pytest.mark.ci
 async def test_slow_members_get_more_time():
     """If no member answers in time, the next round takes twice as long."""
     async with playing(2) as (coordinator, members):
@@ -228,6 +230,7 @@ async def test_a_change_that_was_refused_for_certain_is_repeated():
         assert [member.asked["txn"] for member in members] == [1, 1]
 
 
+@pytest.mark.ci
 async def test_a_silent_member_gets_no_changes():
     """The client first asks a member for a read that needs a quorum, once a second."""
     async with playing(2) as (coordinator, members):
@@ -295,6 +298,7 @@ async def test_a_closed_client_refuses_all_calls():
         await coordinator.close()
 
 
+@pytest.mark.ci
 async def test_closing_the_client_ends_its_watches():
     """A watch may just be opening a stream or a connection."""
     for turns in range(0, 90, 2):
@@ -580,6 +584,7 @@ async def test_a_transactions_answer_must_match_its_operations(operations, respo
             await coordinator.txn([], operations)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "greeting", [b"", b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\0\0\0\4\0\0\0\0\0", bytes(range(256)) * 10]
 )
@@ -712,6 +717,7 @@ def test_outdated_versions_of_etcd_are_known(version, expected):
 GIB = 1024**3
 
 
+@pytest.mark.ci
 async def test_the_size_of_etcd_is_that_of_its_fullest_member():
     """One member at its quota stops all changes. A silent member is left out."""
     async with playing(3) as (coordinator, members):

@@ -3,7 +3,11 @@
 import importlib.util
 from pathlib import Path
 
+import pytest
+
 import tallymark_runtime
+
+pytestmark = pytest.mark.ci
 
 
 def test_the_generated_code_is_up_to_date(tmp_path):

@@ -67,6 +67,7 @@ def put(target: Any, name: str, *parts: bytes) -> None:
     writer.commit()
 
 
+@pytest.mark.ci
 def test_an_object_is_there_whole_or_not_at_all(target: Target) -> None:
     """An object appears when it is committed.
 
@@ -114,6 +115,7 @@ def test_one_of_several_writers_gets_a_name_in_a_folder(tmp_path: Path) -> None:
     assert not targets[0].add("a/20", b"")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("target", ["folder", "arrow", "moto", "s3", "gs", "abfs"], indirect=True)
 def test_two_writers_of_one_object_leave_it_whole(target: Target) -> None:
     """The committed object stays as it is while the other writer goes on or gives up."""

@@ -842,6 +842,7 @@ async def test_the_server_closes_silent_connections():
 # ---------------------------------------------------------------- stopping
 
 
+@pytest.mark.ci
 async def test_a_server_answers_open_requests_before_it_ends():
     """It sends GOAWAY, then the answers, and takes no new requests."""
     async with serving() as (server, recorder, client), raw_client(server.address) as crossing:

@@ -220,6 +220,7 @@ async def test_what_does_not_exist_may_be_waited_for(world: World) -> None:
     assert (await world.fetch(call)).alerts == []
 
 
+@pytest.mark.ci
 async def test_a_wait_ends_before_its_caller_gives_up(world: World) -> None:
     """The wait ends with an answer before the caller's timeout, whatever wait it asked for."""
     call = AlertsFetch(since={}, wait_ms=LONG_MS)

@@ -597,6 +597,7 @@ async def load(s: Scene, per_s: float) -> None:
         await asyncio.sleep(1 / per_s)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("read_s", "per_s", "rest_s", "limit"),
     [
@@ -635,7 +636,7 @@ def test_a_busy_partition_keeps_no_other_from_being_read(
     scene(body)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 def test_a_busy_partition_keeps_no_crowd_from_being_read() -> None:
     """Every reader of a crowd gets its older page, though all are answered again and again before it comes."""
 

@@ -76,6 +76,7 @@ def test_after_72_hours_it_is_a_dead_letter_that_can_be_redelivered() -> None:
     scene(body)
 
 
+@pytest.mark.ci
 def test_a_redelivery_that_fails_has_72_hours_again() -> None:
     """A redelivery that fails for 72 hours becomes the same letter again, with its own times."""
 
@@ -97,6 +98,7 @@ def test_a_redelivery_that_fails_has_72_hours_again() -> None:
     scene(body)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("trouble", ["hangs", "fails", "raises"])
 def test_no_endpoint_delays_another(trouble: str, caplog: pytest.LogCaptureFixture) -> None:
     """Twenty endpoints that hang, fail or break at every attempt don't delay a working one."""
@@ -125,6 +127,7 @@ def test_no_endpoint_delays_another(trouble: str, caplog: pytest.LogCaptureFixtu
     scene(body)
 
 
+@pytest.mark.ci
 def test_pending_deliveries_are_bounded_and_the_rest_waits_in_the_store(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -149,6 +152,7 @@ def test_pending_deliveries_are_bounded_and_the_rest_waits_in_the_store(
     scene(body)
 
 
+@pytest.mark.ci
 def test_when_an_endpoint_is_back_what_waits_is_not_left_to_wait() -> None:
     """After an outage the first success makes all waiting deliveries due at once."""
 
@@ -196,6 +200,7 @@ def test_gone_pauses_until_it_is_asked_to_go_on() -> None:
     scene(body)
 
 
+@pytest.mark.ci
 def test_too_many_dead_letters_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     """Too many dead letters pause a webhook; after their redelivery it goes on with the alerts that came meanwhile."""
     monkeypatch.setattr(limits, "WEBHOOK_DEAD_LETTERS_MAX", 60)
@@ -276,6 +281,7 @@ def test_alerts_that_cannot_be_read_now_are_waited_for() -> None:
     scene(body)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("count", [3, 100, 900])
 def test_pending_alerts_that_cannot_be_read_hold_up_no_others(count: int) -> None:
     """After a takeover, a partition without a leader delays no alerts of other partitions."""
@@ -336,6 +342,7 @@ def test_pending_alerts_that_cannot_be_read_hold_up_no_others(count: int) -> Non
     run_virtual(play())
 
 
+@pytest.mark.ci
 def test_one_alert_that_cannot_be_read_holds_up_no_others_of_its_partition() -> None:
     """An unreadable alert delays no others of its partition; an alert missing in its store is a failed attempt."""
 
@@ -370,6 +377,7 @@ def test_one_alert_that_cannot_be_read_holds_up_no_others_of_its_partition() -> 
     scene(body)
 
 
+@pytest.mark.ci
 def test_alerts_that_are_gone_from_their_store_fail_only_while_something_may_be_tried() -> None:
     """While the webhook is paused, missing alerts aren't given up, so letters keep their bound."""
 

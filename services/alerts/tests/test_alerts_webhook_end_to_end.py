@@ -56,6 +56,7 @@ PAGE = (DOCS / "webhooks.md").read_text(encoding="utf-8")
 DEPLOY_PAGE = (DOCS / "deploy.md").read_text(encoding="utf-8")
 
 
+@pytest.mark.ci
 async def test_the_receiver_of_the_page_works(
     coordinator: MemoryCoordinator, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

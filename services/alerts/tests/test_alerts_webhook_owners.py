@@ -523,8 +523,9 @@ def test_a_write_of_its_own_that_arrives_late_is_not_written_over() -> None:
     run_virtual(play())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
-    "seed", [0, 1, 2, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(3, 12))]
+    "seed", [0, 1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 12))]
 )
 def test_whatever_happens_every_alert_is_delivered(seed: int) -> None:
     """All alerts are delivered while instances are killed, cut off and stopped, answers get lost, and endpoints fail."""

@@ -153,6 +153,7 @@ async def test_what_is_no_answer_is_a_failure(
         assert 0 < len(outcome.error) <= 200
 
 
+@pytest.mark.ci
 async def test_the_status_counts_however_the_body_goes_on(make: Callable[..., HttpSender]) -> None:
     """A 2xx with a body that never ends, drips or is cut off means delivered, and the body is read within limits."""
     for answer, hold in (
@@ -365,6 +366,7 @@ async def test_a_socket_is_made_for_no_address_that_is_not_public(make: Callable
 # ------------------------------------------------------------ lookups
 
 
+@pytest.mark.ci
 async def test_a_lookup_that_hangs_delays_no_other(make: Callable[..., HttpSender]) -> None:
     """Many names whose lookups hang don't delay the lookup of a good name.
 
@@ -430,6 +432,7 @@ async def test_a_name_that_is_not_found_is_a_failure(
 # ------------------------------------------------------------ TLS
 
 
+@pytest.mark.ci
 async def test_certificates_are_verified(make: Callable[..., HttpSender], tmp_path: Path) -> None:
     """A certificate that no authority has signed is refused before anything is sent."""
     key, certificate = tmp_path / "key.pem", tmp_path / "certificate.pem"

@@ -152,6 +152,7 @@ def test_an_endpoint_gets_nothing_before_the_time_it_names(status: int) -> None:
     scene(body)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("status", [429, 502, 503, 504])
 def test_an_endpoint_that_is_overloaded_gets_one_message_at_a_time(status: int) -> None:
     """An overloaded endpoint gets at most one message a minute after a while, and everything at once when it recovers."""

@@ -40,7 +40,7 @@ async def create_many(made: Scene, count: int) -> list[WebhookInfo]:
 # ------------------------------------------------------------ bytes an hour
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 def test_a_long_outage_does_not_fill_the_coordinator() -> None:
     """35 webhooks with 1,000 waiting alerts each filled etcd within two hours, and no store could lead any more.
 
@@ -64,7 +64,7 @@ def test_a_long_outage_does_not_fill_the_coordinator() -> None:
     scene(body, retry_first_s=600.0)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 def test_taking_over_again_and_again_writes_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many instances that take over from each other write no more together than one may write."""
     ahead_s = 60

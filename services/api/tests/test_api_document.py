@@ -12,7 +12,7 @@ from tallymark_api.openapi import describe
 from tallymark_api.service import ROUTES
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_no_answer_lies_outside_the_document(node, tmp_path):
     """Schemathesis makes requests from the document, good and bad ones.

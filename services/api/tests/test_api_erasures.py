@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tallymark import Client
+
+pytestmark = pytest.mark.ci
 
 
 def test_an_account_is_erased(api, server) -> None:

@@ -12,6 +12,8 @@ import pytest
 from tallymark import AsyncClient
 from tallymark_api import limits
 
+pytestmark = pytest.mark.ci
+
 SECONDS = 30  # the longest wait for another process
 SETTINGS = {"admin_key": "an administrator's key for tests"}
 ROWS = gzip.compress(b"customer,at,gb\n" + b"acme,2026-11-01,5\n" * 900_000)

@@ -12,6 +12,8 @@ from tallymark_node.config import Settings
 
 from ...conftest import Http
 
+pytestmark = pytest.mark.ci
+
 ADMIN = "an administrator's key for tests"
 CHAT = {
     "type": "chat",

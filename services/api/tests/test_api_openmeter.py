@@ -195,6 +195,7 @@ def counted(api, kind, *meters):
     return sent
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("aggregation", "before", "after"),
     [("COUNT", 2, 3), ("SUM", 8, 15), ("MAX", 5, 7), ("LATEST", 5, 7)],
@@ -243,6 +244,7 @@ def test_metrics_that_began_at_different_times_prove_nothing(api):
     assert create(api, "apart_later", "apart", "COUNT")[0] == 400
 
 
+@pytest.mark.ci
 def test_events_of_a_load_are_no_history(api):
     """The load can be taken back, and the new meter would go on counting its events."""
     counted(api, "loaded", ("loaded_tokens", "SUM"))
@@ -253,6 +255,7 @@ def test_events_of_a_load_are_no_history(api):
     assert (status, "came in a load" in problem["detail"]) == (400, True), problem
 
 
+@pytest.mark.ci
 def test_history_has_room_for_some_meters(api):
     """Then another older one gives it, and in the end none."""
     counted(api, "room", ("room_tokens", "SUM"), ("room_longest", "MAX"))
@@ -263,6 +266,7 @@ def test_history_has_room_for_some_meters(api):
     assert "too many meters count them" in answer["detail"]
 
 
+@pytest.mark.ci
 def test_an_event_that_one_meter_refuses_is_refused_for_those_that_count_its_events(api):
     """Otherwise its sender would take it for counted there."""
     sent = counted(api, "partly", ("partly_tokens", "SUM"))

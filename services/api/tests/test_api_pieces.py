@@ -9,6 +9,8 @@ from hypothesis import strategies as st
 from tallymark_api import json_pieces
 from tallymark_api.problems import ProblemError
 
+pytestmark = pytest.mark.ci
+
 TEXTS = st.text(st.sampled_from('"\\{}[],a é\n'), max_size=8)
 VALUES = st.recursive(
     st.none() | st.integers() | TEXTS,

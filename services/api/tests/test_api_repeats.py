@@ -2,8 +2,12 @@
 
 import json
 
+import pytest
+
 from tallymark_api.routes import Repeats
 from tallymark_api.service import OTHER_ROUTES, ROUTES
+
+pytestmark = pytest.mark.ci
 
 SETTINGS = {"webhook_allow_private": True}
 TIME = "2026-11-01T00:00:00Z"

@@ -407,6 +407,7 @@ async def test_every_route_and_call_asks_for_the_same_key(node):
     assert not wrong, "\n".join(map(str, wrong))
 
 
+@pytest.mark.ci
 async def test_no_answer_tells_whether_a_metric_exists(node):
     """To a key that doesn't cover the metric, on any route that takes one."""
     key = next(key for key in await created(node) if key.name == "for gb")

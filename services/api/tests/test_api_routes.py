@@ -184,6 +184,7 @@ def test_a_series_without_an_end_has_the_days_with_usage(api, gigabytes):
     assert api("GET", "/v1/usage?account=series&metric=gb&by=day&from=2026-02-01")[1]["rows"] == []
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("aggregation", ["sum", "max", "latest", "count", "count_unique"])
 def test_whole_totals_are_those_of_all_accounts(api, aggregation):
     """In the metric's smallest part."""

@@ -566,6 +566,7 @@ async def test_a_partition_without_a_majority_names_the_missing_stores(cluster):
     assert found.error == "2 of 3 copies needed; down: a, b; c: bytes 5 to 9 are damaged"
 
 
+@pytest.mark.ci
 async def test_a_call_says_in_time_that_the_coordinator_is_away(cluster, monkeypatch):
     """The coordinator refuses calls or is silent. The error is retriable and names the coordinator."""
     await cluster.add("a")

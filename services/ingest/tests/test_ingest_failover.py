@@ -31,6 +31,7 @@ async def wait_until(condition):
             await turn
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("how", ["hangs", "is killed", "loses its answers", "resigns"])
 async def test_each_event_is_stored_once_while_its_leader_changes(cluster, how):
     """Hundreds of chunks are under way when all partitions move. Each receipt names the places of its events."""
@@ -180,6 +181,7 @@ async def test_a_chunk_sent_through_two_gateways_is_stored_once(cluster):
     assert cluster.events == 50 * 20
 
 
+@pytest.mark.ci
 async def test_events_that_wait_for_a_partition_are_bounded(cluster):
     """Beyond the partition's share of memory, callers are told to come again. The other partitions go on."""
     await cluster.start(stores=1)

@@ -125,6 +125,7 @@ class Model:
         return "done"
 
 
+@pytest.mark.ci
 async def test_every_order_of_calls_about_two_versions():
     """A state is all that the next call depends on, so each call in each state that can be reached is each order of calls."""
     calls = [(name, number) for name in CALLS for number in (1, 2)]

@@ -212,6 +212,7 @@ async def test_events_are_stored_once_although_connections_break(cluster, fate):
     assert cluster.store.events == 100
 
 
+@pytest.mark.ci
 async def test_a_receipt_names_a_partition_that_fails(cluster):
     """The events of the other partitions are stored. The receipt comes at the caller's deadline."""
     await cluster.start()
@@ -295,6 +296,7 @@ async def test_a_gateway_starts_without_its_coordinator(cluster):
     await away.close()
 
 
+@pytest.mark.ci
 async def test_a_gateway_stops_reading_when_its_memory_is_full(cluster):
     """The store doesn't answer for a while. The gateway then stores the waiting events."""
     # However slow the machine is, no append is sent twice, and no partition counts as failing.

@@ -88,6 +88,7 @@ _chunk = st.tuples(
 )
 
 
+@pytest.mark.ci
 @settings(max_examples=100, deadline=None)
 @given(st.lists(_chunk, min_size=1, max_size=6), st.sampled_from([1, 2, 3, 4, 12]), st.data())
 def test_payloads_hold_exactly_the_chunks_events(chunks, partition_count, data):

@@ -133,6 +133,7 @@ def payload_of(rows):
     )
 
 
+@pytest.mark.ci
 @settings(max_examples=200, deadline=None)
 @given(_EVENTS, st.randoms(use_true_random=False))
 def test_columns_have_each_event_once(rows, rng):

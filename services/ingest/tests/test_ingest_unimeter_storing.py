@@ -15,6 +15,8 @@ from tallymark_runtime.served_endpoint import PauseReason
 from .ingest_cluster import P, account, new_cluster
 from .unimeter_client import UnimeterClient, event, events
 
+pytestmark = pytest.mark.ci
+
 SYNC, MAP = 0x01, 0x10
 OK, BUSY = 0, 6
 

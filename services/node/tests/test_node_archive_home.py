@@ -82,7 +82,7 @@ async def filled(node: dev.Node, client: AsyncClient) -> int:
     return sent
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_an_object_store_is_the_archives_home(tmp_path: Path, s3: str) -> None:
     """The server reads raw events from it, also after a restart.
 
@@ -111,7 +111,7 @@ async def test_an_object_store_is_the_archives_home(tmp_path: Path, s3: str) -> 
         assert await totals(client) == expected
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_events_are_counted_while_the_archives_home_is_away(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

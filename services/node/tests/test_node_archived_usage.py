@@ -20,6 +20,8 @@ from tallymark_node import dev
 from tallymark_node.archived_usage import differences_from_archive
 from tallymark_node.config import Settings
 
+pytestmark = pytest.mark.ci
+
 AGGREGATIONS = (AggType.COUNT, AggType.SUM, AggType.MAX, AggType.LATEST, AggType.COUNT_UNIQUE)
 
 

@@ -30,6 +30,8 @@ from tallymark_store.copies import backups
 from tallymark_store.copies.loans import Terms
 from tallymark_store.replication import waiting_times
 
+pytestmark = pytest.mark.ci
+
 NOW = 1_800_000_000 * 10**9
 EVER = Period(0, 2**63 - 1)
 ACCOUNTS = range(12)  # some in each partition

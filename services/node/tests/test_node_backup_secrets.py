@@ -16,6 +16,8 @@ from tallymark_node.main import cli
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_runtime.coordinator import KeyValue
 
+pytestmark = pytest.mark.ci
+
 STRIPE_KEY = "sk_test_4eC39HqLyjWDarjtT1zdp7dc"
 SECRET = "a secret of the cluster's nodes"
 PLACES = (

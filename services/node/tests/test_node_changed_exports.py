@@ -7,6 +7,8 @@ import pytest
 
 from tallymark import Client, Event
 
+pytestmark = pytest.mark.ci
+
 DAYS = [f"{1 + n % 3},2026-12-{1 + n // 3:02},{n % 5}" for n in range(27)]
 
 

@@ -70,7 +70,7 @@ async def raise_alerts(server, code, *accounts):
             assert (await client.ingest(Event(account, code))).ok
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [signal.SIGINT, signal.SIGTERM])
 async def test_follow_resumes_from_its_offsets_file(server, tmp_path, kind):
     """The command prints alerts as they are raised.
@@ -101,6 +101,7 @@ async def test_follow_resumes_from_its_offsets_file(server, tmp_path, kind):
         assert (await follow.end())[0] == 0
 
 
+@pytest.mark.ci
 async def test_follow_ends_when_its_output_is_closed(server, tmp_path):
     """The exit status is 0, as behind `| head -1`. An unknown metric is an error."""
     async with following(server, "--metric", "x", file=tmp_path / "never") as refused:
@@ -114,7 +115,7 @@ async def test_follow_ends_when_its_output_is_closed(server, tmp_path):
             assert await follow.process.wait() == 0
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_follow_outlives_a_restart_of_the_server(tmp_path):
     """The command says on standard error that it waits, and goes on with the next alert."""
     settings = Settings(port=0, data_dir=str(tmp_path / "data"))

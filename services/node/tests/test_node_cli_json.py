@@ -52,6 +52,7 @@ def test_alerts_with_json_has_no_default_limit(tally):
     assert json.loads(tally("alerts", 77, "--json").stdout) == []
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("command", "limit"),
     [

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.ci
+
 SECONDS = 30
 # The first terminal that a session opens sends it the signals of its keys.
 COMMAND = "import os; os.open(os.ttyname(0), os.O_RDWR); from tallymark_node.main import main; main()"

@@ -267,7 +267,7 @@ async def test_a_waiting_role_reports_why_it_waits_and_when_it_starts(
     assert told == []
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_a_role_that_waits_for_its_coordinator_stops_when_told() -> None:
     """The role stops at once: an operator who waits longer would kill it."""
     stop = asyncio.Event()

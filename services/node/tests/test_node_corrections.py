@@ -264,6 +264,7 @@ def test_corrections_over_http(api):
     assert api("POST", "/v1/events/void", {"account": "http", "metric": "gb", "place": "x"})[0] == 400
 
 
+@pytest.mark.ci
 def test_a_metric_after_the_fact_counts_every_event_once(client, metric, tally):
     """Although events come in while it is filled. Voided events stay out."""
     accounts = [f"account {number}" for number in range(30)]
@@ -363,6 +364,7 @@ def test_one_of_several_amendments_at_the_same_time_counts(client, metric):
         assert client.query_realtime("acme", metric).total == before + found
 
 
+@pytest.mark.ci
 def test_a_void_and_an_amendment_at_the_same_time_leave_nothing(client, metric, server):
     """As they do one after the other: the void also takes out the event that was amended before it, or there is no amendment."""
     client.ingest([Event(f"{number}", metric, 5, id="e") for number in range(20)])

@@ -29,6 +29,7 @@ def test_the_next_file_may_have_finer_values(tally, tmp_path):
     assert json.loads(tally("usage", "acme", "calls", "--period", "all", "--json").stdout)["total"] == 3
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_early", [False, True])
 def test_units_stay_units(server, tally, api, tmp_path, is_early):
     """No decimals that are set later make 0.000003 of 3 calls, whoever sets them. An early release did not say what values mean."""

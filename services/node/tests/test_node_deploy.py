@@ -168,6 +168,7 @@ def test_the_documented_drop_in_gives_a_store_another_folder() -> None:
     assert re.findall(r"^RequiresMountsFor=(.*)$", dropin[2], re.MULTILINE) == made
 
 
+@pytest.mark.ci
 def test_systemd_accepts_the_role_unit(tmp_path: Path) -> None:
     """systemd knows every setting of the unit."""
     text = (ROOT / "deploy" / "systemd" / "tallymark@.service").read_text(encoding="utf-8")

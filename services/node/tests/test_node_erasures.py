@@ -51,6 +51,8 @@ from .test_node_backup import settings_of, take, wait_spilled
 sys.path.append(str(Path(__file__).resolve().parents[2] / "alerts" / "tests" / "senders"))
 from stripe_account import KEY, METER, StripeAccount, StripeServer
 
+pytestmark = pytest.mark.ci
+
 HOUR = 3_600 * 10**9
 DAY = 24 * HOUR
 BEGIN = (time.time_ns() - DELAY_NS) // DAY * DAY - DAY  # of yesterday

@@ -103,7 +103,7 @@ def etcd(tmp_path):
         member.kill()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_a_user_with_a_certificate_reads_writes_and_leases(etcd):
     """Within the prefix of its role. Without the certificate, the password or the prefix nothing works."""
     right = {

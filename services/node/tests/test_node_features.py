@@ -403,6 +403,7 @@ def test_all_of_it_with_the_command(client, tally):
     assert "no feature" in tally("entitlement", "shell", "exports", status=1).output
 
 
+@pytest.mark.ci
 async def test_a_restart_changes_nothing(tmp_path):
     """What was taken stays taken, what is reserved stays reserved, and a grant's id stays used."""
     settings = Settings(port=0, data_dir=str(tmp_path))

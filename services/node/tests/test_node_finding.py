@@ -11,6 +11,8 @@ from tallymark_node.config import Settings
 from tallymark_protocol.messages import QueryEvents
 from tallymark_store.queries.scan.record_source import WalSource
 
+pytestmark = pytest.mark.ci
+
 IDS = [7, b"\x0a", UUID(int=7), "seven"]
 
 

@@ -95,6 +95,7 @@ def test_unusual_file_names_are_kept(repository: Repository) -> None:
     assert len(list(read(repository.path))) == len(names) + 1
 
 
+@pytest.mark.ci
 def test_a_long_history_is_read_in_blocks(repository: Repository, monkeypatch: pytest.MonkeyPatch) -> None:
     """A block may end at any byte."""
     for i in range(30):

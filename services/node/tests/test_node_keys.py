@@ -250,6 +250,7 @@ async def test_a_revoked_key_stops_on_open_connections(node):
                         await ask_for_ever(one)
 
 
+@pytest.mark.ci
 async def test_a_key_expires_and_a_token_as_well(node):
     """The server's clock decides."""
     async with AsyncClient(node.address, key=ADMIN) as admin:
@@ -333,6 +334,7 @@ def test_a_key_leaves_the_machine_encrypted_or_not_at_all():
     AsyncClient("[::1]:7001", key="tm_x")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("bounds", [{"accounts": "acme"}, {"metric_codes": "calls"}])
 async def test_a_bound_key_reaches_nothing_that_concerns_all(node, bounds):
     """Whatever its rights: keys and lists name other accounts, and the cluster serves them."""
@@ -457,6 +459,7 @@ async def test_who_sends_usage_can_not_say_that_it_was_reported(node):
     assert (await asyncio.to_thread(http_status, node, "POST", "/v1/events", event, sender))[0] == 403
 
 
+@pytest.mark.ci
 async def test_a_dead_customer_token_is_no_missing_key(tmp_path):
     """Also where keys aren't required: whoever shows one must not see everybody's usage."""
     async with dev.running(Settings(port=0, data_dir=str(tmp_path), admin_key=ADMIN)) as node:

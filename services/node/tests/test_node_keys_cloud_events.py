@@ -3,6 +3,7 @@
 import asyncio
 import json
 
+import pytest
 from click.testing import CliRunner
 
 from tallymark import AggType, AsyncClient, EventSource, MetricSchema
@@ -12,6 +13,8 @@ from tallymark_node.main import cli
 from tallymark_protocol.periods import Period
 
 from ...conftest import Http
+
+pytestmark = pytest.mark.ci
 
 ADMIN = "an administrator's key for tests"
 

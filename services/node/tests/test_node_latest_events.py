@@ -162,6 +162,7 @@ def test_accounts_are_compared_in_two_ranges(client, api, monkeypatch):
     assert "too many to compare" in asked("limit=1")["detail"]
 
 
+@pytest.mark.ci
 def test_the_newest_alerts_of_all_partitions_come_first(client, api):
     assert api("GET", "/v1/alerts/latest")[1] == {"alerts": []}
     client.metrics.create(

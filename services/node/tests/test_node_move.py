@@ -57,6 +57,8 @@ from tallymark_store.checkpoints import checkpoint
 
 from .test_node_erasures import BEGIN, KEY, METER, StripeAccount, StripeServer, found_in, until
 
+pytestmark = pytest.mark.ci
+
 FIRST = dt.datetime(2025, 1, 10, tzinfo=dt.UTC)
 ALWAYS = Period(0, 2**62)
 JANUARY = (dt.datetime(2025, 1, 1, tzinfo=dt.UTC), dt.datetime(2025, 2, 1, tzinfo=dt.UTC))
@@ -229,9 +231,7 @@ async def answers(client: AsyncClient) -> dict[object, object]:
     return found
 
 
-@pytest.mark.parametrize(
-    "seed", [0, 2, *(pytest.param(n, marks=pytest.mark.exhaustive) for n in (1, 3, 4, 5))]
-)
+@pytest.mark.parametrize("seed", [0, 2, *(pytest.param(n, marks=pytest.mark.long) for n in (1, 3, 4, 5))])
 async def test_a_moved_server_answers_like_a_twin_that_has_stayed(seed: int, tmp_path: Path) -> None:
     """Later calls repeat, void, amend and revert what came before each of two moves. Some seeds have cells in files, or no archive."""
     settings = [{}, {"memory_bytes": 1}, {"archive": "off"}][seed % 3]

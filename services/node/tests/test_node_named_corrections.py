@@ -132,6 +132,7 @@ def test_repeats_are_found_voided_and_put_back(client, make, month):
         client.corrections.apply(preview, "twice")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("order", list(permutations("abc")), ids="".join)
 def test_an_event_is_out_while_a_correction_covers_it(client, make, month, order):
     """Three corrections overlap, and single voids come before and after them."""
@@ -174,6 +175,7 @@ def test_a_copy_of_a_corrected_event_is_refused(client, make):
     assert total(client, code) == 0
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("agg", "totals"),
     [(AggType.MAX, (900, 7, 8)), (AggType.LATEST, (900, 5, 5)), (AggType.COUNT_UNIQUE, (3, 2, 3))],
@@ -241,6 +243,7 @@ def test_a_peak_is_amended_by_its_id(client, make, month):
     assert total(client, code) == 7
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("order", ["ab", "ba"])
 def test_amendments_of_amendments_are_reverted_in_any_order(client, make, month, order):
     """Second metrics follow. The usage counts once at every step, and a single void holds for good."""
@@ -388,6 +391,7 @@ def test_no_adjustment_stands_for_another_time_or_an_open_second_metric(client, 
     assert second is None or total(client, second) == 5
 
 
+@pytest.mark.ci
 def test_a_sealed_total_stays_and_its_adjustments_are_settled_once(client, make, month, tally):
     code = make(decimals=2)
     client.ingest([Event("acme", code, value, month.start_ns, id=str(value)) for value in (100, 250, 1000)])
@@ -432,6 +436,7 @@ def test_a_sealed_total_stays_and_its_adjustments_are_settled_once(client, make,
     assert [row[:2] for row in exported("run 3")] == [("-2", "0")]
 
 
+@pytest.mark.ci
 def test_a_revert_means_one_correction(client, make, month):
     """Accounts of different partitions may use one name; a correction of all accounts shows one account no conditions."""
     code = make()
@@ -466,6 +471,7 @@ def test_a_sealed_peak_is_adjusted(client, make, month):
     )
 
 
+@pytest.mark.ci
 def test_many_accounts_are_corrected_in_several_steps(client, make, month):
     code = make(AggType.MAX)
     client.ingest(
@@ -505,6 +511,7 @@ def test_wrong_arguments_are_refused(client, choice, why):
         client.corrections.preview("wrong", ALL_TIME, **choice)
 
 
+@pytest.mark.ci
 def test_the_command_previews_corrects_and_reverts(client, make, month, tally):
     code = make()
     client.ingest([Event("acme", code, 5, month.start_ns, id=name) for name in "ab"])

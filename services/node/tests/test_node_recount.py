@@ -38,6 +38,7 @@ def events(server):
         client.ingest(batch)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("agg", list(AggType))
 @pytest.mark.parametrize(
     "choice", [["--period", "all"], ["--from", "2025-06-03", "--to", "2025-06-12T05:00"]]

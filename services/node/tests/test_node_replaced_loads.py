@@ -4,6 +4,8 @@ import pytest
 
 from tallymark import AggType, Client, MetricSchema, Period, PeriodType
 
+pytestmark = pytest.mark.ci
+
 EVER = Period(0, 2**62)
 OPTIONS = ("--metric-column", "metric", "--value", "amount", "--apply")
 

@@ -26,6 +26,8 @@ from tallymark_runtime.clock import RealClock
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.objects import FolderTarget
 
+pytestmark = pytest.mark.ci
+
 EACH = MetricSchema(code="calls", thresholds=[AlertThreshold(code="each", value=1, recurring=True)])
 ACCOUNTS = range(4)  # some in each partition
 

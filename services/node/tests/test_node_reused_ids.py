@@ -154,6 +154,7 @@ def test_a_job_that_is_delivered_again_is_known_by_its_time(api):
     assert api("POST", "/v1/take", job)[1]["left"] == "4"
 
 
+@pytest.mark.ci
 async def test_work_counts_each_time_however_long_it_is_done_again(tmp_path):
     """Repeats keep an id in use for longer than its first void is remembered."""
     settings = Settings(port=0, data_dir=str(tmp_path), dedup_window_seconds=2)

@@ -34,6 +34,8 @@ from tallymark_protocol.periods import ALL_TIME
 sys.path.append(str(Path(__file__).resolve().parents[2] / "alerts" / "tests" / "senders"))
 from stripe_account import HOUR, KEY, METER, StripeAccount, StripeServer
 
+pytestmark = pytest.mark.ci
+
 SETTINGS = {"webhook_allow_private": True, "sender_interval_s": 0.05}
 NOW_NS = (time.time_ns() - DELAY_NS) // HOUR * HOUR  # the end of the last hour that is reported
 START = f"{time.strftime('%Y-%m-%dT%H:00:00Z', time.gmtime(NOW_NS // 10**9 - 10 * 3_600))}"

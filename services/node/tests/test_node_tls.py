@@ -45,6 +45,7 @@ def settings_of(files, data, node="a", **others):
     )
 
 
+@pytest.mark.ci
 async def test_every_port_is_encrypted(files, tmp_path):
     """The SDK, HTTP and telemetry. A caller that doesn't encrypt, or trusts others, gets nothing."""
     authority = str(files / "ca.pem")
@@ -90,7 +91,7 @@ async def test_another_protocol_is_encrypted_as_well(files, tmp_path):
         assert await asyncio.to_thread(ask) == bytes(4) + b"\x07" + bytes(7)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_roles_know_each_other_by_certificates(files, tmp_path):
     """A store that hosts the coordinator, and a gateway beside it, each with a certificate of one authority."""
     store_settings = settings_of(files, tmp_path / "store", "a")

@@ -258,6 +258,7 @@ def test_alerts_are_pushed_and_listed(client, server, monkeypatch):
     assert current(client, "watched", 5)[5] == 3
 
 
+@pytest.mark.ci
 def test_answers_come_in_the_order_of_the_requests(client):
     """A question counts the events of the requests before it, and none of those behind it."""
     client.ask(PUT, metric("ordered", SUM))
@@ -274,6 +275,7 @@ def test_answers_come_in_the_order_of_the_requests(client):
             assert totals(answer)[1] == count
 
 
+@pytest.mark.ci
 def test_the_last_request_has_the_last_value(client):
     """Requests under way at the same time are stored in their order, whatever else they hold."""
     for code in ("level", "beside"):

@@ -92,7 +92,7 @@ def flip(path: Path) -> None:
     path.write_bytes(data)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_the_advice_of_verify_mends_a_directory(tmp_path: Path) -> None:
     """The test follows each piece of advice on a copy.
 

@@ -264,6 +264,7 @@ async def test_stores_that_are_gone_are_forgotten(world: World) -> None:
     await wait_until(lambda: len(gone.server.connections) == 1)
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("hasty")
 async def test_an_answer_that_no_copy_gives_is_an_error_in_time(world: World) -> None:
     """If no copy answers in time, the error names the last failure, whatever the consistency."""

@@ -568,6 +568,7 @@ async def test_a_damaged_id_file_does_not_end_checkpoints(
     assert world.reports == []
 
 
+@pytest.mark.ci
 async def test_an_empty_store_does_not_take_the_name_of_a_running_one(world: World) -> None:
     """The running store keeps its partitions, and the other one doesn't start."""
     async with world.life():

@@ -15,6 +15,8 @@ from ..alerts_virtual import BASE_NS, LoopClock, run_virtual
 from .senders_fakes import MemoryBooks, MemoryOutlet, rounds_of, sender_from
 from .stripe_account import DAY, HOUR, SECOND, StripeAccount
 
+pytestmark = pytest.mark.ci
+
 ACCOUNTS = 3
 DAYS = 30
 START_NS = BASE_NS // DAY * DAY

@@ -240,6 +240,7 @@ def test_lost_answers_delay_an_account_for_seconds(lost: int) -> None:
     run_virtual(run())
 
 
+@pytest.mark.ci
 @virtual
 async def test_an_account_that_keeps_failing_is_tried_every_ten_minutes() -> None:
     """Each attempt slows all accounts down, so attempts get rare."""
@@ -263,6 +264,7 @@ async def test_an_account_that_keeps_failing_is_tried_every_ten_minutes() -> Non
     assert all(600 <= pause_s < 660 for pause_s in pauses_s[-3:])
 
 
+@pytest.mark.ci
 @virtual
 async def test_an_endpoint_that_fails_for_all_gets_few_reports() -> None:
     """Each of them may have arrived, and would be unclear after a day."""

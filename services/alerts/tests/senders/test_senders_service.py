@@ -100,6 +100,7 @@ class Scene:
                 await asyncio.sleep(0.005)
 
 
+@pytest.mark.ci
 async def test_a_sender_moves_with_the_instances(coordinator: MemoryCoordinator) -> None:
     """The instance to which it falls does its rounds, and notes how far it is behind."""
     scene = Scene(coordinator)

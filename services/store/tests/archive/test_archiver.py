@@ -164,6 +164,7 @@ async def test_a_partition_is_archived_when_it_is_due() -> None:
     assert world.folder().list() == before
 
 
+@pytest.mark.ci
 async def test_a_busy_store_is_archived_later_and_within_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
     """The archiver waits while there is room for the log, goes on where there is none, and catches up in the end."""
     monkeypatch.setattr(slices, "SLICE_EVENTS", 400)
@@ -267,13 +268,14 @@ async def lives_through_power_cut(step: int, *, lose_all: bool) -> bool:
     return has_crashed
 
 
+@pytest.mark.ci
 async def test_power_may_go_at_some_steps(small: None) -> None:
     """The power goes while a slice is written, a manifest switched, or files merged and removed."""
     for step in (1, 4, 7, 11, 16, 21, 25, 29):
         assert await lives_through_power_cut(step, lose_all=step % 2 == 0)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize("lose_all", [False, True])
 async def test_power_may_go_at_every_step(small: None, lose_all: bool) -> None:
     """The power goes at each change of the disk."""

@@ -51,7 +51,7 @@ def _mixed(account: int, number: int) -> dict[str, Any]:
     return (_plain, _text, _identified, _dimensioned, _valued)[number % 5](account, number)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize("group_rows", [7, _ROWS, 4 * _ROWS])
 @pytest.mark.parametrize(
     "kinds",

@@ -86,6 +86,7 @@ def by_offset(log: Log) -> list[dict[str, Any]]:
     return sorted(log.rows, key=lambda row: row["offset"])
 
 
+@pytest.mark.ci
 @settings(deadline=None, max_examples=150)
 @given(steps=STEPS)
 def test_every_accepted_event_is_in_the_file_as_it_was_given(steps: list[Any]) -> None:
@@ -103,6 +104,7 @@ def test_every_accepted_event_is_in_the_file_as_it_was_given(steps: list[Any]) -
         assert (file.min_time_ns, file.max_time_ns) == (min(times), max(times))
 
 
+@pytest.mark.ci
 @settings(deadline=None, max_examples=60)
 @given(steps=STEPS, events=st.integers(1, 9), size=st.sampled_from([10, 2**25]))
 def test_slices_and_merges_keep_every_event(steps: list[Any], events: int, size: int) -> None:
@@ -184,7 +186,7 @@ def test_row_groups_have_statistics() -> None:
             assert (by_name[name].statistics.min, by_name[name].statistics.max) == (min(column), max(column))
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 def test_many_different_properties_are_kept() -> None:
     """There may be more properties than a dictionary can have: each row group has its own, or none."""
     log = Log()
@@ -206,6 +208,7 @@ def test_many_different_properties_are_kept() -> None:
     assert events_of(table_of(disk, files[0].name)) == by_offset(log)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("size", [1, 40, 2**25])
 def test_a_set_is_written_once_for_each_metric(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Any number of events may share a property set, in any order of metrics; memory stays bounded."""
@@ -288,7 +291,7 @@ def test_a_damaged_log_makes_an_error_and_no_file() -> None:
         log.archived(disk)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @settings(deadline=None, max_examples=100)
 @given(data=st.data(), rows=st.integers(0, 300))
 def test_rows_are_ordered_by_all_keys(data: Any, rows: int) -> None:
@@ -322,6 +325,7 @@ def test_files_are_merged_without_mapping_them(monkeypatch: pytest.MonkeyPatch) 
         merge(disk, files, "n", {})
 
 
+@pytest.mark.ci
 def test_a_merge_has_one_row_group_of_each_file_in_memory() -> None:
     """A merge never sorts whole files at a time."""
     log = usual_log(records=40)

@@ -381,6 +381,7 @@ async def test_a_manifest_whose_fate_is_unknown_stays(monkeypatch: pytest.Monkey
     assert world.reports == []
 
 
+@pytest.mark.ci
 async def test_a_home_that_fails_holds_up_nothing() -> None:
     """At any failed call, archiving and reads of local files go on, and files are sent later."""
     for calls in range(0, 40, 3):
@@ -413,7 +414,7 @@ def dying(patch: pytest.MonkeyPatch, of: Wrong) -> None:
         patch.setattr(MemoryDisk, name, call)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize(("before", "lose_all"), [(0, True), (1, True), (0, False)])
 async def test_a_crash_on_the_way_home(monkeypatch: pytest.MonkeyPatch, before: int, lose_all: bool) -> None:
     """After a crash at any step, the home has all files that the manifest lists there, and both places have no others."""
@@ -561,6 +562,7 @@ async def test_files_at_home_are_written_again_when_events_are_dropped(
     assert sum(file.rows for file in manifest.files) + manifest.dropped[0].events == len(listed)
 
 
+@pytest.mark.ci
 async def test_a_snapshot_brings_the_files_at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The receiver gets the files' bytes, because its home is another folder."""
     monkeypatch.setattr(slices, "SLICE_EVENTS", 200)

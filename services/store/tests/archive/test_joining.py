@@ -97,6 +97,7 @@ def all_events(cluster: Cluster, name: str, from_offset: int = 0) -> list[int]:
     return found
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("back", "is_archived"), [(0, True), (150, True), (150, False)])
 async def test_a_copy_keeps_files_older_than_the_offered_archive(
     late: Cluster, back: int, is_archived: bool
@@ -121,6 +122,7 @@ async def test_a_copy_keeps_files_older_than_the_offered_archive(
     assert len(all_events(cluster, name)) == len(archived_offsets(cluster, name))
 
 
+@pytest.mark.ci
 async def test_a_gap_between_two_archives_is_reported(late: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The manifest lists offsets that neither archive has; queries that need them are refused."""
     cluster = late
@@ -187,6 +189,7 @@ def send_the_state_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Sending, "_lend", alone)
 
 
+@pytest.mark.ci
 async def test_a_log_is_archived_before_a_snapshot_replaces_it(
     late: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

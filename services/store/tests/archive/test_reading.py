@@ -52,8 +52,8 @@ from .test_event_columns import STEPS, log_of
 
 
 def seeds(quick: int, of: int) -> list[Any]:
-    """Seeds for `make test`, and further ones for `make test-all`."""
-    return [*range(quick), *(pytest.param(n, marks=pytest.mark.exhaustive) for n in range(quick, of))]
+    """Return the first seeds, and further ones for the long tier."""
+    return [*range(quick), *(pytest.param(n, marks=pytest.mark.long) for n in range(quick, of))]
 
 
 def split_of(log: Log, rng: random.Random) -> int:
@@ -62,6 +62,7 @@ def split_of(log: Log, rng: random.Random) -> int:
     return int(rng.choice(ends[1:]))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(4, of=16))
 def test_totals_equal_a_recount(seed: int) -> None:
     """Each aggregation, range, filter and breakdown is exact, wherever the archive ends and the log begins."""
@@ -122,6 +123,7 @@ def test_rankings_equal_a_recount(seed: int) -> None:
         assert got == [(account, stats) for _, account, stats in expected[: request.top]], request
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(1, of=4))
 def test_pages_go_on_while_the_archive_grows(seed: int) -> None:
     """A cursor stays valid while its events are archived, merged, and dropped from the log."""
@@ -159,7 +161,7 @@ def test_events_are_given_back_as_from_the_log(steps: list[Any], choices: random
     check_pages(steps, choices)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @settings(deadline=None, max_examples=200)
 @given(steps=STEPS, choices=st.randoms(use_true_random=False))
 def test_many_events_are_given_back_as_from_the_log(steps: list[Any], choices: random.Random) -> None:
@@ -227,6 +229,7 @@ def check_pages(steps: list[Any], choices: random.Random) -> None:
             ]
 
 
+@pytest.mark.ci
 def test_a_flipped_bit_never_gives_a_wrong_answer() -> None:
     """Each answer is right, or an error says that the archive is damaged."""
     log = random_log(5, records=8)
@@ -271,6 +274,7 @@ def test_a_flipped_bit_never_gives_a_wrong_answer() -> None:
     assert answers() == right
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", [pa.ArrowMemoryError, pa.ArrowCapacityError])
 def test_lack_of_memory_is_no_damage(kind: type[Exception], monkeypatch: pytest.MonkeyPatch) -> None:
     """A query without memory fails with an error that doesn't blame the file."""
@@ -291,6 +295,7 @@ def test_lack_of_memory_is_no_damage(kind: type[Exception], monkeypatch: pytest.
     assert log.reads.totals(request).rows
 
 
+@pytest.mark.ci
 def test_a_view_outlives_its_files() -> None:
     """A query goes on when its files are merged, or the archive is discarded."""
     log = random_log(3)

@@ -94,6 +94,7 @@ async def page(cluster: Cluster, at: int = 0, name: str = "a") -> EventsResult:
     return result
 
 
+@pytest.mark.ci
 async def test_the_log_goes_when_archive_and_checkpoint_have_it(cluster: Cluster) -> None:
     """Either alone isn't enough. Answers stay the same, also after a restart."""
     sequence = await fill(cluster, 0, 12)
@@ -148,7 +149,7 @@ async def test_the_log_goes_when_the_archive_catches_up_after_the_last_event(
     assert await raw_count(cluster, 5, 24 * BATCH - 1) == 24 * BATCH - 6
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize("is_killed", [False, True])
 async def test_a_full_log_is_dropped_once_nobody_needs_it(
     is_killed: bool, monkeypatch: pytest.MonkeyPatch

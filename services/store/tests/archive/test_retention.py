@@ -172,6 +172,7 @@ def test_a_file_is_rewritten_without_old_events(bound: int, monkeypatch: pytest.
         sweep(disk, file, everything, {})
 
 
+@pytest.mark.ci
 async def test_old_events_are_dropped_and_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     """Old events of the metric are dropped day by day, from merged files, too."""
     monkeypatch.setattr(merge_policy, "FAN_IN", 3)
@@ -309,6 +310,7 @@ def test_lack_of_memory_is_no_damage(
     assert sweep(disk, file, ruled, {}).dropped
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("size", [1, 2**25])
 def test_rows_behind_a_full_row_group_are_kept(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Row groups may be full in rows or in bytes."""
@@ -487,7 +489,7 @@ async def test_the_retention_time_may_be_changed() -> None:
     world.check_all()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_retention_survives_a_crash_at_any_step(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each event is in a file, or counted as dropped; never both, and never neither."""
     step = 0

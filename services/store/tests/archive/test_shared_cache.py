@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import gc
 
+import pytest
+
 from tallymark_store.archive.shared_cache import CacheBudget, SharedCache
 
 
@@ -36,6 +38,7 @@ def test_removed_entries_free_the_budget() -> None:
     assert (len(shelf), room.size, len(room.order)) == (1, 3, 1)
 
 
+@pytest.mark.ci
 def test_entries_go_with_their_cache() -> None:
     """Other caches get their part of the budget."""
     room = CacheBudget(10)

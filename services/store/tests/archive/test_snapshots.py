@@ -31,6 +31,8 @@ from ..archive_helpers import PARTITION, events_of, usual_log
 from ..cluster_driver import WAIT_S, Cluster
 from ..payload_builder import event
 
+pytestmark = pytest.mark.ci
+
 BATCH = 120
 
 

@@ -190,7 +190,7 @@ def test_power_may_go_while_files_are_joined(lose_all: bool, monkeypatch: pytest
     cut_while_files_are_joined(lose_all, 8, monkeypatch)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize("lose_all", [False, True])
 def test_power_may_go_at_every_step_while_files_are_joined(
     lose_all: bool, monkeypatch: pytest.MonkeyPatch

@@ -177,13 +177,14 @@ IDS_ARE = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.ci
 @IDS_ARE
 def test_power_may_go_while_ids_are_merged(id_bytes: int | None, lose_all: bool) -> None:
     """The power is cut at a few steps."""
     cut_while_merging(id_bytes, lose_all, 2)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @IDS_ARE
 def test_power_may_go_at_every_step_of_a_merge(id_bytes: int | None, lose_all: bool) -> None:
     """The power is cut at each step."""
@@ -254,6 +255,7 @@ async def check_repeats(cluster: Cluster, sequences: range, producer: int) -> No
         assert sum(count for _, count, *_ in answer.chunks[0].exceptions) == 50
 
 
+@pytest.mark.ci
 async def test_files_are_merged_beside_checkpoints(cluster: Cluster) -> None:
     """The store merges by itself. Memory has next to no ids, and all repeats are found, also after a restart."""
     await cluster.start()

@@ -80,6 +80,7 @@ def test_a_restart_finds_the_same_state() -> None:
             check_repeats(driver, number)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("part", ["MANIFEST", "state-", "ids-"])
 @pytest.mark.parametrize("kind", ["flip", "cut", "remove", "unreadable"])
 def test_a_damaged_checkpoint_only_costs_time(part: str, kind: str) -> None:

@@ -81,6 +81,7 @@ async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     await cluster.close()
 
 
+@pytest.mark.ci
 async def test_a_crash_while_a_snapshot_of_files_is_published(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -88,7 +89,7 @@ async def test_a_crash_while_a_snapshot_of_files_is_published(
     await crash_while_installing(cluster, at_publishing, False, monkeypatch)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize("is_wiped", [False, True])
 @pytest.mark.parametrize("step", STEPS)
 async def test_a_crash_while_a_snapshot_of_files_is_installed(
@@ -220,13 +221,14 @@ def cut_while_spilling(lose_all: bool, samples: int | None, monkeypatch: pytest.
     assert cut_power(work, samples=samples) > 40
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("lose_all", [False, True])
 def test_power_may_go_while_cells_spill(lose_all: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The power is cut at a few steps of spilling, merging and the checkpoint after that."""
     cut_while_spilling(lose_all, 3, monkeypatch)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize("lose_all", [False, True])
 def test_power_may_go_at_every_step_of_spill_merge_and_checkpoint(
     lose_all: bool, monkeypatch: pytest.MonkeyPatch
@@ -709,6 +711,7 @@ async def test_unlisted_files_go_where_no_event_is_new(cluster: Cluster) -> None
     assert name not in disk.list()
 
 
+@pytest.mark.ci
 async def test_a_cluster_spills_and_agrees(cluster: Cluster) -> None:
     """Three copies with all cells spilling come to the state that their logs say, also after restarts."""
     cluster.config = cluster.config.__class__(
@@ -767,6 +770,7 @@ async def test_the_log_stays_until_a_checkpoint_has_the_totals_that_were_counted
     assert await alone.count("a", 1) == 120 * 12
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("end", ["stopped while it counts", "killed", "its checkpoint fails"])
 async def test_a_start_does_not_trust_the_checkpoint_that_had_rotted(
     alone: Cluster, monkeypatch: pytest.MonkeyPatch, end: str

@@ -11,6 +11,7 @@ from tallymark_store.checkpoints.turns import Standing, due
 HOUR = 3_600 * 10**9
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("partitions", [1, 2, 4, 12])
 @pytest.mark.parametrize("cells", [0, 1_000, 40_000])
 def test_turns_come_one_after_the_other(partitions: int, cells: int) -> None:

@@ -93,6 +93,7 @@ async def test_a_loan_has_the_events_that_an_async_receipt_was_ahead_of() -> Non
         await cluster.close()
 
 
+@pytest.mark.ci
 async def test_a_loan_stays_as_it_is(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Merged files of the archive, files of older checkpoints, and the log until it was read: all stay on the disk."""
     monkeypatch.setattr(merge_policy, "FAN_IN", 3)

@@ -86,6 +86,7 @@ async def removed_while_down(cluster: Cluster) -> tuple[str, list[str], str]:
     return leaving, staying, copy_id
 
 
+@pytest.mark.ci
 async def test_a_copy_that_is_a_member_again_is_kept(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,6 +115,7 @@ async def test_a_copy_that_is_a_member_again_is_kept(
     await cluster.check_digests()
 
 
+@pytest.mark.ci
 async def test_a_copy_that_nobody_wishes_still_is_discarded_after_its_node_was_down(cluster: Cluster) -> None:
     """The mark stands: the last leader that the copy knows has set it, and today's wish is the same."""
     leaving, staying, _ = await removed_while_down(cluster)
@@ -138,6 +140,7 @@ async def test_a_mark_of_an_earlier_leader_is_taken_back(cluster: Cluster) -> No
     assert cluster.nodes[name].store.replicas[0] is replica
 
 
+@pytest.mark.ci
 async def test_a_mark_from_before_the_wish_is_taken_back(cluster: Cluster) -> None:
     """The copy was wished and dropped again since, and the leader may have made it a member in between."""
     leaving, staying, copy_id = await removed_while_down(cluster)
@@ -162,6 +165,7 @@ async def test_a_mark_from_before_the_wish_is_taken_back(cluster: Cluster) -> No
     assert taken_back == [copy_id]
 
 
+@pytest.mark.ci
 async def test_a_copy_sends_nothing_while_its_removal_is_confirmed(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -249,6 +253,7 @@ async def test_a_key_without_a_replica_is_given_up(cluster: Cluster) -> None:
     await cluster.append_anywhere(ids(10, 100), (1, 1))
 
 
+@pytest.mark.ci
 async def test_a_copy_is_not_removed_while_it_asks_for_the_key(cluster: Cluster) -> None:
     """Else the node would hold a key without a replica for as long as it lives."""
     await cluster.start("d")

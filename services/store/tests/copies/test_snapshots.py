@@ -211,6 +211,7 @@ async def test_a_snapshot_survives_restarts(cluster: Cluster) -> None:
     assert not [report for report in cluster.reports if "cannot be used" in report]
 
 
+@pytest.mark.ci
 async def test_a_new_copy_gets_a_snapshot(cluster: Cluster) -> None:
     """A wiped disk begins anew as another copy, and becomes a member with the snapshot."""
     _, name, sequence = await behind(cluster)
@@ -404,6 +405,7 @@ def partition_folder(cluster: Cluster, name: str) -> MemoryDisk:
     return cluster.disks[name].at("checkpoints").at("p-0000")
 
 
+@pytest.mark.ci
 async def test_a_snapshot_without_its_files_is_not_installed(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -549,6 +551,7 @@ async def test_a_checkpoint_publishes_an_unpublished_snapshot_first(
     await settled(cluster)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("error", [KeyError("windows"), ValueError("a shape"), MemoryError()])
 async def test_a_snapshot_that_cannot_be_loaded_is_not_fetched_without_end(
     cluster: Cluster, error: Exception, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

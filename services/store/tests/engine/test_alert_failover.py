@@ -17,6 +17,8 @@ from ..cluster_driver import Cluster
 from ..fold_reference import FoldReference, alerts_of, check_alerts
 from ..payload_builder import event
 
+pytestmark = pytest.mark.ci
+
 ROUNDS = 14
 BATCH_MAX = 12
 

@@ -74,6 +74,7 @@ def _replace(request: StoreAlerts, **changes: Any) -> StoreAlerts:
     return StoreAlerts(**(fields | changes))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("scanned_max", [1, 7, 1 << 20])
 def test_pages_hold_the_records_that_a_plain_filter_finds(
     monkeypatch: pytest.MonkeyPatch, scanned_max: int

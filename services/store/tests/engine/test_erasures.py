@@ -78,6 +78,7 @@ async def test_a_store_that_was_away_catches_up(cluster: Cluster) -> None:
     assert await cluster.count(await cluster.wait_leader(), ERASED) == 1
 
 
+@pytest.mark.ci
 async def test_a_store_without_a_copy_purges_what_its_former_copy_left(cluster: Cluster) -> None:
     """The log still has the records of a copy that has moved to another store."""
     await cluster.start("a", "b", "c")
@@ -93,6 +94,7 @@ async def test_a_store_without_a_copy_purges_what_its_former_copy_left(cluster: 
     await wait_clean(cluster, *"abcd")
 
 
+@pytest.mark.ci
 async def test_a_copy_that_begins_anew_gets_nothing_back(cluster: Cluster) -> None:
     """A store that has lost its disk gets the erasure with a snapshot, and refuses the account's events as the others do."""
     await cluster.start("a", "b", "c")

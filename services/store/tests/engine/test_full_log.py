@@ -41,7 +41,7 @@ async def fill(cluster: Cluster) -> int:
     return stored
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize("names", ["a", "abc"])
 async def test_a_partition_with_full_logs_has_a_leader(names: str) -> None:
     """Full stores restart; totals can be read before an operator makes room."""

@@ -49,6 +49,7 @@ async def numbers(cluster: Cluster, *names: str, registers: bool = True) -> Name
         return answer
 
 
+@pytest.mark.ci
 async def test_a_name_has_one_number_whenever_its_leader_dies(cluster: Cluster) -> None:
     """Callers register the same names at once, through leaders that are killed between the record and the answer."""
     await cluster.start()

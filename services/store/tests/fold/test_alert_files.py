@@ -85,6 +85,7 @@ def questions(fold: Fold) -> list[Any]:
     return asked
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("counts", [[1], [255, 1], [256], [257], [100, 156, 300, 8], None])
 def test_reads_do_not_depend_on_where_alert_records_are(counts: list[int] | None) -> None:
     """Pages, filters, times and digest are those of a fold without files, also after a restart."""

@@ -161,6 +161,7 @@ def check_history(log: list[tuple[Any, ...]], seed: int = 0) -> FoldReference:
 RISING = Metric(AggType.SUM, PeriodType.LIFETIME, "UTC", [])
 
 
+@pytest.mark.ci
 @settings(max_examples=120, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 @given(
     st.lists(metrics, min_size=1, max_size=3), st.lists(steps, min_size=1, max_size=14), st.integers(0, 2**32)

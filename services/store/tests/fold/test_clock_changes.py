@@ -188,6 +188,7 @@ def of_any_period(rng: random.Random, uid: int, agg_type: AggType, zone: ZoneTab
     return MetricRecord(uid, 1, schema, zone)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(6))
 def test_totals_equal_a_recount_after_any_clock_changes(seed: int) -> None:
     """The zone changes several times, also for the past. Events have all times, and the store restarts in between."""
@@ -401,6 +402,7 @@ def test_a_period_keeps_its_boundary_once_events_may_lie_behind_it(
     assert found.tolist() == starts(*expected).tolist()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(12))
 def test_loads_count_by_the_clocks_of_their_metric(seed: int) -> None:
     """A load begins after some of the zone's changes, so that its cells have other boundaries than those of the metric."""
@@ -471,6 +473,7 @@ def test_loads_count_by_the_clocks_of_their_metric(seed: int) -> None:
         assert without_flags(found.stats) == recount(found.start_ns, found.end_ns)
 
 
+@pytest.mark.ci
 def test_a_full_day_of_a_metric_leaves_the_days_of_its_loads_alone() -> None:
     """The day is counted from raw events where it has no room for all values. Days of a load begin an hour later."""
     log = Log()

@@ -224,6 +224,7 @@ def rows_of(
     return found, result.overflowed
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(4))
 def test_totals_of_random_logs_equal_the_reference(seed: int) -> None:
     """The test compares totals of periods, alert records and merged day cells."""

@@ -186,6 +186,7 @@ def test_undeclared_dimensions_and_values_are_refused() -> None:
     assert mask.tolist()[1:] == [True, False]
 
 
+@pytest.mark.ci
 def test_a_fold_without_reserved_memory_has_the_same_state(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its arrays are copied when they grow, and its indexes are rebuilt."""
     log = random_log(7, 600)
@@ -200,6 +201,7 @@ def test_a_fold_without_reserved_memory_has_the_same_state(monkeypatch: pytest.M
     assert digest_of(fallback) == digest_of(usual) == digest_of(restore_fold(0, snapshot_of(fallback)))
 
 
+@pytest.mark.ci
 def test_a_cell_takes_at_most_128_bytes() -> None:
     """The limit includes the cells' index, at sizes where an empty index no longer matters."""
     fold = fold_of(MetricSchema(code="m"), [event(i) for i in range(20_000)])
@@ -407,6 +409,7 @@ def test_300_dimension_values_in_one_shard_are_restored(
             check_shard(restored.dimensions._value_index, 300)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", RESTORE_SEEDS)
 def test_300_combinations_in_one_shard_are_restored(seed: int) -> None:
     """The test chooses dimension values whose combinations share a shard of their index."""

@@ -143,6 +143,7 @@ class Mixed(Cluster):
             super().deliver(sender, receiver, data)
 
 
+@pytest.mark.ci
 async def test_a_store_of_an_earlier_release_gets_no_newer_rules() -> None:
     """It would close the leader's connection at the record, and lose messages of its other partitions."""
     cluster = Mixed(replication_factor=2)

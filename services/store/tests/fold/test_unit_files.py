@@ -88,6 +88,7 @@ def run_spilling(fold: Fold, log: list[tuple[Any, ...]], rng: random.Random, *, 
     return fold
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("all_of_it", [True, False])
 @pytest.mark.parametrize("seed", range(2))
 def test_totals_of_cells_in_files_equal_the_reference(seed: int, all_of_it: bool) -> None:
@@ -194,6 +195,7 @@ WIDE = MetricSchema(
 )
 
 
+@pytest.mark.ci
 def test_a_day_with_many_combinations_returns_from_its_file() -> None:
     """The day has more combinations than a block holds. Its mark for too many combinations returns, too."""
     folds = Fold(0), Fold(0)
@@ -260,7 +262,7 @@ def test_ended_periods_leave_memory_first() -> None:
     assert fold.state.cell_count == 1_000
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 def test_a_damaged_file_of_cells_never_gives_a_total(monkeypatch: pytest.MonkeyPatch) -> None:
     """The fold finds any flipped bit when it opens the file or reads the damaged cells."""
     monkeypatch.setattr(spilled_module, "PIECE_RECORDS", 64)

@@ -270,8 +270,9 @@ class Run:
         self.driver.check_digests()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
-    "seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(12, 80))]
+    "seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(12, 80))]
 )
 def test_months_overage_and_alerts_are_those_of_the_model(seed):
     run = Run(seed, DEFAULTS[seed % len(DEFAULTS)])

@@ -165,6 +165,7 @@ def test_spilling_gives_memory_back_and_changes_no_digest():
     assert original.tolist() == list(range(5_000, n))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("spread", ["even", "low", "one"])
 def test_a_merge_loses_only_entries_that_have_left_the_window(spread, monkeypatch):
     """This holds however keys are spread, in small steps, and for any order of the inputs' entries."""
@@ -243,6 +244,7 @@ def test_a_batch_that_meets_damage_remembers_nothing():
     assert len(index) == 0
 
 
+@pytest.mark.ci
 def test_a_full_table_takes_nothing_of_the_batch_beside_files():
     """A table with files behaves like a table without."""
     index = DedupIndex(slots_max=64 * 256)

@@ -66,6 +66,7 @@ def test_truncation_takes_a_renewal_back() -> None:
     assert append(index, [(1, 1, 7)], 30, floor=21) == [(0, -1)]
 
 
+@pytest.mark.ci
 def test_an_id_that_is_sent_every_day_takes_no_more_room_every_day() -> None:
     """Neither the table nor merged files grow, and the verdicts stay the same."""
     rng = np.random.default_rng(1)

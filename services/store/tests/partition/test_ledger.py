@@ -337,6 +337,7 @@ def test_any_history_agrees_with_the_model(seed: int) -> None:
         run.now += run.rng.choice((0, 1, HOUR, DAY, 20 * DAY))
 
 
+@pytest.mark.ci
 def test_grants_are_found_after_their_index_has_moved() -> None:
     """The index moves in the middle of a record, which is taken back and counted again."""
     run, accounts = Run(1), 5_000

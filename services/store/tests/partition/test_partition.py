@@ -628,12 +628,14 @@ class Model:
         self.restart()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(6))
 def test_every_answer_is_the_models(seed: int) -> None:
     """Chunks, repeats, ids, conflicts, sealed periods, checkpoints that fail, crashes: DEDUP-1, FOLD-1, LOG-1."""
     Model(seed).run(150)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(20, 24))
 def test_every_answer_is_the_models_by_newer_rules(seed: int) -> None:
     """From some offset on, repeats renew the window of their ids; ids are in memory, and on disk."""
@@ -643,9 +645,9 @@ def test_every_answer_is_the_models_by_newer_rules(seed: int) -> None:
     model.run(90)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize(
-    "seed", [10, 11, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(12, 18))]
+    "seed", [10, 11, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(12, 18))]
 )
 def test_every_answer_is_the_models_with_ids_on_disk(seed: int) -> None:
     """Memory has room for no ids, or for the newer ones: the others are in files, which are merged."""
@@ -656,6 +658,7 @@ def test_every_answer_is_the_models_with_ids_on_disk(seed: int) -> None:
     assert model.spilled > 5
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("spills", [True, False])
 def test_an_id_on_disk_is_remembered_to_the_windows_edge(spills: bool) -> None:
     """One file, merged or not, has ids from before the edge and after it; a twin keeps its ids in memory."""

@@ -197,6 +197,7 @@ def test_a_list_of_accounts_has_each_of_them_once(seed: int) -> None:
         assert sorted(found, key=repr) == sorted(expected, key=repr), request
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("zone", ["UTC", "America/New_York", "Asia/Kathmandu"])
 def test_a_range_is_exact_to_the_nanosecond(zone: str) -> None:
     """The range begins or ends a nanosecond before or after the edge of a day."""
@@ -291,6 +292,7 @@ def test_only_whole_billing_periods_have_crossed_thresholds() -> None:
             assert int128.from_bytes(rows[0].stats.sum) == total
 
 
+@pytest.mark.ci
 def test_a_day_with_too_many_combinations_is_counted_from_raw_events() -> None:
     """Filters, breakdowns and rankings are exact although the day's cells are incomplete."""
     log = Log()

@@ -169,6 +169,7 @@ def test_totals_have_the_parts_that_count(seed: int) -> None:
         assert got == wanted, request
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(6))
 def test_the_rows_of_parts_add_up_to_the_total(seed: int) -> None:
     """WHY-1: for every aggregation, with its smallest, largest and latest event, also where the rows are of groups."""
@@ -192,6 +193,7 @@ def test_the_rows_of_parts_add_up_to_the_total(seed: int) -> None:
                 assert group_by or total == wanted.stats
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(6))
 def test_answers_about_all_accounts_have_the_parts_that_count(seed: int) -> None:
     """Sums, rankings and lists."""

@@ -94,10 +94,10 @@ async def heartbeats(cluster: Cluster, name: str, count: int = 20) -> None:
     del node.on_bundle
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize(
     "ahead_ns",
-    [MONTH, *(pytest.param(ahead_ns, marks=pytest.mark.exhaustive) for ahead_ns in (-MONTH, 11 * S))],
+    [MONTH, *(pytest.param(ahead_ns, marks=pytest.mark.long) for ahead_ns in (-MONTH, 11 * S))],
 )
 async def test_a_leader_whose_clock_is_wrong_stamps_nothing(cluster: Cluster, ahead_ns: int) -> None:
     """It refuses appends as soon as the clock is wrong; other stores lead until the clock is right again,
@@ -161,7 +161,7 @@ async def test_of_two_clocks_the_slower_one_is_believed(cluster: Cluster) -> Non
     assert await cluster.count(await cluster.wait_leader(), 1) == 20
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_a_leader_goes_on_if_no_store_can_tell(cluster: Cluster) -> None:
     """Its clock was right while all stores were there; then one store comes back with a wrong clock, and the
     third one stops.
@@ -193,7 +193,7 @@ async def test_a_store_leads_though_no_two_clocks_agree(cluster: Cluster) -> Non
     await cluster.check_digests()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_a_leader_without_room_lets_others_lead(cluster: Cluster) -> None:
     """Writes go on at a member that has room, and the full store doesn't get the leadership back, though preferred."""
     roomy = cluster.config
@@ -288,6 +288,7 @@ async def test_a_copy_that_begins_anew_is_not_taken_for_the_old_one(cluster: Clu
     await cluster.check_digests()
 
 
+@pytest.mark.ci
 async def test_a_leader_whose_disk_hangs_lets_others_lead(cluster: Cluster) -> None:
     """Otherwise its buffer would fill up, and it would refuse all appends for ever."""
     await cluster.start()
@@ -314,6 +315,7 @@ async def test_a_leader_whose_disk_hangs_lets_others_lead(cluster: Cluster) -> N
     await cluster.check_digests()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("recount", [False, True])
 async def test_calls_of_a_discarded_copy_are_refused(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, *, recount: bool

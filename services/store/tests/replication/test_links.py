@@ -78,6 +78,7 @@ async def test_a_bundle_arrives_whole(net: Net) -> None:
     assert receiver.bodies[0] == b"headmiddle" + large
 
 
+@pytest.mark.ci
 async def test_a_broken_link_is_made_again(net: Net) -> None:
     """The other store may have come back at another address."""
     first = await net.listen("b")

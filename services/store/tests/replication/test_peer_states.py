@@ -79,6 +79,7 @@ def test_room_is_known_for_a_while() -> None:
     assert peers.has_room("b", 60 * S)
 
 
+@pytest.mark.ci
 def test_the_number_of_peers_is_bounded() -> None:
     """Peers send their own names: peers that were not heard of lately make room, and without room no new peer
     is taken.

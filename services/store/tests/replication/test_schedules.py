@@ -6,6 +6,8 @@ from tallymark_store.replication.effects import Role
 
 from ..replication_world import MS, World, effects_of
 
+pytestmark = pytest.mark.ci
+
 
 def pick(world):
     """Return a random node for a fault, the leader more often than others."""

@@ -29,6 +29,8 @@ from ..payload_builder import event
 from ..store_driver import BASE
 from ..verify_helpers import METRICS, SECOND, Directory
 
+pytestmark = pytest.mark.ci
+
 
 async def small(*, recycled: bool = False, spilled: bool = False, partitions: int = 2) -> Directory:
     """A directory with all kinds of files: checkpoints, archives of several files, and a log that ends behind them.
@@ -185,7 +187,7 @@ async def test_a_flipped_byte_is_found_in_each_kind_of_file() -> None:
     assert directory.verify().count == 0
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("recycled", "spilled"), [(False, False), (True, False), (False, True), (True, True)]
@@ -500,7 +502,7 @@ async def test_a_lost_file_of_each_kind_is_found(is_cut: bool) -> None:
         check_spoiled(directory, path, is_cut=is_cut)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 async def test_files_that_are_gone_or_cut_are_found() -> None:
     """Each file of two partitions is removed, and cut short."""
     directory = await small(spilled=True)

@@ -73,7 +73,7 @@ def spans(wal):
     return found
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["cut", "zeros", "garbage"])
 def test_a_tail_torn_at_any_byte_costs_no_synced_record(how):
     """The log is lost from some byte of the last, unsynced group on: there is no damage, and every earlier
@@ -152,6 +152,7 @@ def test_a_bit_flipped_in_the_last_acknowledged_record_of_an_idle_log():
         assert payloads(again, 1)[-1] == b"goes on"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("marker", [True, False])
 def test_a_bit_flipped_in_any_earlier_record(marker):
     """Its partition is damaged from that record on; the others are whole if any record follows."""
@@ -171,7 +172,7 @@ def test_a_bit_flipped_in_any_earlier_record(marker):
             assert len(payloads(again, partition)) == number
 
 
-@pytest.mark.exhaustive
+@pytest.mark.long
 def test_a_bit_flipped_anywhere_never_loses_a_record_silently():
     """For every byte of the file: a missing record belongs to a partition that is reported as damaged."""
     disk, wal, groups = build(marker=True)
@@ -469,6 +470,7 @@ def test_damage_from_a_checkpoint_on():
     assert payloads(again, 0)[-1] == b"further"
 
 
+@pytest.mark.ci
 def test_random_damage_is_never_silent():
     """Bytes below the marker are overwritten: an undamaged partition still has all of its records."""
     for seed in range(150):

@@ -5,6 +5,8 @@ import pytest
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.wal.segments import SegmentStore
 
+pytestmark = pytest.mark.ci
+
 MIB = 1024 * 1024
 
 

@@ -1,0 +1,69 @@
+"""The three tiers of tests, and the option `--tier` that chooses among them. Without the option, all tests run.
+
+- `quick`: tests without a marker. `make test` runs them.
+- `ci`: tests with the marker `ci`. `.ci/run` adds them.
+- `long`: tests with the marker `long`. `make test-long` adds them.
+
+The marker of a test overrides that of its module. If a test and its parameter both have one, the later tier holds.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+from pathlib import Path
+
+import pytest
+
+TIERS = ("quick", "ci", "long")
+# Parameters with which a test repeats itself: with other random numbers, or with a crash at another step.
+# All repeats but the first are long.
+REPEATED = frozenset({"seed", "step", "block"})
+_MARKED_MODULE = re.compile(r"^pytestmark = .*\bpytest\.mark\.(ci|long)\b", re.MULTILINE)
+
+
+def _tiers(text: str) -> list[str]:
+    tiers = text.split(",")
+    if not set(tiers) <= set(TIERS):
+        raise argparse.ArgumentTypeError(f"{text!r}: the tiers are {', '.join(TIERS)}")
+    return tiers
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--tier", type=_tiers, default=list(TIERS), help="quick, ci or long; several with commas"
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "ci: too slow for `make test`, or needs a browser, Node.js or root")
+    config.addinivalue_line("markers", "long: only for `make test-long`")
+
+
+def tier_of(item: pytest.Item) -> str:
+    """Return the tier of a test."""
+    indices = item.callspec.indices if hasattr(item, "callspec") else {}
+    if any(index > 0 for name, index in indices.items() if name in REPEATED):
+        return "long"
+    for node in item.iter_parents():
+        if tiers := [marker.name for marker in node.own_markers if marker.name in TIERS]:
+            return max(tiers, key=TIERS.index)
+    return "quick"
+
+
+def is_left_out(module: Path, config: pytest.Config) -> bool:
+    """Return whether a test module need not be imported, because all of it is of later tiers."""
+    return (
+        config.getoption("tier") == ["quick"] and _MARKED_MODULE.search(module.read_text("utf-8")) is not None
+    )
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    return True if collection_path.match("test_*.py") and is_left_out(collection_path, config) else None
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    tiers = config.getoption("tier")
+    if others := [item for item in items if tier_of(item) not in tiers]:
+        config.hook.pytest_deselected(items=others)
+        items[:] = [item for item in items if tier_of(item) in tiers]

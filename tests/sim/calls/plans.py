@@ -1,0 +1,196 @@
+"""Plans while everything fails: soft limits, late events, voids, top-ups and changed plans, and windows and credits that end meanwhile.
+
+Callers give up and die, so nobody knows which of their calls were carried out. At rest, each account's stored events are therefore applied to
+a plain model in the order of the log. The account's alerts (BOOK-1), its months and its overage (BOOK-2) have to be those of the model.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from services.store.tests import plans_model as model
+
+from tallymark import AggType, AsyncClient, Draw, Event, Feature, MetricSchema, StoredEvent, TallymarkError
+from tallymark_protocol.errors import ErrorCode
+from tallymark_protocol.features import UNLIMITED, grants_metric, overage_metric, terms_of
+from tallymark_protocol.identifiers import decode_event_id
+from tallymark_protocol.messages import QueryEvents
+from tallymark_protocol.periods import DAY_NS
+from tallymark_protocol.voids import voided_place
+from tallymark_protocol.zones import TIME_END_NS
+
+from ..world.clock import EPOCH_NS
+from ..world.loop import MILLISECOND, SECOND, SimulationError
+from .correction_calls import ALWAYS
+from .roles import Caller
+
+METRIC, RATE = "plan_tokens", 2
+FEATURE = Feature("plans", [Draw(METRIC, RATE)], alert_at_percent=[50, 100, 120], alert_below=[10, 30])
+ACCOUNTS = range(9_000, 9_006)
+SETTLING_NS = 3 * SECOND  # a leader reviews accounts whose time has come within a second
+_CALLS = 14  # of each account
+_TAKE = "take "  # begins the ids of events that take
+_TIMEOUT_S = 30.0
+
+Deed = Callable[[AsyncClient, float], Awaitable[Any]]
+
+
+class Plans:
+    """Sells plans in a `CallSimulation`."""
+
+    def __init__(self, simulation: Any, rng: random.Random) -> None:
+        self._s = simulation
+        self._rng = rng
+
+    async def prepare(self, client: AsyncClient, length_ns: int) -> None:
+        """Give each account a plan. Within some time either its window ends, or some credits of the account expire."""
+        await client.metrics.create(MetricSchema(code=METRIC, agg_type=AggType.SUM), timeout=_TIMEOUT_S)
+        await client.features.create(FEATURE, timeout=_TIMEOUT_S)
+        for account in ACCOUNTS:
+            turn_ns = EPOCH_NS + self._s.world.now_ns + SECOND + self._rng.randrange(length_ns)
+            starts_ns = turn_ns - 3 * DAY_NS - account % 2 * DAY_NS // 2
+            terms: dict[str, Any] = {"limit": "soft", "max_overage": 16} if account % 3 else {}
+            await client.grant(
+                account,
+                FEATURE.code,
+                24,
+                every="day",
+                starts_at=starts_ns,
+                id="plan",
+                timeout=_TIMEOUT_S,
+                **terms,
+            )
+            if account % 2:
+                await client.grant(
+                    account,
+                    FEATURE.code,
+                    40,
+                    starts_at=starts_ns,
+                    expires_at=turn_ns + DAY_NS * (account == 9_001),
+                    id="trial",
+                    timeout=_TIMEOUT_S,
+                )
+
+    def plan(self, start_ns: int, end_ns: int) -> None:
+        """Draw the calls, and when they are made."""
+        for account in ACCOUNTS:
+            for number, at_ns in enumerate(
+                sorted(self._rng.randint(start_ns, end_ns) for _ in range(_CALLS))
+            ):
+                self._s.world.at(at_ns, self._begin, self._draw(account, number, EPOCH_NS + at_ns))
+
+    def _draw(self, account: int, number: int, now_ns: int) -> Deed:
+        rng = self._rng
+        kind, value = rng.random(), rng.choice((1, 3, 8))
+        time_ns = rng.choice(
+            (None, None, None, now_ns - 700 * MILLISECOND, now_ns - DAY_NS, now_ns - 3 * DAY_NS)
+        )
+        if kind < 0.3:
+            return lambda client, seconds: client.take(
+                account, METRIC, value, id=f"{_TAKE}{number}", timestamp=time_ns, timeout=seconds
+            )
+        if kind < 0.7:
+            return lambda client, seconds: client.ingest(
+                Event(account, METRIC, value, time_ns, id=str(number)), timeout=seconds
+            )
+        if kind < 0.85:
+            earlier = str(rng.randrange(number + 1))
+            return lambda client, seconds: client.void(account, METRIC, id=earlier, timeout=seconds)
+        if kind < 0.93:
+            return lambda client, seconds: client.grant(
+                account, FEATURE.code, 5 * value, id=f"top-up {number}", timeout=seconds
+            )
+        return lambda client, seconds: client.change_grant(
+            account, FEATURE.code, "plan", amount=12 * value, timeout=seconds
+        )
+
+    def _begin(self, deed: Deed) -> None:
+        caller: Caller = self._rng.choice(self._s.cluster.callers)
+        if caller.loop is not None and caller.is_serving:
+            caller.loop.post(
+                caller.loop.create_task, self._call(caller, deed, self._rng.choice((0.05, 0.5, 1.5)))
+            )
+
+    async def _call(self, caller: Caller, deed: Deed, seconds: float) -> None:
+        try:
+            await deed(caller.client, seconds)
+        except TallymarkError as error:
+            if error.code == ErrorCode.INTERNAL:
+                self._s.found("a call about a plan failed", error)
+
+    async def check(self, client: AsyncClient) -> None:
+        """Compare each account with the model.
+
+        Raises:
+            SimulationError: an account has other alerts, months or overage.
+        """
+        for account in ACCOUNTS:
+            known = await _replayed(client, account)
+            known.pass_time(EPOCH_NS + self._s.world.now_ns - SETTLING_NS // 2)
+            alerts = [model.alert_of(one) for one in await client.list_alerts(account, timeout=_TIMEOUT_S)]
+            if alerts != known.alerts:
+                raise SimulationError(
+                    f"BOOK-1: account {account} has the alerts {alerts}, not {known.alerts}"
+                )
+            month = await client.entitlement(account, FEATURE.code, period="current", timeout=_TIMEOUT_S)
+            used, over = [
+                (await client.query(account, code, ALWAYS, timeout=_TIMEOUT_S)).sum
+                for code in (METRIC, overage_metric(FEATURE.code))
+            ]
+            wanted = known.months[month.period.start_ns]
+            found = month.included, month.over, over, month.used
+            if found != (wanted.included, wanted.over, wanted.over, RATE * used):
+                raise SimulationError(
+                    f"BOOK-2: account {account} has included, over, overage and used {found}: the model has {vars(wanted)}, "
+                    f"and its events cost {RATE * used}"
+                )
+
+
+async def _replayed(client: AsyncClient, account: int) -> model.Account:
+    """Return the model of an account after its stored events."""
+    events = [
+        event
+        for code, are_copies in ((grants_metric(FEATURE.code), False), (METRIC, False), (METRIC, True))
+        async for event in client._events(
+            QueryEvents(account, 0, TIME_END_NS, code, voided=are_copies), _TIMEOUT_S
+        )
+    ]
+    known = model.Account(FEATURE)
+    notes: dict[int, Any] = {}  # by the offset of each event that was used
+    for event in sorted(events, key=lambda event: event.offset):
+        now_ns, time_ns, cost = (
+            event.stored_at_ns,
+            min(event.timestamp_ns, event.stored_at_ns),
+            RATE * int(event.value),
+        )
+        if event.metric_code == grants_metric(FEATURE.code):
+            _grant(known, event)
+        elif place := voided_place(event.properties):
+            known.void(now_ns, min(time_ns, place.stored_ns), cost, notes[place.offset])
+        else:
+            if str(event.id).startswith(_TAKE) and cost > known.room(now_ns, time_ns):
+                raise SimulationError(
+                    f"LIMIT-1: account {account}'s event at {event.offset} has taken more than there was"
+                )
+            known.use(now_ns, time_ns, cost)
+            notes[event.offset] = known.note()
+    return known
+
+
+def _grant(known: model.Account, event: StoredEvent) -> None:
+    terms, now_ns = terms_of(int(event.value), event.properties), event.stored_at_ns
+    assert terms is not None
+    assert UNLIMITED not in {terms.amount, terms.overage_max}
+    if terms.changes:
+        known.change(now_ns, decode_event_id(terms.changes), terms.amount)
+    else:
+        made = model.Grant(
+            terms.amount,
+            terms.every,
+            terms.starts_ns or now_ns,
+            terms.expires_ns or TIME_END_NS,
+            terms.overage_max or 0,
+        )
+        known.grant(now_ns, event.id, made)

@@ -1,0 +1,82 @@
+"""Deliberate defects of erasures. The erasures' profile must notice each, by the invariant that is named."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tallymark_ingest.erasure_admin import ErasureAdmin
+from tallymark_store.archive.blanking import Blanking
+from tallymark_store.archive.home_keeper import HomeKeeper
+from tallymark_store.calls.erasures import ErasureCalls
+from tallymark_store.checkpoints.purging import Purger
+from tallymark_store.fold import erased_values
+from tallymark_store.fold.erased import NOBODY
+from tallymark_store.partition import late_events
+from tallymark_store.partition.partition import Partition
+
+from ..calls.simulation import Options
+from ..mutation import Mutation, Patch
+
+
+def _log_late_events() -> list[Patch]:
+    original = late_events.withheld
+
+    def withheld(erased: Any, payload: Any, columns: Any) -> Any:
+        found = original(erased, payload, columns)
+        return found and found._replace(payload=payload, columns=columns)
+
+    return [(late_events, "withheld", withheld)]
+
+
+def _forget_at_takeover() -> list[Patch]:
+    original = Partition.begin_to_serve
+
+    def begin_to_serve(self: Partition, epoch: int, now_ns: int) -> None:
+        original(self, epoch, now_ns)
+        self.judged.erased = NOBODY
+
+    return [(Partition, "begin_to_serve", begin_to_serve), (ErasureCalls, "log_due", _always)]
+
+
+def _pass_over_absent_stores() -> list[Patch]:
+    original = ErasureAdmin._left_in_stores
+
+    async def left_in_stores(self: ErasureAdmin, number: int) -> list[str]:
+        return [
+            one
+            for one in await original(self, number)
+            if "is away" not in one and "doesn't answer" not in one
+        ]
+
+    return [(ErasureAdmin, "_left_in_stores", left_in_stores)]
+
+
+async def _always(*_: Any) -> bool:
+    return True
+
+
+def _keep_values_of_free_dimensions() -> list[Patch]:
+    return [(erased_values, "without_erased_values", lambda dimensions, *_: dimensions)]
+
+
+def _take_old_segments_for_dropped() -> list[Patch]:
+    return [(Purger, "_has_segment", lambda *_: False)]
+
+
+def _leave_old_objects_in_the_bucket() -> list[Patch]:
+    return [(HomeKeeper, "is_tidy", lambda *_: True), (HomeKeeper, "_tidy", _always)]
+
+
+def _blank_declared_values() -> list[Patch]:
+    return [(Blanking, "of", classmethod(lambda cls, erased, _: cls(erased, {})))]
+
+
+ALL = [
+    Mutation("pass_over_absent_stores", "ERASE-2", Options(), _pass_over_absent_stores),
+    Mutation("log_late_events", "ERASE-2", Options(), _log_late_events),
+    Mutation("forget_erasures_at_a_takeover", "ERASE-3", Options(), _forget_at_takeover),
+    Mutation("keep_values_of_free_dimensions", "ERASE-2", Options(), _keep_values_of_free_dimensions),
+    Mutation("take_old_segments_for_dropped", "ERASE-2", Options(), _take_old_segments_for_dropped),
+    Mutation("leave_old_objects_in_the_bucket", "ERASE-2", Options(), _leave_old_objects_in_the_bucket),
+    Mutation("blank_declared_values", "ERASE-1", Options(), _blank_declared_values),
+]
