@@ -84,7 +84,7 @@ test-sim: $(VENV)/.test core compiler ## the simulator's fixed seeds, and the de
 test-slow: test-tools
 	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),2) --tier long --ignore tests/sim
 
-test-part: test-tools
+test-part: $(VENV)/.test etcd core ## all tiers of the tests in TESTS=…
 	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),2) $(TESTS)
 
 test-tools: $(VENV)/.test etcd network systemd browser node compiler peers aarch64 clients pythons core ## install all that tests outside containers need
@@ -116,9 +116,9 @@ PROFILE ?= stores
 START ?= 0
 SEEDS ?= 1000
 export OPTIONS
-sim: $(VENV)/.test core $(if $(SANITIZED),compiler) ## the simulator's PROFILE=…: one SEED=…, or SEEDS=… from START=… on; OPTIONS='{…}', SANITIZED=1
+sim: $(VENV)/.test core $(if $(filter-out 0,$(SANITIZED)),compiler) ## the simulator's PROFILE=…: one SEED=…, or SEEDS=1000 from START=0 on; OPTIONS='{…}', SANITIZED=1
 	@$(BIN)/python -m tests.sim.run --profile $(PROFILE) --start $(or $(SEED),$(START)) --seeds $(if $(SEED),1,$(SEEDS)) \
-		--workers $(or $(WORKERS),2) $(if $(OPTIONS),--options "$$OPTIONS") $(if $(SANITIZED),--sanitized)
+		--workers $(or $(WORKERS),2) $(if $(OPTIONS),--options "$$OPTIONS") $(if $(filter-out 0,$(SANITIZED)),--sanitized)
 
 TARGET ?= chunks
 fuzz: $(VENV)/.test core compiler ## look for bytes that break the native core: TARGET=… (a folder of libs/core/fuzz/corpus), SECONDS=…

@@ -26,7 +26,17 @@ PART_MINUTES = 5.0
 SLICE_MIN_S, SLICE_MAX_S = 10.0, 120.0  # the time for which one search has the processors
 FIRST_NEW_SEED = 1_000_000  # all fixed seeds are lower
 REPEAT = "repeat: "  # begins the line with which pytest and the simulator name a failure's command
-NO_TESTS = 5  # pytest's exit status if it has selected none
+SIM, CONTAINERS = ROOT / "tests" / "sim", ROOT / "tests" / "containers"
+# By folder, the targets of make that install what its tests need besides etcd.
+TOOLS = {
+    "benchmarks": ["peers"],
+    "libs/core": ["compiler", "aarch64"],
+    "services/node": ["systemd"],
+    "tests/clients": ["node", "clients", "pythons", "aarch64"],
+    "tests/integration": ["network"],
+    "tests/screens": ["browser"],
+    "tests/sim": ["compiler"],
+}
 
 Command = list[str]
 
@@ -39,16 +49,14 @@ class Search(NamedTuple):
 
 
 def _simulator(profile: str, *options: str) -> Search:
+    program = [sys.executable, "-m", "tests.sim.run", f"--profile={profile}", *options, "--seeds=1000000"]
     return Search(
-        ROOT / "tests" / "sim" / profile,
+        SIM / profile,
         lambda seed, seconds: [
-            *(sys.executable, "-m", "tests.sim.run", f"--profile={profile}", *options),
-            *(
-                f"--start={seed}",
-                "--seeds=1000000",
-                f"--seconds={seconds:.0f}",
-                f"--workers={os.cpu_count()}",
-            ),
+            *program,
+            f"--workers={os.cpu_count()}",
+            f"--start={seed}",
+            f"--seconds={seconds:.0f}",
         ],
     )
 
@@ -65,12 +73,27 @@ SEARCHES = [
 ]
 
 
+def _property_tests(*paths: Path) -> list[Search]:
+    """Return the search that runs the property tests below the paths once, if there are any."""
+    modules = [module for path in paths for module in _modules(path)]
+    found = [str(module) for module in modules if "\nfrom hypothesis import" in module.read_text("utf-8")]
+    pytest = [sys.executable, "-m", "pytest", "-q", "-n", "2", "-m", "hypothesis", *found]
+    return [Search(paths[0], lambda seed, _: [*pytest, f"--hypothesis-seed={seed}"])] if found else []
+
+
+def _modules(path: Path) -> list[Path]:
+    return [path] if path.match("test_*.py") else sorted(path.rglob("test_*.py"))
+
+
+def _overlap(one: Path, other: Path) -> bool:
+    return one.is_relative_to(other) or other.is_relative_to(one)
+
+
 class Plan(NamedTuple):
     """The commands of a run."""
 
     tests: list[Command]
     idle_tests: Command | None  # runs beside the other tests, on processors that they leave idle
-    property_tests: list[str] | None  # their paths, to be run once with a new seed
     searches: list[Search]
 
 
@@ -80,65 +103,89 @@ def plan_of(only: str | None) -> Plan:
     Raises:
         ValueError: no part has that name.
     """
-    if only is None:
+    if only in {None, "seeds"}:
+        searches = [*SEARCHES, *_property_tests(ROOT / "libs", ROOT / "services", ROOT / "tests")]
         tests = ["make", "--keep-going", "check", "test", "test-ci", "test-slow", "integration"]
-        return Plan([tests], ["make", "test-sim", "TIER=long"], [], SEARCHES)
-    if only == "seeds":
-        return Plan([], None, [], SEARCHES)
-    paths = [base / only for base in (ROOT / "tests" / "sim", ROOT / "tests", ROOT)]
-    path = next((path.resolve() for path in paths if path.exists()), None)
-    if path is None or ROOT not in path.parents:
-        raise ValueError(
-            f"no part is named {only!r}. A part is `seeds`, a profile of the simulator ({', '.join(NAMES)}), "
-            "a folder of tests/, or the path of any folder or file of tests"
+        return (
+            Plan([], None, searches) if only else Plan([tests], ["make", "test-sim", "TIER=long"], searches)
         )
-    part = str(path.relative_to(ROOT))
-    if path.is_relative_to(ROOT / "tests" / "containers"):
-        return Plan([["make", "integration", f"TESTS={part}"]], None, None, [])
-    searches = [search for search in SEARCHES if search.folder.is_relative_to(path)]
-    if path.is_relative_to(ROOT / "tests" / "sim"):
-        return Plan([["make", "test-sim", "TIER=quick,ci,long", f"TESTS={part}"]], None, None, searches)
-    return Plan([["make", "test-part", f"TESTS={part}"]], None, [part], searches)
+    paths = [(base / only).resolve() for base in (SIM, ROOT / "tests", ROOT)]
+    path = next((path for path in paths if ROOT in path.parents and path.exists() and _modules(path)), None)
+    if path is None:
+        raise ValueError(
+            f"no part with tests is named {only!r}. A part is `seeds`, a profile of the simulator ({', '.join(NAMES)}), "
+            "a folder of tests/, a package such as libs/protocol, or a file of tests"
+        )
+    tests = f"TESTS={path.relative_to(ROOT)}"
+    searches = [search for search in SEARCHES if _overlap(search.folder, path)] + _property_tests(path)
+    if path.is_relative_to(CONTAINERS):
+        return Plan([["make", "integration", tests]], None, searches)
+    if path.is_relative_to(SIM):
+        return Plan([["make", "test-sim", "TIER=quick,ci,long", tests]], None, searches)
+    tools = [tool for folder, some in TOOLS.items() if _overlap(ROOT / folder, path) for tool in some]
+    return Plan([["make", *tools, "test-part", tests]], None, searches)
 
 
-def run(command: Command, *, passing: tuple[int, ...] = (0,)) -> list[str]:
-    """Run a command, show its output, and return the commands that repeat its failures."""
-    print(f"\n$ {_shown(command)}", flush=True)
-    with subprocess.Popen(
-        command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace"
-    ) as process:
-        repeats = _echo(process.stdout)
-    return [] if process.returncode in passing else repeats or [_shown(command)]
+class Run:
+    """Runs commands, and shows their output.
 
+    Attributes:
+        failures: the command that repeats each failure so far.
+    """
 
-def run_beside(commands: list[Command], idle_command: Command) -> list[str]:
-    """Run commands, and one more on idle processors. Its output is shown after theirs."""
-    with (
-        tempfile.NamedTemporaryFile("w+", errors="replace") as log,
-        subprocess.Popen([".ci/when-idle", *idle_command], cwd=ROOT, stdout=log, stderr=log) as idle,
-    ):
-        try:
-            failures = [failure for command in commands for failure in run(command)]
-            print(
-                f"\n$ {_shown(idle_command)}  # has run beside those; its output is in {log.name}", flush=True
-            )
-            idle.wait()
-        finally:
-            if idle.poll() is None:
-                os.killpg(idle.pid, signal.SIGTERM)  # Ctrl-C doesn't reach its session
-        log.seek(0)
-        repeats = _echo(log)
-    return failures + ([] if idle.returncode == 0 else repeats or [_shown(idle_command)])
+    def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
+        self.failures: list[str] = []
+        self._clock = clock
 
+    def passes(self, command: Command) -> bool:
+        """Run a command, and return whether it has passed."""
+        print(f"\n$ {_shown(command)}", flush=True)
+        with subprocess.Popen(
+            command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace"
+        ) as process:
+            return self._report(command, process, process.stdout)
 
-def _echo(lines: Iterable[str]) -> list[str]:
-    """Print the lines, and return the commands that they name to repeat a failure."""
-    repeats = []
-    for line in lines:
-        print(line, end="", flush=True)
-        if line.startswith(REPEAT):
-            repeats.append(line.removeprefix(REPEAT).strip())
-    return repeats
+    def beside(self, commands: list[Command], idle_command: Command) -> None:
+        """Run commands, and one more on idle processors. Its output is shown after theirs."""
+        with (
+            tempfile.NamedTemporaryFile("w+", errors="replace") as log,
+            subprocess.Popen([".ci/when-idle", *idle_command], cwd=ROOT, stdout=log, stderr=log) as idle,
+        ):
+            try:
+                for command in commands:
+                    self.passes(command)
+                print(f"\n$ {_shown(idle_command)}  # has run beside those, into {log.name}", flush=True)
+                idle.wait()
+            finally:
+                if idle.poll() is None:
+                    os.killpg(idle.pid, signal.SIGTERM)  # Ctrl-C doesn't reach its session
+            log.seek(0)
+            self._report(idle_command, idle, log)
+
+    def search(self, searches: list[Search], deadline: float) -> None:
+        """Give each search a slice of the time in turn, at least once. A search that has failed gets no further slice."""
+        for cycle in itertools.count():
+            left = deadline - self._clock()
+            if not searches or (cycle and left < SLICE_MIN_S):
+                return
+            seconds = min(max(left / len(searches), SLICE_MIN_S), SLICE_MAX_S)
+            searches = [
+                search
+                for search in searches
+                if (not cycle or self._clock() < deadline)
+                and self.passes(search.command(_new_seed(), seconds))
+            ]
+
+    def _report(self, command: Command, process: subprocess.Popen, lines: Iterable[str]) -> bool:
+        """Print a command's output, and note its failures. Return whether it has passed."""
+        known = len(self.failures)
+        for line in lines:
+            print(line, end="", flush=True)
+            if line.startswith(REPEAT):
+                self.failures.append(line.removeprefix(REPEAT).strip())
+        if process.wait() and len(self.failures) == known:
+            self.failures.append(_shown(command))
+        return len(self.failures) == known
 
 
 def _shown(command: Command) -> str:
@@ -147,30 +194,6 @@ def _shown(command: Command) -> str:
 
 def _new_seed() -> int:
     return random.SystemRandom().randrange(FIRST_NEW_SEED, 2**31)
-
-
-def search(
-    searches: list[Search], deadline: float, clock: Callable[[], float] = time.perf_counter
-) -> list[str]:
-    """Give each search a slice of the time in turn, at least once, and return the commands that repeat the failures.
-
-    A search that has failed gets no further slice.
-    """
-    failures: list[str] = []
-    for cycle in itertools.count():
-        if not searches or (cycle and deadline - clock() < SLICE_MIN_S):
-            break
-        seconds = min(max((deadline - clock()) / len(searches), SLICE_MIN_S), SLICE_MAX_S)
-        passed = []
-        for each in searches:
-            if cycle and clock() >= deadline:
-                break
-            found = run(each.command(_new_seed(), seconds))
-            failures += found
-            if not found:
-                passed.append(each)
-        searches = passed
-    return failures
 
 
 def main() -> int:
@@ -184,21 +207,26 @@ def main() -> int:
     except ValueError as error:
         parser.error(str(error))
     minutes = (PART_MINUTES if args.only else MINUTES) if args.minutes is None else args.minutes
-    began = time.perf_counter()
-    if plan.idle_tests is None:
-        failures = [failure for command in plan.tests for failure in run(command)]
-    else:
-        failures = run(["make", "test-tools"]) or run_beside(plan.tests, plan.idle_tests)
-    if plan.property_tests is not None:
-        pytest = [sys.executable, "-m", "pytest", "-q", "-n", "2", "-m", "hypothesis", *plan.property_tests]
-        failures += run([*pytest, f"--hypothesis-seed={_new_seed()}"], passing=(0, NO_TESTS))
-    failures += search(plan.searches, began + 60 * minutes)
-    print(
-        f"\nThe long run has {'FAILED' if failures else 'passed'} after {(time.perf_counter() - began) / 60:.0f} min."
-    )
-    for command in dict.fromkeys(failures):
+    if not minutes >= 0:
+        parser.error("MINUTES is a number from 0")
+    run, began, outcome = Run(), time.perf_counter(), "has passed"
+    try:
+        if plan.idle_tests is None:
+            for command in plan.tests:
+                run.passes(command)
+        elif run.passes(["make", "test-tools"]):
+            run.beside(plan.tests, plan.idle_tests)
+        if not plan.searches:
+            print("\nThis part has no seeds to search, so it ends with its tests.")
+        run.search(plan.searches, began + 60 * minutes)
+    except KeyboardInterrupt:
+        outcome = "was interrupted"
+    if run.failures:
+        outcome = "has FAILED"
+    print(f"\nThe long run {outcome} after {(time.perf_counter() - began) / 60:.0f} min.")
+    for command in dict.fromkeys(run.failures):
         print(f"{REPEAT}{command}")
-    return 1 if failures else 0
+    return 0 if outcome == "has passed" else 1
 
 
 if __name__ == "__main__":

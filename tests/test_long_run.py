@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from . import long_run
-from .long_run import FIRST_NEW_SEED, SEARCHES, Search, plan_of
+from .long_run import FIRST_NEW_SEED, SEARCHES, Run, Search, plan_of
 from .sim.profile import NAMES, ROOT
 
 
@@ -24,7 +23,8 @@ def test_the_whole_run_has_every_tier_and_every_profile():
         ("tests/sim/", "tests/sim", len(SEARCHES) - 1),
         ("integration", "tests/integration", 1),
         ("containers", "tests/containers", 0),
-        ("libs/protocol", "libs/protocol", 0),
+        ("libs/protocol", "libs/protocol", 1),
+        ("keys/test_sim_keys.py", "tests/sim/keys/test_sim_keys.py", 1),
     ],
 )
 def test_a_part_has_its_tests_and_its_seeds(only, path, searches):
@@ -33,23 +33,29 @@ def test_a_part_has_its_tests_and_its_seeds(only, path, searches):
     assert len(plan.searches) == searches
 
 
-@pytest.mark.parametrize("only", ["nothing", "/tmp"])
+@pytest.mark.parametrize("only", ["nothing", "docs", "libs/protocol/tallymark_protocol", "/tmp"])
 def test_an_unknown_part_is_refused(only):
-    with pytest.raises(ValueError, match="no part is named"):
+    with pytest.raises(ValueError, match="no part with tests is named"):
         plan_of(only)
 
 
+def test_a_part_installs_only_its_tools():
+    assert plan_of("libs/protocol").tests == [["make", "test-part", "TESTS=libs/protocol"]]
+    assert plan_of("screens").tests == [["make", "browser", "test-part", "TESTS=tests/screens"]]
+
+
 def test_a_failed_command_is_repeated_by_its_own_advice_or_as_a_whole():
-    assert long_run.run(["sh", "-c", "echo 'repeat: make sim SEED=3'; exit 1"]) == ["make sim SEED=3"]
-    assert long_run.run(["sh", "-c", "exit 1"]) == ["sh -c 'exit 1'"]
-    assert long_run.run(["sh", "-c", "echo 'repeat: make sim SEED=3'"]) == []
+    run = Run()
+    assert not run.passes(["sh", "-c", "echo 'repeat: make sim SEED=3'; exit 1"])
+    assert run.passes(["true"])
+    assert not run.passes(["sh", "-c", "exit 1"])
+    assert run.failures == ["make sim SEED=3", "sh -c 'exit 1'"]
 
 
 def test_a_failure_on_idle_processors_is_reported_with_the_others():
-    failures = long_run.run_beside(
-        [["false"], ["true"]], ["sh", "-c", "echo 'repeat: make sim SEED=3'; exit 1"]
-    )
-    assert failures == ["false", "make sim SEED=3"]
+    run = Run()
+    run.beside([["false"], ["true"]], ["sh", "-c", "echo 'repeat: make sim SEED=3'; exit 1"])
+    assert run.failures == ["false", "make sim SEED=3"]
 
 
 class Searches:
@@ -70,11 +76,10 @@ class Searches:
 
 def test_searches_take_turns_with_new_seeds_until_the_time_is_over():
     fake = Searches()
-    failures = long_run.search(
-        [fake.named("a"), fake.named("b", "false"), fake.named("c")], 700, lambda: fake.now
-    )
+    run = Run(lambda: fake.now)
+    run.search([fake.named("a"), fake.named("b", "false"), fake.named("c")], 700)
     names, seeds = zip(*fake.slices, strict=True)
-    assert failures == ["false"]
+    assert run.failures == ["false"]
     assert "".join(names) == "abcacac"
     assert fake.now == pytest.approx(700)
     assert len(set(seeds)) == len(seeds)
@@ -83,5 +88,5 @@ def test_searches_take_turns_with_new_seeds_until_the_time_is_over():
 
 def test_each_search_runs_once_though_the_time_is_over():
     fake = Searches()
-    assert long_run.search([fake.named("a"), fake.named("b")], -1, lambda: fake.now) == []
+    Run(lambda: fake.now).search([fake.named("a"), fake.named("b")], -1)
     assert [name for name, _ in fake.slices] == ["a", "b"]
