@@ -85,6 +85,7 @@ async def test_every_figure_leads_to_its_events(node):
         assert "0.5" in await page.click(SCRIPT)  # only the events of this model
         text = await page.text_with("acme-1")
         assert "acme-0" not in text
+        assert "1,234,568" not in text, "the total is that of this model alone"
         assert "Latest events" in await page.click("acme")
         assert "Events of acme" in await page.click("All its events")
         await page.go(f"{base}#/events?account=acme&period=2026-11")

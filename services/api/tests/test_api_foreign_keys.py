@@ -123,3 +123,12 @@ async def test_errors_name_no_other_feature(node):
         await admin.features.create(Feature(code="gold", draws=[Draw("mine")]))
         with pytest.raises(TallymarkError, match=r"^another feature needs the metric 'mine'"):
             await client.metrics.delete("mine")
+
+
+async def test_an_export_of_all_metrics_needs_a_key_for_all(node):
+    headers = {"Authorization": f"Bearer {await key_for(node, 'read')}"}
+    for query, wanted in (("", 403), ("&metric=hidden", 403), ("&metric=mine", 200)):
+        status, *_ = await asyncio.to_thread(
+            Http(node.api_address), "GET", f"/v1/export?period=2026-11{query}", headers=headers
+        )
+        assert status == wanted, query

@@ -1,8 +1,10 @@
 """Routes about all accounts at once: the export, and the accounts that have the least left."""
 
+import itertools
+
 import pytest
 
-from tallymark import AggType, Allowance, Client, Draw, Event, Feature, MetricSchema, PeriodType
+from tallymark import AggType, Allowance, Client, Draw, Event, Feature, MetricSchema, PeriodType, local_period
 from tallymark_api import change_routes, limits
 
 NOVEMBER = "2025-11-15T00:00:00Z"
@@ -82,3 +84,20 @@ def test_a_joined_account_keeps_its_limit_in_the_list(client, api):
     client.accounts.join("over", into="Big", move_credits=False)
     found = api("GET", "/v1/entitlements/least?feature=storage&search=er+OV")[1]
     assert ([row["account"] for row in found["rows"]], found["refused"]) == (["over"], 1)
+
+
+@pytest.mark.parametrize("days", [("01",), ("01", "11", "21")])
+def test_each_event_of_an_account_with_a_billing_day_is_on_one_bill(client, days):
+    """Also if bills are made three times a month, so that most have no month of the account."""
+    code = account = f"bills-{len(days)}"
+    client.metrics.create(MetricSchema(code=code, agg_type=AggType.SUM, period_type=PeriodType.CALENDAR))
+    client.accounts.set_billing(account, day=17, time_zone="UTC", since="2025-03-10")
+    used = ["02-20", "03-05", "03-12", "03-20", "03-28", "04-10", "04-20"]
+    assert client.ingest(
+        [Event(account, code, 10**n, f"2025-{day}T12:00:00Z") for n, day in enumerate(used)]
+    ).ok
+    bounds = [f"2025-{month:02}-{day}" for month in range(1, 7) for day in days]
+    bills = [
+        row for dates in itertools.pairwise(bounds) for row in client.list_billed(code, local_period(*dates))
+    ]
+    assert sum(row.value.total for row in bills) == 1_111_111
