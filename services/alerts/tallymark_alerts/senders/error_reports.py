@@ -2,7 +2,7 @@
 
 Stripe answers 200 to a meter event, and looks at it later. Events of the types below tell which usage Stripe rejects then
 (https://docs.stripe.com/billing/subscriptions/usage-based/recording-usage-api), each about some seconds. Such an event counts the
-errors, and names some of the rejected identifiers. Stripe lists its events for 30 days
+errors, and has samples of them. A sample may lack the rejected identifier, as that of Stripe's guide does. Stripe lists its events for 30 days
 (https://docs.stripe.com/api/v2/core/events/list).
 """
 
@@ -47,12 +47,12 @@ class ErrorReport(NamedTuple):
 
 
 class _Request(msgspec.Struct):
-    identifier: str = ""
+    identifier: str | None = None
 
 
 class _Sample(msgspec.Struct):
-    error_message: str = ""
-    request: _Request = msgspec.field(default_factory=_Request)
+    error_message: str | None = None
+    request: _Request | None = None
 
 
 class _Kind(msgspec.Struct):
@@ -130,12 +130,14 @@ def _report(event: _Event) -> ErrorReport:
         to_ns(event.created),
         to_ns(data.validation_start),
         to_ns(data.validation_end),
-        [
-            Cause(
-                kind.code,
-                kind.error_count,
-                {one.request.identifier: one.error_message for one in kind.sample_errors},
-            )
-            for kind in data.reason.error_types
-        ],
+        [_cause(kind) for kind in data.reason.error_types],
     )
+
+
+def _cause(kind: _Kind) -> Cause:
+    named = {
+        sample.request.identifier: sample.error_message or ""
+        for sample in kind.sample_errors
+        if sample.request and sample.request.identifier
+    }
+    return Cause(kind.code, max(kind.error_count, len(kind.sample_errors)), named)

@@ -6,13 +6,15 @@ says:
 
 - Stripe has no such customer: it is asked for the customers of all reports of that time.
 - The error concerns the meter: it concerns all reports of that time, and the sender is paused.
-- For other errors a person has to look, and the sender is paused.
+- For other errors a person has to find the reports, and the sender is paused.
+
+Errors without any identifier may be another program's. They count as the sender's if they concern its meter, at a time when it sent reports.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from typing import Final
 from urllib.parse import quote
 
@@ -71,6 +73,7 @@ class Rejections:
         meter: the sender's.
         clean: returns an error of Stripe without secrets.
         heard_ns: up to when error reports are known.
+        retried_ns: when a person last resumed the sender.
 
     Attributes:
         heard_ns: up to when error reports are known at present.
@@ -87,6 +90,7 @@ class Rejections:
         meter: OwnMeter,
         clean: Callable[[str], str],
         heard_ns: int,
+        retried_ns: int,
     ) -> None:
         self.heard_ns = heard_ns
         self.problem = ""
@@ -97,6 +101,7 @@ class Rejections:
         self._outlet = outlet
         self._meter = meter
         self._clean = clean
+        self._retried_ns = retried_ns
         self._listed_ns = heard_ns  # up to when error reports were listed
         self._ask_ns = 0  # when Stripe is asked next
         self._done: set[str] = set()  # ids of error reports within the time that is asked for again
@@ -172,9 +177,11 @@ class Rejections:
                 await take_back(self._books, filed, _refusal(filed, cause.code, message))
             if cause.has_unnamed and (cause.code == NO_CUSTOMER or not named):
                 await self._search(report, span, cause, is_own=bool(named))
+            if cause.has_unnamed and not cause.named and cause.code not in {NO_CUSTOMER, *METER_CODES}:
+                await self._stop_for_unnamed(report, span, cause)
 
     async def _stop(self, report: ErrorReport, span: Period, cause: Cause, message: str) -> None:
-        """Have the sender paused if an error concerns all of its reports, or if a person has to look for some."""
+        """Have the sender paused if an error concerns all of its reports, or if a person has to find some."""
         if cause.code in METER_CODES:
             self.stopped = f"Stripe rejects all reports after it has taken them: {message}"
             if cause.has_unnamed:
@@ -182,7 +189,18 @@ class Rejections:
         elif cause.has_unnamed:
             self.stopped = (
                 f"Stripe rejected {cause.errors} reports after it had taken them ({message}), and names only {len(cause.named)}: "
-                "look there for the others, and settle them as missing"
+                "find the others at Stripe, and settle them as missing"
+            )
+
+    async def _stop_for_unnamed(self, report: ErrorReport, span: Period, cause: Cause) -> None:
+        """Have the sender paused for errors without any identifier, if they may be the sender's."""
+        # A resumed sender reads the error report again.
+        if report.created_ns <= self._retried_ns or not await self._is_own(report.meter):
+            return
+        if [filed async for filed in self._sent_before(report, span)]:
+            self.stopped = (
+                f"Stripe rejected {cause.errors} reports after it had taken them ({self._clean(cause.code)}), and names none: "
+                "find them at Stripe, and settle those of this sender as missing"
             )
 
     async def _search(self, report: ErrorReport, span: Period, cause: Cause, *, is_own: bool) -> None:
@@ -194,7 +212,9 @@ class Rejections:
                 await self._own_meters(), cause.code, report.meter, report.start_ns
             )
         if is_own or (cause.code == NO_CUSTOMER and await self._is_own(report.meter)):
-            await self._reject_unnamed(report, span, cause, message)
+            is_new = await self._reject_unnamed(report, span, cause, message)
+            if is_new and cause.code in METER_CODES:
+                self.stopped = f"Stripe rejects all reports after it has taken them: {cause.code}"
 
     async def _is_own(self, meter_id: str) -> bool:
         """Return whether a meter is the sender's, or may be."""
@@ -217,26 +237,33 @@ class Rejections:
         found = await self._books.filed(account_id, Period(start_ns, start_ns + 1))
         return next((filed for filed in found if filed.plan.number == number), None)
 
-    async def _reject_unnamed(self, report: ErrorReport, span: Period, cause: Cause, message: str) -> None:
-        """Find the reports that Stripe has rejected without a name, among those that were sent at the time."""
+    async def _reject_unnamed(self, report: ErrorReport, span: Period, cause: Cause, message: str) -> bool:
+        """Take back the reports that Stripe has rejected without a name; return whether there were any."""
+        is_new = False
+        async for filed in self._sent_before(report, span):
+            if cause.code == NO_CUSTOMER:
+                customer = filed.plan.customer
+                if not customer.startswith(CUSTOMER_PREFIX):
+                    continue  # nobody knows whom Stripe looked for
+                state = await self._state_of(customer)
+                was_there = _sent_ns(filed) < report.start_ns - _SKEW_NS
+                if state is _Customer.THERE or (state is _Customer.DELETED and was_there):
+                    continue
+            is_new |= await take_back(self._books, filed, _refusal(filed, cause.code, message))
+        return is_new
+
+    async def _sent_before(self, report: ErrorReport, span: Period) -> AsyncIterator[Filed]:
+        """Yield the reports that still count, and that an error report may concern by its time."""
         for account_id, used in (await self._books.totals(span)).items():
             if not used.marks.planned:
                 continue
             for filed in await self._books.filed(account_id, span):
-                if filed.fate is Fate.GONE:
-                    continue
-                sent_ns = filed.sent_ns or filed.plan.stored_ns  # a lost answer's report may be rejected, too
-                if sent_ns < report.start_ns - _DELAY_NS or filed.plan.stored_ns > report.end_ns + _SKEW_NS:
-                    continue
-                if cause.code == NO_CUSTOMER:
-                    customer = filed.plan.customer
-                    if not customer.startswith(CUSTOMER_PREFIX):
-                        continue  # nobody knows whom Stripe looked for
-                    state = await self._state_of(customer)
-                    was_there = sent_ns < report.start_ns - _SKEW_NS
-                    if state is _Customer.THERE or (state is _Customer.DELETED and was_there):
-                        continue
-                await take_back(self._books, filed, _refusal(filed, cause.code, message))
+                if (
+                    filed.fate is not Fate.GONE
+                    and _sent_ns(filed) >= report.start_ns - _DELAY_NS
+                    and filed.plan.stored_ns <= report.end_ns + _SKEW_NS
+                ):
+                    yield filed
 
     async def _state_of(self, customer: str) -> _Customer:
         """Return whether Stripe has a customer (https://docs.stripe.com/api/customers/retrieve)."""
@@ -250,6 +277,10 @@ class Rejections:
                 state = _Customer.DELETED if error_reports.is_deleted(reply.body) else _Customer.THERE
             self._customers[customer] = state
         return state
+
+
+def _sent_ns(filed: Filed) -> int:
+    return filed.sent_ns or filed.plan.stored_ns  # a lost answer's report may be rejected, too
 
 
 def _refusal(filed: Filed, code: str, message: str) -> Refusal:

@@ -101,7 +101,7 @@ class Rounds:
         clean = partial(without_secrets, secret=sender.secret)
         self._meter = OwnMeter(outlet, sender.event_name)
         self._rejections = Rejections(
-            sender_id, sender.ledger_uid, books, outlet, self._meter, clean, heard_ns
+            sender_id, sender.ledger_uid, books, outlet, self._meter, clean, heard_ns, sender.retried_ns
         )
         # By account and kind of span: how many rejected reports have a known cause.
         self._rejected: dict[tuple[int, bool], int] = {}

@@ -33,6 +33,7 @@ class StripeAccount:
         busy: calls that were refused because another one concerned the customer.
         looks_later: whether events are taken first, and those of missing customers rejected later.
         meter_error: the code of the error that all events have when Stripe looks at them later; "" for none.
+        sample_request: returns the `request` of a sample error, given the rejected identifier.
         meters: as Stripe lists them.
         allowed: the beginnings of paths that the key may read.
     """
@@ -45,6 +46,7 @@ class StripeAccount:
         self.busy = 0
         self.looks_later = False
         self.meter_error = ""
+        self.sample_request: Callable[[str], object] = lambda identifier: {"identifier": identifier}
         self.meters: list[dict[str, Any]] = [meter("mtr_test_0", "another"), meter("mtr_test_1", METER)]
         self.allowed = ("/v2/core/events", "/v1/customers/", "/v1/subscriptions", "/v1/events", "/v1/billing")
         self.renewals: list[tuple[str, int]] = []  # customers, and when a further billing period has begun
@@ -179,7 +181,7 @@ class StripeAccount:
             for bound, default in (("gte", "1970-01-02T00:00Z"), ("lt", "2100-01-01T00:00Z"))
         )
         events = [
-            _error_report(start, code, identifiers)
+            _error_report(start, code, [self.sample_request(one) for one in identifiers])
             for (start, code), identifiers in sorted(windows.items(), reverse=True)
             if first <= start + 12 < last and start + 12 <= self._now_ns() / SECOND
         ]
@@ -214,16 +216,14 @@ def _page(found: list[dict[str, Any]], asked: dict[str, str]) -> tuple[int, byte
     )
 
 
-def _error_report(start: int, code: str, identifiers: list[str]) -> dict[str, object]:
+def _error_report(start: int, code: str, requests: list[object]) -> dict[str, object]:
     """Return an event as Stripe's documentation shows it. Its id tells of what it is."""
 
     def time(seconds: int) -> str:
         return f"{dt.datetime.fromtimestamp(seconds, dt.UTC):%Y-%m-%dT%H:%M:%S}.000Z"
 
-    samples = [
-        {"error_message": "it is wrong", "request": {"identifier": one}} for one in identifiers[:SAMPLES]
-    ]
-    kind = {"code": code, "error_count": len(identifiers), "sample_errors": samples}
+    samples = [{"error_message": "it is wrong", "request": one} for one in requests[:SAMPLES]]
+    kind = {"code": code, "error_count": len(requests), "sample_errors": samples}
     return {
         "id": f"evt_test_{start}{code}",
         "object": "v2.core.event",
@@ -236,7 +236,7 @@ def _error_report(start: int, code: str, identifiers: list[str]) -> dict[str, ob
         "type": "v1.billing.meter.error_report_triggered",
         "data": {
             "developer_message_summary": "There are invalid events",
-            "reason": {"error_count": len(identifiers), "error_types": [kind]},
+            "reason": {"error_count": len(requests), "error_types": [kind]},
             "validation_start": time(start),
             "validation_end": time(start + 10),
         },

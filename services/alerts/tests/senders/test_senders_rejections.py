@@ -156,3 +156,62 @@ async def test_what_a_customer_had_before_its_deletion_is_not_sent_again() -> No
     await rounds(scene)
     new = {(f"cus_new{account}", START_NS + 5 * HOUR): 100 for account in scene.customers}
     assert scene.account.sums() == {**expected(scene, 2), **new}
+
+
+@pytest.mark.parametrize(
+    "sample", [{"id": "", "idempotency_key": "k"}, {"identifier": ""}, {"identifier": None}, None]
+)
+def test_a_rejected_report_is_found_though_its_sample_has_no_identifier(sample: object) -> None:
+    """The first sample is that of Stripe's guide. The other customer's usage isn't sent again."""
+
+    async def run() -> None:
+        scene = scene_of(1, 1, 1)
+        scene.account.sample_request = lambda _: sample
+        assert (await rounds(scene)).refused.accounts == 1
+        scene.customers[1] = "cus_right1"
+        await rounds(scene)
+        assert scene.account.sums() == expected(scene, 1)
+
+    run_virtual(run())
+
+
+@virtual
+async def test_a_wrong_meter_pauses_the_sender_though_no_sample_has_an_identifier() -> None:
+    """The resumed sender reads the error report again, and goes on."""
+    scene = scene_of(0, 1, 1)
+    scene.account.sample_request = lambda _: {}
+    scene.account.meter_error = "missing_dimension_payload_keys"
+    await rounds(scene)
+    assert scene.rounds.stopped.startswith("Stripe rejects all reports")
+    scene.account.meter_error = ""
+    resumed = scene.instance(retried_ns=scene.clock.now_ns())
+    await rounds(scene, resumed)
+    assert (resumed.stopped, scene.account.sums()) == ("", expected(scene, 1))
+
+
+@virtual
+async def test_another_error_without_an_identifier_pauses_the_sender_once() -> None:
+    """Nothing is sent again, because nobody knows which reports Stripe lacks."""
+    scene = scene_of(0, 1, 2)
+    scene.account.sample_request = lambda _: {}
+    scene.account.meter_error = "timestamp_in_future"
+    await rounds(scene)
+    assert "2 reports after it had taken them (timestamp_in_future), and names none" in scene.rounds.stopped
+    resumed = scene.instance(retried_ns=scene.clock.now_ns())
+    await rounds(scene, resumed)
+    assert (resumed.stopped, len(scene.outlet.sent)) == ("", 2)
+
+
+@pytest.mark.parametrize(("accounts", "meter_id"), [(0, "mtr_test_1"), (1, "mtr_test_2")])
+def test_another_programs_error_without_an_identifier_pauses_nothing(accounts: int, meter_id: str) -> None:
+    """The sender has sent nothing at that time, or has another meter."""
+
+    async def run() -> None:
+        scene = scene_of(0, 1, accounts)
+        scene.account.sample_request = lambda _: {}
+        scene.account.meters[1]["id"] = meter_id
+        scene.account.rejected["foreign"] = scene.clock.now_ns(), "timestamp_in_future"
+        await rounds(scene)
+        assert (scene.rounds.stopped, scene.account.sums()) == ("", expected(scene, 1))
+
+    run_virtual(run())
