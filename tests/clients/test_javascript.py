@@ -15,6 +15,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, MetricSchema
+from tallymark_api.problems import Problem, RefusedEvent
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_protocol.periods import ALL_TIME
@@ -30,6 +31,19 @@ EXAMPLES = BLOCK.findall((ROOT / "docs/javascript.md").read_text())
 PAGE = "".join(EXAMPLES)
 SAID = [found.split(",")[0] for found in re.findall(r"console\.log\(.*; // (.*)", PAGE)]
 BIN = INSTALLED / "node_modules/.bin"
+# Each optional property of an argument takes undefined, and errors have typed fields.
+TYPED = """
+import { type AlertChoice, Client, type ClientOptions, type Event, type Feature, type Metric, TallymarkError } from "tallymark";
+
+type Loose<T> = { [K in keyof T]: {} extends Pick<T, K> ? T[K] | undefined : T[K] };
+type Last<F> = F extends (...all: infer A) => unknown ? (Required<A> extends [...unknown[], infer L] ? L : never) : never;
+type Methods = Exclude<keyof Client, "alerts" | "metrics" | "features" | "keys" | "record" | "entitlement" | "queryRealtime" | "release">;
+type Arguments = { [M in Methods]: Last<Client[M]> } & { a: ClientOptions; b: Event; c: Metric; d: Feature; e: AlertChoice };
+export const widened = (loose: { [K in keyof Arguments]: Loose<Arguments[K]> }): Arguments => loose;
+
+export const described = (error: unknown): (string | undefined)[] =>
+  error instanceof TallymarkError ? [error.id, error.idempotencyKey, error.problem?.detail, error.problem?.events?.[0]?.account] : [];
+"""
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +60,7 @@ def beside_others():
 
 async def test_the_clients_own_tests_pass(address):
     output = await run("node", "test/client.test.js", cwd=PACKAGE, TALLYMARK_URL=address, TALLYMARK_KEY=ADMIN)
-    assert re.search(r"\bpass 11\b", output), output
+    assert re.search(r"\bpass 15\b", output), output
 
 
 @pytest.mark.parametrize(
@@ -64,6 +78,37 @@ async def test_the_page_runs_and_prints_what_it_says(project, address, runtime):
         *runtime, "first.mjs", cwd=project, NO_COLOR="1", DENO_NO_UPDATE_CHECK="1", DO_NOT_TRACK="1"
     )
     assert output.splitlines() == SAID
+
+
+@pytest.mark.parametrize("can_require_modules", [True, False])
+async def test_the_page_runs_with_require(project, address, can_require_modules):
+    """Node 18 and Jest can't require an ES module. A Node that can has the same classes by `require` and by `import`."""
+    flags = ["--no-experimental-require-module"]
+    if await run("node", "-p", "process.features.require_module", cwd=project) != "true\n":
+        flags, can_require_modules = [], False
+    page = re.sub(r'import (.*) from "tallymark"', r'const \1 = require("tallymark")', PAGE)
+    (project / "first.cjs").write_text(f"""(async () => {{ {page.replace("http://localhost:7080", address)}
+        const imported = await import("tallymark");
+        console.log(String(Object.keys(imported)) === String(Object.keys(require("tallymark")).sort()), imported.Client === Client);
+        }})();""")
+    output = await run(
+        "node",
+        "--no-warnings",
+        *([] if can_require_modules else flags),
+        "first.cjs",
+        cwd=project,
+        NO_COLOR="1",
+    )
+    assert output.splitlines() == [*SAID, f"true {json.dumps(can_require_modules)}"]
+
+
+async def test_the_types_have_each_field_of_a_problem():
+    types = (PACKAGE / "src/index.d.ts").read_text()
+    for struct in (Problem, RefusedEvent):
+        body = re.search(rf"^export interface {struct.__name__} {{(.*?)^}}", types, re.MULTILINE | re.DOTALL)[
+            1
+        ]
+        assert set(re.findall(r"^  (\w+)\??:", body, re.MULTILINE)) == set(struct.__struct_fields__)
 
 
 async def test_a_page_of_a_named_site_reads_with_a_token_and_in_no_other_way(tmp_path):
@@ -107,22 +152,28 @@ async def test_the_types_take_the_page_and_refuse_mistakes(beside_others):
         'client.ingest({ account: "acme" });',
         'client.query("acme", "tokens", { period: "soon" });',
         'const total: number = (await client.query(1, "m")).total;',
+        'client.ingest({ account: undefined, metric: "m" });',
     ]
     text = (
-        "declare const process: { env: Record<string, string> };\n"
+        "declare const process: { env: Record<string, string | undefined> };\n"
         + PAGE
         + "".join(f"// @ts-expect-error\n{line}\n" for line in mistakes)
     )
     (beside_others / "page.ts").write_text(text)
+    (beside_others / "required.cts").write_text(TYPED)
+    (beside_others / "imported.mts").write_text(TYPED)
     await run(
         BIN / "tsc",
         "--strict",
+        "--exactOptionalPropertyTypes",
         "--noEmit",
         "--module",
-        "nodenext",
+        "node16",  # which refuses to require an ES module
         "--target",
         "es2022",
         "page.ts",
+        "required.cts",
+        "imported.mts",
         cwd=beside_others,
     )
     methods = await run(

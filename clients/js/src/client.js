@@ -57,14 +57,17 @@ export class Client {
     this.#onError = onError;
   }
 
-  async request(method, path, { query, document, timeoutMs = this.#timeoutMs, signal, ...others } = {}) {
+  async request(method, path, { query, document, timeoutMs = this.#timeoutMs, signal, idempotencyKey, ...others } = {}) {
     checkNone(others);
     checkNumbers({ timeoutMs });
-    return this.#requests.call(method, path, { query, document, timeoutMs, signal });
+    return this.#requests.call(method, path, { query, document, timeoutMs, signal, idempotencyKey });
   }
 
   #get = (path, query) => this.request("GET", path, { query });
   #post = (path, document) => this.request("POST", path, { document });
+
+  /** Posts a document that has an id. An error gets the id, because the write may have happened and its repeat needs the id. */
+  #postWithId = (path, document) => this.#post(path, document).catch((error) => Promise.reject(Object.assign(error, { id: document.id })));
 
   // Events
 
@@ -126,7 +129,7 @@ export class Client {
   // Limits
 
   async take(account, metric, value = 1, options = {}) {
-    return this.#post("/v1/take", { ...options, id: options.id ?? newId(), account, metric, value, properties: textsOf(options.properties) });
+    return this.#postWithId("/v1/take", { ...options, id: options.id ?? newId(), account, metric, value, properties: textsOf(options.properties) });
   }
 
   async entitlement(account, feature) {
@@ -134,12 +137,12 @@ export class Client {
   }
 
   async grant(account, feature, amount, options = {}) {
-    await this.#post("/v1/grants", { ...options, id: options.id ?? newId(), account, feature, amount });
+    await this.#postWithId("/v1/grants", { ...options, id: options.id ?? newId(), account, feature, amount });
   }
 
   async hold(account, feature, amount, options = {}) {
     const id = options.id ?? newId();
-    const { allowed, left, expiresAt } = await this.#post("/v1/reservations", { ...options, id, account, feature, amount });
+    const { allowed, left, expiresAt } = await this.#postWithId("/v1/reservations", { ...options, id, account, feature, amount });
     if (!allowed) throw new LimitReachedError(`${account} has ${left} of ${feature} left, too little for ${amount}`, left);
     return { id, left, expiresAt };
   }

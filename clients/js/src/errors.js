@@ -12,7 +12,7 @@ export class TallymarkError extends Error {
   }
 }
 
-/** No server has answered in time. A write may have happened, so its repeat needs the same id. */
+/** No server has answered in time. A write may have happened, so its repeat needs the error's `id` or `idempotencyKey`. */
 export class UnavailableError extends TallymarkError {
   name = "UnavailableError";
 }

@@ -1,7 +1,7 @@
 /** An account's name, such as "acme", or its number. */
 export type Account = string | number | bigint;
 
-/** An amount in the metric's units. A number is rounded to the metric's decimals; text and BigInts are exact, and must fit. */
+/** An amount in the metric's units. A number is rounded to the metric's `decimals`; without them it must be whole but for the noise of floats. Text and BigInts are exact, and must fit. */
 export type Amount = number | string | bigint;
 
 /** An amount in an answer: text such as "45.5", which is never rounded. */
@@ -14,19 +14,19 @@ export type Properties = Record<string, string | number | boolean>;
 
 export interface ClientOptions {
   /** A key, or a customer's token. */
-  key?: string;
+  key?: string | undefined;
   /** For a call, with its repeats. Default: 30 seconds. */
-  timeoutMs?: number;
+  timeoutMs?: number | undefined;
   /** For how long `record` tries to store an event. Default: 10 minutes. */
-  recordTimeoutMs?: number;
+  recordTimeoutMs?: number | undefined;
   /** For how long an event waits for others to share its request. Default: 5. */
-  lingerMs?: number;
+  lingerMs?: number | undefined;
   /** The memory for waiting events. Default: 64 MiB, some 100,000 events. */
-  pendingBytesMax?: number;
+  pendingBytesMax?: number | undefined;
   /** Gets each failure of `record`. Default: `console.error`. */
-  onError?: (error: IngestError) => void;
+  onError?: ((error: IngestError) => void) | undefined;
   /** In place of the global `fetch`. */
-  fetch?: typeof fetch;
+  fetch?: typeof fetch | undefined;
 }
 
 /** One fact of usage. */
@@ -34,14 +34,14 @@ export interface Event {
   account: Account;
   metric: string;
   /** A count needs none. For distinct values it is the value itself. */
-  value?: Amount;
+  value?: Amount | undefined;
   /** Default: the time of the call; for an event with an id, the time of storing. */
-  time?: Instant;
+  time?: Instant | undefined;
   /** An id counts once for an account and a metric, within 35 days. Without one, only the client's own repeats are recognised. */
-  id?: string;
-  properties?: Properties;
+  id?: string | undefined;
+  properties?: Properties | undefined;
   /** For metrics that count distinct values. */
-  operation?: "add" | "remove";
+  operation?: "add" | "remove" | undefined;
 }
 
 /** An event that is not stored. Sending it again can't help. */
@@ -69,13 +69,13 @@ export interface Period {
 
 export interface Range {
   /** The "current" (default) or "last" billing period, "month", "last-month", "all", or a month such as "2026-11". */
-  period?: "current" | "last" | "month" | "last-month" | "all" | `${number}-${number}`;
+  period?: "current" | "last" | "month" | "last-month" | "all" | `${number}-${number}` | undefined;
   /** In place of a period: an instant, or a date in the metric's zone. */
-  from?: Instant;
+  from?: Instant | undefined;
   /** The end, excluded. */
-  to?: Instant;
+  to?: Instant | undefined;
   /** Only events with one of these values of each dimension. */
-  filters?: Record<string, string | string[]>;
+  filters?: Record<string, string | string[]> | undefined;
 }
 
 export type Unit = "minute" | "hour" | "day" | "month";
@@ -136,9 +136,9 @@ export interface Entitlement {
 
 export interface HoldOptions {
   /** Any process can settle the reservation by its id. */
-  id?: string;
+  id?: string | undefined;
   /** After which the reservation ends by itself. Default: 600. */
-  seconds?: number;
+  seconds?: number | undefined;
 }
 
 export interface Held {
@@ -170,46 +170,53 @@ export interface Alert {
 }
 
 export interface AlertChoice {
-  account?: Account;
-  metric?: string;
+  account?: Account | undefined;
+  metric?: string | undefined;
   /** Only alerts that were raised from then on. */
-  from?: Instant;
+  from?: Instant | undefined;
   /** Where an earlier page or subscription has ended. Default: at the first alert. */
-  cursor?: string;
-  signal?: AbortSignal;
+  cursor?: string | undefined;
+  signal?: AbortSignal | undefined;
 }
 
 export interface Metric {
   code: string;
   /** Default: "count". */
-  aggregation?: "count" | "sum" | "max" | "min" | "latest" | "average" | "count_unique" | "time_sum" | "time_average";
-  decimals?: number | null;
-  dimensions?: { key: string; values?: string[] }[];
-  thresholds?: { code: string; value: Amount; recurring?: boolean; retired?: boolean }[];
+  aggregation?: "count" | "sum" | "max" | "min" | "latest" | "average" | "count_unique" | "time_sum" | "time_average" | undefined;
+  decimals?: number | null | undefined;
+  dimensions?: { key: string; values?: string[] | undefined }[] | undefined;
+  thresholds?: { code: string; value: Amount; recurring?: boolean | undefined; retired?: boolean | undefined }[] | undefined;
   /** Default: "30-days". */
-  period?: "30-days" | "calendar" | "day" | "year" | "lifetime";
-  billingCycleDay?: number;
-  timeZone?: string;
-  uniqueType?: "uint64" | "int64" | "string";
+  period?: "30-days" | "calendar" | "day" | "year" | "lifetime" | undefined;
+  billingCycleDay?: number | undefined;
+  timeZone?: string | undefined;
+  uniqueType?: "uint64" | "int64" | "string" | undefined;
   /** So long after its end a billing period is sealed. */
-  graceSeconds?: number | null;
-  retainRawDays?: number | null;
-  description?: string;
-  source?: { type?: string; value?: string | null; dimensions?: Record<string, string>; metric?: string; account?: string } | null;
-  timeUnit?: "second" | "minute" | "hour" | "day" | "calendar_day" | "calendar_month";
-  endsWithPeriod?: boolean;
+  graceSeconds?: number | null | undefined;
+  retainRawDays?: number | null | undefined;
+  description?: string | undefined;
+  source?: {
+    type?: string | undefined;
+    value?: string | null | undefined;
+    dimensions?: Record<string, string> | undefined;
+    metric?: string | undefined;
+    account?: string | undefined;
+    where?: Record<string, string[]> | undefined;
+  } | null | undefined;
+  timeUnit?: "second" | "minute" | "hour" | "day" | "calendar_day" | "calendar_month" | undefined;
+  endsWithPeriod?: boolean | undefined;
 }
 
 export interface Feature {
   code: string;
   /** The metrics whose events use the feature up. */
-  draws?: { metric: string; rate?: number; by?: string; rates?: Record<string, number>; otherwise?: number }[];
+  draws?: { metric: string; rate?: number | undefined; by?: string | undefined; rates?: Record<string, number> | undefined; otherwise?: number | undefined }[] | undefined;
   /** The allowance of accounts without a grant. An amount of null has no limit. */
-  default?: { amount: Amount | null; every?: Every | null; limit?: Limit; maxOverage?: Amount | null } | null;
-  timeZone?: string;
-  description?: string;
-  alertAtPercent?: number[];
-  alertBelow?: Amount[];
+  default?: { amount: Amount | null; every?: Every | null | undefined; limit?: Limit | undefined; maxOverage?: Amount | null | undefined } | null | undefined;
+  timeZone?: string | undefined;
+  description?: string | undefined;
+  alertAtPercent?: number[] | undefined;
+  alertBelow?: Amount[] | undefined;
 }
 
 export interface Definitions<T> {
@@ -227,43 +234,43 @@ export class Client {
   constructor(addresses: string | string[], options?: ClientOptions);
 
   /** Stores events, and resolves once they are on disk. Throws IngestError where that is not known in time. */
-  ingest(events: Event | Iterable<Event>, options?: { timeoutMs?: number }): Promise<Receipt>;
+  ingest(events: Event | Iterable<Event>, options?: { timeoutMs?: number | undefined }): Promise<Receipt>;
   /** Stores events in the background. It never throws: `onError` gets the failures. */
   record(events: Event | Iterable<Event>): void;
   /** Waits for the events that are waiting now, and tells whether they, and all that were recorded since the last flush, are stored. After `timeoutMs` it gives them up. */
-  flush(options?: { timeoutMs?: number }): Promise<boolean>;
+  flush(options?: { timeoutMs?: number | undefined }): Promise<boolean>;
   /** Flushes, by default within 10 seconds, and takes no further events. */
-  close(options?: { timeoutMs?: number }): Promise<boolean>;
+  close(options?: { timeoutMs?: number | undefined }): Promise<boolean>;
 
   /** Returns the total of an account. Null stands for all accounts, or for the account of a customer's token. */
   query(account: Account | null, metric: string, range?: Range): Promise<Usage>;
   /** Returns the total of the present billing period. */
   queryRealtime(account: Account | null, metric: string): Promise<Usage>;
   /** Returns a row for each day, or other unit, empty ones included. */
-  series(account: Account | null, metric: string, options?: Range & { unit?: Unit; timeZone?: string }): Promise<(Totals & { period: Period })[]>;
+  series(account: Account | null, metric: string, options?: Range & { unit?: Unit | undefined; timeZone?: string | undefined }): Promise<(Totals & { period: Period })[]>;
   /** Returns a row for each value of some dimensions. */
-  breakdown(account: Account | null, metric: string, options: Range & { groupBy: string | string[]; unit?: Unit; timeZone?: string }): Promise<BreakdownRow[]>;
+  breakdown(account: Account | null, metric: string, options: Range & { groupBy: string | string[]; unit?: Unit | undefined; timeZone?: string | undefined }): Promise<BreakdownRow[]>;
   /** Returns the accounts with the largest totals, the largest first. */
-  topAccounts(metric: string, options?: Range & { limit?: number }): Promise<(Totals & { account: string })[]>;
+  topAccounts(metric: string, options?: Range & { limit?: number | undefined }): Promise<(Totals & { account: string })[]>;
 
   /** Stores an event only if the account has enough left for it. */
-  take(account: Account, metric: string, value?: Amount, options?: { id?: string; time?: Instant; properties?: Properties }): Promise<Taken>;
+  take(account: Account, metric: string, value?: Amount, options?: { id?: string | undefined; time?: Instant | undefined; properties?: Properties | undefined }): Promise<Taken>;
   /** Returns what an account may use of a feature now. Null stands for the account of a customer's token. */
   entitlement(account: Account | null, feature: string): Promise<Entitlement>;
   /** Gives an account an amount, once or again in each day, month or year. An amount of null has no limit. */
   grant(account: Account, feature: string, amount: Amount | null,
-    options?: { id?: string; every?: Every; startsAt?: Instant; expiresAt?: Instant; limit?: Limit; maxOverage?: Amount }): Promise<void>;
+    options?: { id?: string | undefined; every?: Every | undefined; startsAt?: Instant | undefined; expiresAt?: Instant | undefined; limit?: Limit | undefined; maxOverage?: Amount | undefined }): Promise<void>;
   /** Reserves an amount while `work` runs, and stores the usage that `work` has reported, also if it throws. Throws LimitReachedError. */
   reserve<T>(account: Account, feature: string, amount: Amount, work: (reservation: Reservation) => T | Promise<T>,
-    options?: HoldOptions & { properties?: Properties }): Promise<T>;
+    options?: HoldOptions & { properties?: Properties | undefined }): Promise<T>;
   /** Reserves an amount until `settle` or `release`. Throws LimitReachedError. */
   hold(account: Account, feature: string, amount: Amount, options?: HoldOptions): Promise<Held>;
   /** Stores the usage under a reservation, by metric, and ends the reservation. A repeat stores nothing again. */
-  settle(account: Account, feature: string, id: string, used: Record<string, Amount>, options?: { properties?: Properties }): Promise<void>;
+  settle(account: Account, feature: string, id: string, used: Record<string, Amount>, options?: { properties?: Properties | undefined }): Promise<void>;
   release(account: Account, feature: string, id: string): Promise<void>;
 
   /** Returns a page of alerts, the oldest first. */
-  listAlerts(choice?: AlertChoice & { to?: Instant; limit?: number }): Promise<{ alerts: Alert[]; cursor: string; more: boolean }>;
+  listAlerts(choice?: AlertChoice & { to?: Instant | undefined; limit?: number | undefined }): Promise<{ alerts: Alert[]; cursor: string; more: boolean }>;
   readonly alerts: {
     /** Yields each alert, until the signal is aborted. A subscription from the `cursor` of a handled alert misses none, and may repeat some. */
     subscribe(choice?: AlertChoice): AsyncIterable<Alert & { cursor: string | undefined }>;
@@ -273,12 +280,42 @@ export class Client {
   readonly features: Definitions<Feature>;
   readonly keys: {
     /** Returns a token with which a customer's browser reads one account, by default for an hour. `expiresIn` is in seconds. */
-    token(account: Account, options?: { expiresIn?: number }): Promise<string>;
+    token(account: Account, options?: { expiresIn?: number | undefined }): Promise<string>;
   };
 
-  /** Makes any other request of the HTTP API. Documents have the names of JavaScript, and `query` those of the API. */
+  /** Makes any other request of the HTTP API. Documents have the names of JavaScript, and `query` those of the API. Writes with the same `idempotencyKey` and content have the effect of one. */
   request<T = unknown>(method: "GET" | "POST" | "PUT" | "DELETE", path: string,
-    options?: { query?: Record<string, unknown>; document?: object; timeoutMs?: number; signal?: AbortSignal }): Promise<T>;
+    options?: { query?: Record<string, unknown> | undefined; document?: object | undefined; timeoutMs?: number | undefined; signal?: AbortSignal | undefined;
+      idempotencyKey?: string | undefined }): Promise<T>;
+}
+
+/** An event of a request that is not stored. */
+export interface RefusedEvent {
+  /** Its place in the request, from 0. */
+  index: number;
+  code: string;
+  detail: string;
+  /** The metric that it doesn't count for; null: any. */
+  metric: string | null;
+  /** Where the server could read them from the event. */
+  account?: string;
+  id?: string;
+}
+
+/** The document with which the server answers an error (RFC 9457). */
+export interface Problem {
+  title: string;
+  status: number;
+  code: string;
+  detail: string;
+  events?: RefusedEvent[];
+  /** How many events of the request are stored. */
+  stored?: number;
+  /** The query parameter that decides an open question, and the values that it may have. */
+  parameter?: string;
+  choices?: { value: string; meaning: string }[];
+  /** Of the loads that have the stored events, by metric. */
+  versions?: Record<string, string>;
 }
 
 /** A request that the server has refused, or an argument that no server would take. */
@@ -286,12 +323,18 @@ export class TallymarkError extends Error {
   /** Such as "unknown_metric", "not_allowed" or "invalid_argument". */
   readonly code: string;
   /** Of HTTP, where a server has answered. */
-  readonly status?: number;
+  readonly status?: number | undefined;
+  /** Where Tallymark's server has answered. */
+  readonly problem?: Problem | undefined;
+  /** The id that `take`, `grant`, `hold` or the start of `reserve` has used. A repeat with it counts once. */
+  readonly id?: string;
+  /** The key that a write has used. A repeat by `request` with it counts once. */
+  readonly idempotencyKey?: string;
   /** Where the settlement of `reserve` has failed: the arguments for `settle`. */
   readonly reservation?: { id: string; used: Record<string, Amount> };
 }
 
-/** No server has answered in time. A write may have happened, so its repeat needs the same id. */
+/** No server has answered in time. A write may have happened, so its repeat needs the error's `id` or `idempotencyKey`. */
 export class UnavailableError extends TallymarkError {}
 
 /** Events that are not known to be stored. */

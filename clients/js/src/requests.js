@@ -74,16 +74,19 @@ export class Requests {
     const document = parsed(text);
     if (status === 204 || (answer.ok && document instanceof Object)) return document;
     const message = document?.detail ?? `the answer has the status ${status}, and is not Tallymark's`;
-    if (!REPEATED.has(status)) throw new TallymarkError(message, { code: document?.code ?? "foreign_answer", status, problem: document });
-    throw Object.assign(unavailable(message, { status, problem: document }), { retryAfterMs: 1_000 * Number(answer.headers.get("Retry-After")) || 0 });
+    const problem = typeof document?.code === "string" && typeof document.detail === "string" ? document : undefined; // a proxy's JSON is no problem
+    if (!REPEATED.has(status)) throw new TallymarkError(message, { code: document?.code ?? "foreign_answer", status, problem });
+    throw Object.assign(unavailable(message, { status, problem }), { retryAfterMs: 1_000 * Number(answer.headers.get("Retry-After")) || 0 });
   }
 
   /** Makes a request, and returns its answer with the names of JavaScript. All attempts of a write have the effect of one. */
-  async call(method, path, { query = {}, document, timeoutMs, signal }) {
+  async call(method, path, { query = {}, document, timeoutMs, signal, idempotencyKey }) {
     const pairs = Object.entries(query).flatMap(([name, values]) => [values].flat().filter((one) => one !== undefined && one !== null).map((one) => [name, toDocument(one)]));
     const whole = pairs.length ? `${path}?${new URLSearchParams(pairs)}` : path;
     const isRead = method === "GET";
-    const request = { body: document && JSON.stringify(toDocument(document)), headers: isRead ? {} : { "Idempotency-Key": newId() }, signal };
+    if (idempotencyKey !== undefined && (typeof idempotencyKey !== "string" || !/^[!-~]([ -~]*[!-~])?$/.test(idempotencyKey))) throw invalid("an idempotencyKey is a text of printable ASCII characters");
+    const key = isRead ? undefined : idempotencyKey ?? newId();
+    const request = { body: document && JSON.stringify(toDocument(document)), headers: isRead ? {} : { "Idempotency-Key": key }, signal };
     const deadline = Date.now() + timeoutMs;
     const attemptMs = Math.min(timeoutMs / this.#addresses.length, isRead ? Infinity : ATTEMPT_MS); // a silent address leaves time for the others
     for (let failures = 0; ; failures++) {
@@ -92,7 +95,7 @@ export class Requests {
         return fromDocument(await this.attempt(method, whole, { ...request, timeoutMs: Math.min(deadline - Date.now(), attemptMs) }));
       } catch (error) {
         const ms = pauseMs(failures, error);
-        if (!(error instanceof UnavailableError) || Date.now() + ms >= deadline) throw error;
+        if (!(error instanceof UnavailableError) || Date.now() + ms >= deadline) throw Object.assign(error, key && { idempotencyKey: key });
         await pause(ms, signal);
       }
     }

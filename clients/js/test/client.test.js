@@ -72,6 +72,60 @@ test("the events of an error can be sent again", async () => {
   await assert.rejects(new Client(url, { fetch: unreachable, timeoutMs: 50 }).query("a", metric), UnavailableError);
 });
 
+test("a write without an answer tells its id, and a repeat with the id counts once", async () => {
+  const metric = await newMetric();
+  await admin.features.create({ code: "unanswered", draws: [{ metric }], default: { amount: 100 } });
+  // The write happens, whenever the attempt's time ends. The long Retry-After leaves no time for another attempt.
+  const lost = async (address, request) => (await (await fetch(address, { ...request, signal: null })).text(), new Response("", { status: 504, headers: { "Retry-After": "60" } }));
+  const client = new Client(url, { key, fetch: lost });
+  const failure = async (call) => {
+    const error = await call.then(assert.fail, (found) => found);
+    assert.ok(error instanceof UnavailableError);
+    return error;
+  };
+  const left = async () => (await admin.entitlement("a", "unanswered")).left;
+  assert.equal((await admin.take("a", metric, 5, { id: (await failure(client.take("a", metric, 5))).id })).left, "95");
+  assert.equal((await failure(client.take("a", metric, 5, { id: "own" }))).id, "own");
+  await admin.grant("a", "unanswered", 10, { id: (await failure(client.grant("a", "unanswered", 10))).id });
+  assert.equal(await left(), "100");
+  for (const call of [() => client.hold("a", "unanswered", 30), () => client.reserve("a", "unanswered", 30, assert.fail)]) {
+    const { id } = await failure(call());
+    assert.equal(await left(), "70");
+    await admin.release("a", "unanswered", id);
+    assert.equal(await left(), "100");
+  }
+  const document = { account: "b", metric, value: 7 };
+  const { idempotencyKey } = await failure(client.request("POST", "/v1/events", { document }));
+  await admin.request("POST", "/v1/events", { document, idempotencyKey });
+  assert.equal(await totalOf("b", metric), "7");
+  await assert.rejects(admin.request("POST", "/v1/events", { document, idempotencyKey: "" }), { code: "invalid_argument" });
+});
+
+test("an error has the server's problem, and no other program's document", async () => {
+  const { problem } = await admin.request("POST", "/v1/events", { document: [{ account: "a", metric: "misspelt", id: "e-1" }] }).catch((found) => found);
+  assert.deepEqual([problem.status, problem.code, problem.stored], [422, "events_refused", 0]);
+  assert.deepEqual(problem.events.map(({ index, code, account, id }) => [index, code, account, id]), [[0, "unknown_metric", "a", "e-1"]]);
+  const proxy = async () => new Response('{"message": "forbidden"}', { status: 403 });
+  await assert.rejects(new Client(url, { fetch: proxy }).query("a", "m"), { code: "foreign_answer", problem: undefined });
+});
+
+test("a metric without decimals rounds the noise of floats, and refuses a fraction", async () => {
+  const metric = await newMetric();
+  await admin.features.create({ code: "whole", draws: [{ metric }], default: { amount: 100 } });
+  const { rejected } = await admin.ingest([3.0000000000000004, 2.9999999999999996, 2.5, "3.0000000000000004"].map((value) => ({ account: "a", metric, value })));
+  assert.deepEqual([rejected.map(({ index }) => index), await totalOf("a", metric)], [[2, 3], "6"]);
+  assert.equal((await admin.take("a", metric, 3.0000000000000004)).left, "91");
+  await assert.rejects(admin.take("a", metric, 2.5), { status: 400 });
+  await admin.reserve("a", "whole", 3.0000000000000004, ({ use }) => Array.from({ length: 30 }, () => use({ [metric]: 0.1 })));
+  assert.equal(await totalOf("a", metric), "12");
+});
+
+test("the paths of a source keep their spelling", async () => {
+  const source = { where: { "$.gen_ai.userType": ["chat"] } };
+  const echo = async (_, { body }) => (assert.deepEqual(JSON.parse(body).source, source), new Response(body));
+  assert.deepEqual((await new Client(url, { fetch: echo, timeoutMs: 0 }).metrics.create({ code: "m", source })).source, source);
+});
+
 test("the next address is tried, and another program's answer is no receipt", async () => {
   const metric = await newMetric();
   const atOne = (answer) => (address, request) => (address.startsWith("http://one") ? answer() : fetch(address, request));
