@@ -118,7 +118,7 @@ def _peers(seconds: float, *, as_json: bool) -> None:
         from tallymark_bench.peers import comparison, postgresql_system, redis_system, tallymark_system
     except ImportError as error:
         raise click.ClickException(
-            f"{error.name} is missing: `make bench-peers` installs it, as does pip install 'tallymark[peers]'"
+            f"{error.name} is missing: `make bench-peers` installs it, as does pip install '.[peers]' in the repository"
         ) from error
     starts: dict[str, comparison.Start] = {
         comparison.OURS: tallymark_system.tallymark,

@@ -81,7 +81,7 @@ async def test_the_wheels_need_an_old_glibc_only_and_serve_without_the_packages_
         async with started(
             command, "backup", "s3://bucket/backup", "--server", address, cwd=tmp_path
         ) as backup:
-            assert b"pip install 'tallymark[server]'" in (await backup.communicate())[0]
+            assert b"pip install '.[server]'" in (await backup.communicate())[0]
 
 
 @pytest.mark.long

@@ -102,7 +102,9 @@ def open_target(place: str, inside: str = "", *, tell: Callable[[str], None] = l
         return FolderTarget(Path(path) / inside)
     if scheme in _BUCKETS:
         if importlib.util.find_spec("obstore") is None:
-            raise InvalidRequestError("buckets need further packages: pip install 'tallymark[server]'")
+            raise InvalidRequestError(
+                "buckets need further packages: run pip install '.[server]' in Tallymark's repository"
+            )
         from tallymark_runtime.bucket_urls import open_bucket
 
         return open_bucket(place, inside, tell=tell)

@@ -12,7 +12,7 @@ try:
 except ModuleNotFoundError:  # the SDK brings the command's name along, and not what it needs
     sys.exit(
         "error: the SDK is installed without the server, which the tallymark command belongs to: "
-        "pip install 'tallymark[server]', or '.[server]' in the repository"
+        "run pip install '.[server]' in Tallymark's repository"
     )
 
 from tallymark_node.cli.accounts import accounts
@@ -49,7 +49,7 @@ from tallymark_node.cli.webhooks import webhooks
 def cli(context: click.Context, server: str, as_json: bool, timeout: float | None) -> None:
     """Tallymark counts what customers use, exactly, and says so fast.
 
-    Start a server with `tallymark dev`, or look around with `tallymark demo`. --server, --json and --timeout may
+    Start a server with `tallymark dev`, or see an example with `tallymark demo`. --server, --json and --timeout may
     stand before or after a command's name.
 
     Exit status: 0 done; 1 done in part, or refused by the server; 2 wrong command line; 3 no server answers.
