@@ -1,4 +1,4 @@
-"""`tallymark demo`: it meters a git repository's history and shows example queries.
+"""`tallymark demo --git`: it meters a git repository's history and shows example queries.
 
 The demo starts its own server and loads the history through the SDK over loopback, as an application would, with
 several requests in flight. Then it sends the queries of a billing page. Every (commit, file) is an event of each
@@ -10,10 +10,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import shlex
-import shutil
 import subprocess
 import sys
-import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -35,11 +33,8 @@ from tallymark import (
     Receipt,
 )
 from tallymark_node import history, output
-from tallymark_node.cli.alerts import ALERT_COLUMNS, alert_row, all_alerts
-from tallymark_node.cli.common import Units, clocks
-from tallymark_node.cli.serve import until
 from tallymark_node.cli.usage import group_text
-from tallymark_node.config import Settings
+from tallymark_node.demo_server import Outcome, ServerOptions, bar, serve, show_alerts
 from tallymark_node.history import Change
 from tallymark_protocol.periods import ALL_TIME
 from tallymark_protocol.zones import TIME_END_NS
@@ -50,32 +45,19 @@ BATCHES_IN_FLIGHT: Final = 4
 ACCOUNTS_SHOWN: Final = 8
 MONTHS_SHOWN: Final = 12
 GROUPS_SHOWN: Final = 10
-ALERTS_SHOWN: Final = 6
-ALERTS_READ_MAX: Final = 50_000
 RECOUNT_ACCOUNTS_MAX: Final = 10_000  # the most that one ranking can return
-_BAR_WIDTH: Final = 30
 _COMMIT_DIGITS: Final = 10
 _PATH_SHOWN: Final = 200  # characters
 _PLAIN_SECONDS: Final = 2  # between two lines of progress without a terminal
 
-COUNT, LINES, LARGEST, LAST, DISTINCT = (
+CODES: Final = (
     "files_changed",
     "lines_added",
     "largest_change",
     "last_change",
     "files_touched",
 )
-
-
-class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """The options of the demo."""
-
-    path: Path  # the repository, as `repository` returns it
-    port: int = 0  # 0: a free one
-    data_dir: str | None = None  # None: a temporary folder
-    limit: int | None = None  # only so many of the newest changes
-    stay: bool = False  # keep the server up until told to stop
-    timeout: float = 30.0  # seconds for each request
+COUNT, LINES, LARGEST, LAST, DISTINCT = CODES
 
 
 class Loaded(msgspec.Struct):
@@ -92,45 +74,35 @@ class Loaded(msgspec.Struct):
     last_s: int = 0
 
 
-async def run(plan: Plan, stop: asyncio.Event, report: Callable[[str], None]) -> int:
-    """Load the history, show the queries, and with `stay` wait. Return the exit status.
+async def run(
+    options: ServerOptions, path: Path, limit: int | None, stop: asyncio.Event, report: Callable[[str], None]
+) -> int:
+    """Load the history, or its newest `limit` changes, show the queries, and with `stay` wait. Return the exit status.
 
     Raises:
-        InvalidRequestError: the repository has no history.
+        InvalidRequestError: the repository at `path`, as `repository` returns it, has no history.
     """
-    from tallymark_node import dev  # imported late, because the servers' modules take a second
-
-    path = plan.path
-    changes: Iterator[Change] = history.read(path)
-    if plan.limit is not None:
-        changes = itertools.islice(changes, plan.limit)
+    changes = itertools.islice(history.read(path), limit)
     first = await asyncio.to_thread(_take, changes)
     if not first:
         raise InvalidRequestError(f"the repository at {path} has no changes to meter")
-    with tempfile.TemporaryDirectory(prefix="tallymark-demo-") as temporary:
-        settings = Settings(node_id="demo", port=plan.port, data_dir=plan.data_dir or temporary)
-        async with dev.running(settings, report) as node:
-            output.line(f"a server runs at {node.address}; metering the history of {path}")
-            async with AsyncClient([node.address], timeout=plan.timeout) as client:
-                schemas = [await _create(client, schema) for schema in metric_schemas(first)]
-                loaded = await _load(client, itertools.chain(first, changes), stop)
-                if stop.is_set():
-                    return 0
-                status = await _check(client, loaded, fresh=plan.data_dir is None)
-                best = await _show(client, loaded, schemas)
-            if not plan.stay:
-                output.line(
-                    "The server ends with the demo. For one that stays, run `tallymark demo` in a terminal, "
-                    "or `tallymark dev`."
-                )
-                return status
-            _show_commands(node.address, best)
-            year = output.moment(max(0, loaded.last_s) * 10**9)[:4]
-            output.line("See it in a browser, from the year's total down to the events of one commit:")
-            output.line(f"  http://{node.api_address}/#/metrics/{LINES}?period={year}")
-            output.line("the server stays up until Ctrl-C")
-            sys.stdout.flush()
-            return await until(stop, node.failed) or status
+
+    async def load_and_show(client: AsyncClient) -> Outcome | None:
+        schemas = [await _create(client, schema) for schema in metric_schemas(first)]
+        loaded = await _load(client, itertools.chain(first, changes), stop)
+        if stop.is_set():
+            return None
+        status = await _check(client, loaded, fresh=options.data_dir is None)
+        best = await _show(client, loaded, schemas)
+        year = output.moment(max(0, loaded.last_s) * 10**9)[:4]
+        return Outcome(
+            status=status,
+            commands=_commands(best),
+            screen=f"metrics/{LINES}?period={year}",
+            screen_content="from the year's total down to the events of one commit",
+        )
+
+    return await serve(options, f"the history of {path}", load_and_show, stop, report)
 
 
 # --- metrics -------------------------------------------------------------------------------------------------
@@ -373,7 +345,7 @@ async def _show(client: AsyncClient, loaded: Loaded, schemas: list[MetricSchema]
     output.line()
     await _show_breakdown(client, loaded, account)
     output.line()
-    await _show_alerts(client, schemas)
+    await show_alerts(client, schemas)
     output.line()
     return account
 
@@ -417,7 +389,7 @@ async def _show_months(client: AsyncClient, loaded: Loaded, account: str) -> Non
                 output.moment(period.start_ns)[:7],
                 output.number(stats.sum),
                 output.number(stats.count),
-                "█" * (-(-stats.sum * _BAR_WIDTH // most) if most > 0 and stats.sum > 0 else 0),
+                bar(stats.sum, most=most),
             )
             for period, stats in used
         ],
@@ -452,22 +424,6 @@ async def _show_breakdown(client: AsyncClient, loaded: Loaded, account: str) -> 
     )
 
 
-async def _show_alerts(client: AsyncClient, schemas: list[MetricSchema]) -> None:
-    alerts = await all_alerts(client, None, None, ALERTS_READ_MAX)
-    zones = await clocks(client, schemas)
-    # Show the latest periods first, and in each the highest values first.
-    alerts.sort(key=lambda alert: (-alert.period.start_ns, -alert.value_at_cross, alert.id))
-    at_least = "at least " if len(alerts) >= ALERTS_READ_MAX else ""
-    crossed = "1 threshold was crossed" if len(alerts) == 1 else f"{len(alerts):,} thresholds were crossed"
-    some = "; those of the latest months" if len(alerts) > ALERTS_SHOWN else ""
-    output.table(
-        ALERT_COLUMNS,
-        [alert_row(alert, zones, Units(schemas, scaled=False)) for alert in alerts[:ALERTS_SHOWN]],
-        title=f"Alerts: {at_least}{crossed} in a month{some}",
-        numbers={0, 4},
-    )
-
-
 def _many(count: int, name: str) -> str:
     return f"{count:,} {name}" if count == 1 else f"{count:,} {name}s"
 
@@ -476,18 +432,13 @@ def _name(loaded: Loaded, account: str) -> str:
     return loaded.names.get(account, account)
 
 
-def _show_commands(address: str, account: str) -> None:
-    program = sys.argv[0] if Path(sys.argv[0]).name == "tallymark" else "tallymark"
-    if shutil.which("tallymark") is not None:
-        program = "tallymark"
+def _commands(account: str) -> list[str]:
     shown = shlex.quote(account)
-    output.line("Ask more, in another terminal:")
-    for command in (
+    return [
         "metrics list",
         f"usage {shown} {LINES} --period all --unit month",
         f"usage {shown} {DISTINCT} --period all",
         f"usage {shown} {COUNT} --period all --by kind",
         f"top {COUNT} --period all",
         f"events {shown} --limit 5 --json",
-    ):
-        output.line(f"  {program} --server {address} {command}")
+    ]

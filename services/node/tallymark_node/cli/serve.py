@@ -95,17 +95,24 @@ def run(role: str, config: Path | None) -> None:
     run_server(settings, lambda stop: _role(role, settings, stop), role=role)
 
 
-@click.command(short_help="Meter a git repository's history, and show example queries.")
+@click.command(short_help="Show a made-up service, or meter a git repository's history.")
 @click.option(
     "--git",
     "path",
     type=click.Path(path_type=Path),
-    metavar="PATH",
-    help="The repository. [default: Tallymark's own]",
+    is_flag=False,
+    flag_value=".",
+    metavar="[PATH]",
+    help="Meter the history of this git repository; without PATH, of the current one.",
 )
 @click.option("--port", type=click.IntRange(0, 65_535), default=0, help="The port. [default: a free port]")
 @click.option("--data-dir", metavar="DIR", help="Keep the data there. [default: a temporary folder]")
-@click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Only the newest N changes.")
+@click.option(
+    "--limit",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Meter only the newest N changes of the repository; without --git, of Tallymark's own.",
+)
 @global_options(at_group=False)
 def demo(
     path: Path | None,
@@ -116,30 +123,29 @@ def demo(
     as_json: bool,
     timeout: float | None,
 ) -> None:
-    """Meter a git repository's history, and show example queries on it.
+    """Show four months of a made-up service, with plans, limits and alerts.
 
-    Every changed file of every commit is an event; authors are accounts. In a terminal the server stays up until
-    Ctrl-C, for questions of your own.
+    With --git, meter a repository's history instead: every changed file of every commit is an event, and authors are
+    accounts. In a terminal the server stays up until Ctrl-C, for questions of your own.
     """
     options = current_options(server, as_json, timeout)
     if server is not None:
         raise click.UsageError("the demo starts its own server and takes no --server")
-    from tallymark_node import demo as body
+    from tallymark_node import demo as history_demo
+    from tallymark_node import demo_service
+    from tallymark_node.demo_server import ServerOptions
     from tallymark_protocol.errors import TallymarkError
 
+    stay = sys.stdin.isatty() and sys.stdout.isatty()
+    serving = ServerOptions(port=port, data_dir=data_dir, stay=stay, timeout=options.timeout)
+    if path is None and limit is None:
+        run_server(None, lambda stop: demo_service.run(serving, stop, _report))
+        return
     try:
-        repository = body.repository(path)
+        repository = history_demo.repository(path)
     except TallymarkError as error:
         raise failure(error) from error
-    plan = body.Plan(
-        path=repository,
-        port=port,
-        data_dir=data_dir,
-        limit=limit,
-        stay=sys.stdin.isatty() and sys.stdout.isatty(),
-        timeout=options.timeout,
-    )
-    run_server(None, lambda stop: body.run(plan, stop, _report))
+    run_server(None, lambda stop: history_demo.run(serving, repository, limit, stop, _report))
 
 
 @click.command(context_settings={"ignore_unknown_options": True, "help_option_names": []})
