@@ -54,7 +54,7 @@ $(VENV)/.peers: pyproject.toml | $(BIN)/python
 
 .PHONY: clients
 demo: $(VENV)/.server core ## meter a git repository's history, show totals, leave the server up
-	@$(BIN)/tallymark demo
+	@$(BIN)/tallymark demo --git .
 
 # The tiers of tests are explained in tests/plugins/tiers.py.
 # Many tests wait, for a lease to run out or a process to end, so there are more workers than the two processors. The faults
