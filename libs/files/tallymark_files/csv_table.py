@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 import pyarrow.csv
 
+from tallymark_files.aligned_columns import AlignedReader, Layout, find_layout
 from tallymark_files.cells import MISSING_TEXTS, UnclearError
 from tallymark_files.pieces import PIECE_BYTES_MAX, count_lines, pieces
 from tallymark_files.tables import SAMPLE_ROWS, BadRow, Rows, column_of, header_row, unique_names
@@ -31,6 +32,8 @@ _SEP_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 _FENCE: Final = "```"  # around a table in a chat or a README
 # Lines that programs draw around a table in a terminal or a README, and the count below it.
 _DRAWN = re.compile(r"[\s|+:=-]*--[\s|+:=-]*|\(?[0-9]+ rows?\)?( in set.*)?\s*")
+_BOX = re.compile(r"\s*[┌╭┏╔][─━═]")  # the top of a box around a table
+_ALIGNED_COLUMNS_MAX: Final = 200
 _FIELDS: Final = "#Fields:"  # names the columns of a web server's log (W3C); other lines with # are comments
 
 NOT_UTF8: Final = "the row isn't UTF-8 text: say which encoding the file has (--encoding)"
@@ -52,6 +55,7 @@ class Dialect(NamedTuple):
     is_spaced: bool  # whether a space follows each delimiter
     has_comments: bool = False
     is_drawn: bool = False  # whether lines are drawn around cells, which then have spaces
+    layout: Layout | None = None  # of columns that are aligned by spaces, and have no delimiter
 
 
 def dialect_of(head: bytes, delimiter: str | None = None) -> Dialect:
@@ -82,6 +86,15 @@ def dialect_of(head: bytes, delimiter: str | None = None) -> Dialect:
         raise InvalidRequestError("the file is empty: a table starts with a line of column names")
     if lines[0].startswith(",".join(REJECTED_COLUMNS)):
         delimiter = ","  # so that it loads with the same options as the original file
+    if _BOX.match(lines[0]):
+        raise InvalidRequestError(
+            "the table is drawn in a box for a terminal, where programs cut off rows and cells: save it as CSV, as with sqlite3 -csv"
+        )
+    if delimiter is None and (aligned := find_layout(lines, _ALIGNED_COLUMNS_MAX)) is not None:
+        header, layout = aligned
+        begin = skipped + sum(len(line.encode("utf-8", "surrogateescape")) for line in lines[: header + 1])
+        names = layout.fields(lines[header])
+        return Dialect(" ", names, begin, removed + header + 2, is_spaced=True, layout=layout)
     chosen = delimiter or _delimiter_of(lines)
     spaced = 0 < lines[0].count(chosen) == lines[0].count(chosen + " ")
     rows: list[list[str]] = []
@@ -313,8 +326,11 @@ class CsvTable:
     def _carefully(self, data: bytes, first_line: int, names: list[str]) -> Rows:
         """Read a piece row by row."""
         text = io.StringIO(data.decode("utf-8", "surrogateescape"), newline="")
-        reader = csv.reader(
-            text, delimiter=self._dialect.delimiter, skipinitialspace=self._dialect.is_spaced, strict=True
+        dialect = self._dialect
+        reader = (
+            csv.reader(text, delimiter=dialect.delimiter, skipinitialspace=dialect.is_spaced, strict=True)
+            if dialect.layout is None
+            else AlignedReader(text, dialect.layout)
         )
         width = len(self._columns)
         good: list[list[str]] = []

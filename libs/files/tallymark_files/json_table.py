@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from decimal import Decimal, InvalidOperation
 from itertools import islice
@@ -32,7 +32,7 @@ from tallymark_files.json_lists import (
 )
 from tallymark_files.pieces import end_of_lines, pieces
 from tallymark_files.presets import ANY
-from tallymark_files.tables import SAMPLE_ROWS, BadRow, Rows, column_of, is_within
+from tallymark_files.tables import KEYS, SAMPLE_ROWS, BadRow, Rows, column_of, is_within
 from tallymark_files.unpacking import BLOCK_BYTES, UNPACKING_ERRORS
 from tallymark_protocol.errors import InvalidRequestError
 
@@ -42,6 +42,9 @@ _FOUND_MAX: Final = 500  # columns
 _PARTS: Final = 2_000  # of a document, looked at together
 _PLACE_CHARACTERS_MAX: Final = 10_000
 _PLACES_MAX: Final = 100_000  # in a document, where values are
+_FIRST_LINES: Final = 20  # that show whether a file has one object a line
+_COMMENT = re.compile(rb"\s*(#|//|--|/\*.*\*/\s*$)")
+_DOCUMENT = re.compile(rb"\s*(\{\s*(\"|$)|\[\s*(\{|$))")  # the first line of a document
 _JSON_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, InvalidOperation, RecursionError)
 
 
@@ -59,6 +62,11 @@ class JsonTable:
 
     Args:
         objects: reads the file from its start.
+        first: the objects at its start.
+
+    Attributes:
+        sample: the first rows.
+        key_members: in a table with a row for each key of an object, the columns that belong to one key.
     """
 
     header: Sequence[str] = (ROW_COLUMN,)
@@ -79,6 +87,29 @@ class JsonTable:
                     found[name] = found.get(name, False) or isinstance(value, Decimal)
         self.names = [name for name in found if name != self.list_name]
         self._rounded = found
+        self.sample = self._first.documents
+        self.key_members: set[str] = set()
+
+    def expanded(self, rows_of: Callable[[dict[str, Any]], Iterable[dict[str, Any]]]) -> JsonTable:
+        """Return a table in which each row of this table is several rows."""
+
+        def expand(objects: _Objects) -> Iterator[_Objects]:
+            rows = (
+                (row, line)
+                for document, line in zip(objects.documents, objects.lines, strict=True)
+                for row in rows_of(document)
+            )
+            bad = objects.bad
+            while (part := list(islice(rows, _OBJECTS))) or bad:
+                yield _Objects([row for row, _ in part], [line for _, line in part], bad)
+                bad = []
+
+        table = JsonTable(
+            lambda: (part for objects in self._objects() for part in expand(self._spread(objects))),
+            next(expand(self._first)),
+        )
+        table.doubt = self.doubt
+        return table
 
     def documents(self) -> Iterator[tuple[list[dict[str, Any]], Sequence[int], list[BadRow]]]:
         """Read the file's objects: some at a time, with the line of each, and the lines that have none."""
@@ -170,6 +201,11 @@ def json_table(
 
         first = _decoded(head, 1)
     else:
+        if _COMMENT.match(head):
+            line = head.count(b"\n", 0, len(head) - len(head.lstrip())) + 1
+            raise InvalidRequestError(
+                f"line {line} is a comment, which a JSON document can't have: remove it"
+            )
         place = _place_of_objects(head, opener, can_search=can_search)
 
         def objects() -> Iterator[_Objects]:
@@ -206,19 +242,44 @@ def is_rejected_json(head: bytes) -> bool:
     return re.match(names + rb"(,rejected_options)?\r?\n", head) is not None
 
 
+def is_json(head: bytes) -> bool:
+    """Return whether a file begins as JSON does, also below comments or a damaged line."""
+    if head.lstrip()[:1] in {b"{", b"["}:
+        return True
+    lines = _first_lines(head)
+    return bool(lines) and (_DOCUMENT.match(lines[0]) is not None or _are_objects(lines[1:]))
+
+
 def has_lines(head: bytes) -> bool:
-    """Return whether a file has one object a line."""
-    lines = [line.lstrip() for line in head.split(b"\n") if line.strip()]
+    """Return whether a file has one object a line. Its first line may be as wrong as any other."""
+    lines = _first_lines(head)
     # A document of one line that has all events in a list is no event itself.
-    return bool(lines) and _is_object(lines[0], has_others=len(lines) > 1 and lines[1].startswith(b"{"))
-
-
-def _is_object(line: bytes, *, has_others: bool) -> bool:
+    has_others = len(lines) > 1 and lines[1].startswith(b"{")
     try:
-        document = _decoder.decode(line)
+        return bool(lines) and (not has_lists(_decoder.decode(lines[0])) or has_others)
+    except RecursionError:
+        return False  # the parser of documents takes deeper objects
     except _JSON_ERRORS:
-        return False
-    return has_others or not has_lists(document)
+        return _are_objects(lines[1:])
+
+
+def _first_lines(head: bytes) -> list[bytes]:
+    """Return a file's first lines, without empty lines and comments."""
+    lines = (line.strip() for line in io.BytesIO(head))
+    return list(islice((line for line in lines if line and not _COMMENT.match(line)), _FIRST_LINES))
+
+
+def _are_objects(lines: Sequence[bytes]) -> bool:
+    """Return whether most lines have the braces of an object. Within a document, commas and brackets lie between objects."""
+    objects = sum(
+        line[:1] + line[-1:] == b"{}"
+        and _DOCUMENT.match(line) is not None
+        and (line.count(b"{"), line.count(b"[")) == (line.count(b"}"), line.count(b"]"))
+        for line in lines
+    )
+    return 2 * objects >= len(lines) > 0 and not any(
+        line.startswith((b",", b"]", b"}")) or line.endswith(b"},") for line in lines
+    )
 
 
 def _of_lines(opener: Opener, growing: Mapping[str, Callable[[], bool]]) -> Iterator[_Objects]:
@@ -237,7 +298,7 @@ def _decoded(data: bytes, line: int) -> _Objects:
         pass
     documents, lines, bad = [], [], []
     for number, text in enumerate(data.split(b"\n"), line):
-        if not text.strip():
+        if not text.strip() or _COMMENT.match(text):
             continue
         try:
             documents.append(_decoder.decode(text))
@@ -327,13 +388,15 @@ def _members(document: Mapping[str, Any], begin: str = "", depth: int = 0) -> It
 def _getter(name: str) -> Callable[[dict[str, Any]], Any]:
     """Return a function that takes a column's cell from an object.
 
-    `x.*` is the only number in the object `x`, or else the object itself, which is no value.
+    `x.*` is the key of a row that was made of a key; or the only number in the object `x`; or else the object itself, which is no value.
     """
     if name.endswith(ANY):
         get_object = _getter(name.removesuffix(ANY))
 
         def get_number(document: dict[str, Any]) -> Any:
             found = get_object(document)
+            if isinstance(found, dict) and KEYS in found:
+                return found[KEYS]
             numbers = (
                 [value for value in found.values() if is_number(value)] if isinstance(found, dict) else []
             )

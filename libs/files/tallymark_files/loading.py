@@ -22,6 +22,7 @@ import msgspec
 import numpy as np
 
 from tallymark import AsyncClient, IngestError, Receipt
+from tallymark_files.account_names import confusable_names
 from tallymark_files.earlier_loads import EarlierLoads, Known
 from tallymark_files.earlier_properties import EarlierProperties
 from tallymark_files.event_columns import Batch, EventColumns
@@ -54,6 +55,7 @@ class Tally(msgspec.Struct):
     equal: int = 0  # events that say the same as an earlier one of the file, and count as further ones
     settled: int = 0  # rows with an outcome
     metrics: set[str] = set()  # that the file's events count for
+    confusable: set[str] = set()  # names of accounts that have a character which readers don't see
 
 
 class RowSink(Protocol):
@@ -97,6 +99,9 @@ class _Reading:
         if not batch.rows:
             return
         self._tally.rows += batch.rows
+        for events in batch.events:
+            if isinstance(events.accounts, list):
+                self._tally.confusable |= confusable_names(events.accounts)
         self._room.acquire()
         if self._is_stopped:
             raise _StoppedError

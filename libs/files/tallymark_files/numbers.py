@@ -33,6 +33,7 @@ from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.scale import scale
 
 _DIGITS_MAX: Final = 38  # of pyarrow's decimals
+_FLOAT_DIGITS: Final = 15  # that a double keeps; programs print up to 17
 _NUMBER = re.compile(r"([+-]?)([0-9][0-9.,]*|[.,][0-9]+)((?:[eE][+-]?[0-9]{1,3})?)")
 _UNCLEAR = re.compile(r"[1-9][0-9]{0,2}[.,][0-9]{3}")
 _GROUPED = {
@@ -197,7 +198,8 @@ def read_numbers(cells: pa.Array, sign_of: Callable[[], str], decimals: int, *, 
         cells: texts.
         sign_of: returns the column's decimal sign; called if a cell has a point or a comma.
         decimals: how many decimals a value keeps.
-        rounds: whether a number with more decimals is rounded, half to even. If not, it is a problem.
+        rounds: whether a number with more decimals is rounded, half to even. If not, it is a problem, unless only a float's noise
+            is lost.
     """
     with suppress(pa.ArrowInvalid):
         whole = whole_numbers(cells)
@@ -244,23 +246,32 @@ def _scaled(text: str, sign: str, decimals: int, rounds: bool) -> int:
     if exponent < -decimals and number.adjusted() < 20:  # larger ones are refused below
         with localcontext(prec=2 * limits.DECIMALS_MAX + 40):
             rounded = number.quantize(Decimal(1).scaleb(-decimals))
-        if rounded != number:
+        if rounded != number and not (decimals and _is_noise(number, rounded)):
             if not rounds:
                 raise CellError(
-                    f"{text.strip():.60} has more than {decimals} decimals, which is all that the metric keeps: have values rounded, or load them "
-                    "into a metric with more"
+                    f"{text.strip():.60} has more than {decimals} decimals, which is all that the metric keeps: have values rounded "
+                    f"(--round), or load them into a metric with more, up to {limits.DECIMALS_MAX}"
                     if decimals
                     else f"{text.strip():.60} is not a whole number, and the metric has no decimals"
                 )
             if not rounded:
                 raise CellError(
-                    f"{text.strip():.60} would be rounded to 0, as it has more than {decimals} decimals"
+                    f"{text.strip():.60} would be rounded to 0, as it has more than {decimals} decimals: write 0, or load the values "
+                    f"into a metric with more, up to {limits.DECIMALS_MAX}"
                 )
         number = rounded
     try:
         return scale(number, decimals)
     except InvalidRequestError as error:
         raise CellError(error.message) from None
+
+
+def _is_noise(number: Decimal, rounded: Decimal) -> bool:
+    """Return whether rounding drops only decimals that no metric can keep, or the last digits of a printed double."""
+    if abs(number - rounded) * 2 <= Decimal(1).scaleb(-limits.DECIMALS_MAX):
+        return True
+    with localcontext(prec=_FLOAT_DIGITS):
+        return +number == rounded
 
 
 def size_of(cells: pa.Array, sign: str) -> tuple[int, int]:

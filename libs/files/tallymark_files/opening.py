@@ -13,7 +13,7 @@ import msgspec
 from tallymark_files.cells import UnclearError
 from tallymark_files.csv_table import CsvTable, is_rejected
 from tallymark_files.json_limits import with_limits
-from tallymark_files.json_table import has_lines, is_rejected_json, json_table, rejected_objects
+from tallymark_files.json_table import has_lines, is_json, is_rejected_json, json_table, rejected_objects
 from tallymark_files.log_table import LogTable, is_log
 from tallymark_files.pivots import PivotTable, periods_of
 from tallymark_files.tables import Table
@@ -68,7 +68,7 @@ def can_stream(source: SourceFile, form: Form) -> bool:
         is_clear = form.encoding is not None or encoding_of(head) == UTF8
     except UnclearError:
         return False
-    return is_clear and (head.lstrip()[:1] not in {b"{", b"["} or has_lines(head))
+    return is_clear and (not is_json(head) or has_lines(head))
 
 
 def _open(source: SourceFile, form: Form, unpacked_max: int | None) -> Table:
@@ -130,10 +130,9 @@ def _open_text(
         # A packed file has a checksum, which shows its end.
         "may_be_cut": lambda: not is_packed and source.may_be_cut(),
     }
-    is_json = form.kind == "json" or (form.kind is None and text.lstrip()[:1] in {b"{", b"["})
     if is_rejected_json(text):
         return rejected_objects(CsvTable(opener, text, ","))
-    if is_json:
+    if form.kind == "json" or (form.kind is None and is_json(text)):
         if form.delimiter is not None:
             raise InvalidRequestError("a delimiter is for tables of text, and the file has JSON")
 

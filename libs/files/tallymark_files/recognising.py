@@ -20,9 +20,10 @@ from tallymark_files.column_words import rank_of, words_of
 from tallymark_files.mapping import Mapping, Measure, plain
 from tallymark_files.numbers import is_measured, sign_shown
 from tallymark_files.presets import ANY, Preset
+from tallymark_files.sums import TOTAL
+from tallymark_files.tables import KEYS
 from tallymark_files.times import OrderSearch, read_times
 from tallymark_protocol import limits
-from tallymark_protocol.errors import InvalidRequestError
 
 _ONE_OF: Final = 3  # cells of a column of numbers or times, one may be something else
 _WRONG_CODES_ONE_OF: Final = 10  # cells of a column of metrics, one may be no code
@@ -31,6 +32,11 @@ _FEW_ROWS: Final = 5  # whose texts may all differ
 _DAY_S: Final = 86_400
 _GENERAL: Final = 20  # the rank of a value's general word, such as `quantity`
 _OF_MACHINES: Final = 25  # by which a column such as `client_ip` lies behind one of accounts
+_EMPTY_ONE_OF: Final = (
+    10  # cells of a column of accounts, one may be empty where another such column has a cell
+)
+_CHOICES_MAX: Final = 12  # of columns, in a question
+_NUMBERED: Final = frozenset({"id", "nr", "no", "number", "nummer", "key", "code"})
 _CLOCK = re.compile(r"([01]?[0-9]|2[0-3]):[0-5][0-9](:[0-5][0-9](\.[0-9]+)?)?( ?[AaPp][Mm])?")
 
 
@@ -146,24 +152,73 @@ def names_account(column: Column) -> bool:
 
 
 def find_account(columns: Sequence[Column]) -> str:
-    """Return the column of accounts. Raises UnclearError, or InvalidRequestError if there is none."""
-    ranked: dict[str, int] = {}
-    for column in columns:
-        rank = rank_of(column.words, words.ACCOUNTS)
-        if rank and column.cells and not column.is_time:
-            own = set(column.words)
-            # Two customers may have one name, but not one number.
-            if own & {"id", "nr", "no", "number", "nummer", "key", "code"} or len(column.words) == 1:
-                rank += 2
-            if any(word.endswith(("nr", "nummer", "id")) for word in own):
-                rank += 1
-            if own & {"name", "type", "email", "country", "status"}:
-                rank -= 4
-            if own & words.MACHINES:
-                rank -= _OF_MACHINES
-            if rank > 0:
-                ranked[column.name] = rank
-    return _best(ranked, "account", "which column has the accounts", columns)
+    """Return the column of accounts. Raises UnclearError, also where there is none."""
+    ranked = {column.name: rank for column in columns if (rank := _rank_of_account(column)) > 0}
+    if not ranked:
+        raise _no_account(columns)
+    candidates = sorted((one for one in columns if one.name in ranked), key=lambda one: -ranked[one.name])
+    question = "which column has the accounts"
+    best = _best(ranked, "account", question, columns)
+    first, *others = candidates
+    others = [column for column in others if names_account(column)]
+    # Numbers that may be Unix times never win against another column unasked.
+    rivals = [column for column in others if first.is_time or _has_more_cells(column, first)]
+    if rivals:
+        reason = "" if first.is_time else f": {best} is empty in rows where {rivals[0].name} isn't"
+        raise UnclearError(f"the file doesn't show {question}{reason}", "account", _choices([first, *rivals]))
+    return best
+
+
+def _has_more_cells(column: Column, other: Column) -> bool:
+    """Return whether a column has cells in many rows where another one has none. Labels of sums don't count."""
+    count = sum(TOTAL.search(cell) is None for cell in column.cells)
+    return _EMPTY_ONE_OF * (count - len(other.cells)) > count
+
+
+def _rank_of_account(column: Column) -> int:
+    """Return how well a column fits as the accounts; 0 or less: not at all."""
+    rank = rank_of(column.words, words.ACCOUNTS)
+    own = set(column.words)
+    # Two customers may have one name, but not one number.
+    is_numbered = bool(own & _NUMBERED) or len(column.words) == 1
+    is_long_number = column.is_number and is_numbered and not _rank_of_time(column)
+    if not rank or not column.cells or (column.is_time and not is_long_number):
+        return 0
+    if is_numbered:
+        rank += 2
+    if any(word.endswith(("nr", "nummer", "id")) for word in own):
+        rank += 1
+    if own & {"name", "type", "email", "country", "status"}:
+        rank -= 4
+    if own & words.MACHINES:
+        rank -= _OF_MACHINES
+    return rank
+
+
+def _no_account(columns: Sequence[Column]) -> UnclearError:
+    """Return the question for a file in which no column is named as accounts are."""
+    listed = ", ".join(column.name for column in columns[:20]) + (", …" if len(columns) > 20 else "")
+    possible = [
+        column
+        for column in columns
+        if column.cells
+        and not _rank_of_time(column)
+        and (not column.is_number or _NUMBERED.intersection(column.words) or column.name.endswith(KEYS))
+    ]
+    return UnclearError(
+        f"no column is named as accounts are: say which column has them (--account), of {listed}, or whose usage the whole file has "
+        "(--one-account)",
+        "account",
+        _choices(sorted(possible, key=lambda column: not column.name.endswith(KEYS))[:_CHOICES_MAX]),
+    )
+
+
+def _choices(columns: Sequence[Column]) -> list[tuple[str, str]]:
+    """Return columns as the answers to a question."""
+    return [
+        (one.name, f"{'the keys' if one.name.endswith(KEYS) else one.name}, such as {one.cells[0]:.30}")
+        for one in columns
+    ]
 
 
 def find_time(columns: Sequence[Column]) -> str | None:
@@ -341,19 +396,11 @@ def names_unit(column: str) -> bool:
 
 
 def _best(ranked: dict[str, int], option: str, question: str, columns: Sequence[Column]) -> str:
-    if not ranked:
-        listed = ", ".join(column.name for column in columns[:20]) + (", …" if len(columns) > 20 else "")
-        raise InvalidRequestError(
-            f"no column looks like the {option}: say which it is (--{option}), of {listed}"
-            + (", or whose usage the whole file has (--one-account)" if option == "account" else "")
-        )
     best = max(ranked.values())
     leading = [name for name, rank in ranked.items() if rank == best]
     if len(leading) > 1:
-        cells = {column.name: column.cells for column in columns}
+        by_name = {column.name: column for column in columns}
         raise UnclearError(
-            f"the file doesn't show {question}",
-            option,
-            [(name, f"{name}, such as {cells[name][0]:.30}" if cells[name] else name) for name in leading],
+            f"the file doesn't show {question}", option, _choices([by_name[name] for name in leading])
         )
     return leading[0]

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 import msgspec
 import numpy as np
 
 from tallymark_files.cells import Ints
-from tallymark_files.event_columns import EventColumns
+from tallymark_files.event_columns import Batch, EventColumns
 from tallymark_files.events import EventReader
 from tallymark_files.planning import Plan
 from tallymark_files.sums import sum_of
 from tallymark_files.tables import BadRow, Table
 from tallymark_files.times import months_of
+from tallymark_protocol.join_spans import open_since
+from tallymark_protocol.model import MetricSchema
 from tallymark_protocol.zones import transitions
 
 _SHOWN_MAX: Final = 5  # events, and refused rows
@@ -58,12 +60,37 @@ class Look(msgspec.Struct):
     repeated: int = 0  # events whose id came before, so that they count once
     rejected: int = 0
     refused: list[BadRow] = []  # the first of them
+    # Of `metrics`, the events in sealed periods. The store refuses each of them that it doesn't have already.
+    sealed: dict[str, MetricLook] = {}
+    sealed_rows: int = 0  # with such an event
+    sealed_lines: list[int] = []  # of the first of these rows
+
+    def add_sealed_rows(self, lines: list[int]) -> None:
+        """Count rows with events in sealed periods, given by their lines."""
+        self.sealed_rows += len(lines)
+        self.sealed_lines = sorted({*self.sealed_lines, *lines})[:_SHOWN_MAX]
+
+
+def open_times(schemas: Iterable[MetricSchema], now_ns: int) -> dict[str, int]:
+    """Return by metric the earliest time that its events can have, for the metrics that refuse events of sealed periods."""
+    return {
+        schema.code: open_since(schema, transitions(schema.time_zone), now_ns)
+        for schema in schemas
+        if schema.grace_seconds is not None and not schema.carries_over
+    }
 
 
 def look_at(
-    table: Table, plan: Plan, reader: EventReader, on_rows: Callable[[int], None] = lambda _: None
+    table: Table,
+    plan: Plan,
+    reader: EventReader,
+    on_rows: Callable[[int], None] = lambda _: None,
+    *,
+    now_ns: int = 0,
 ) -> Look:
     """Read a whole file without storing anything, with a reader for this alone. `on_rows` is told the number of rows so far.
+
+    Periods are sealed as at `now_ns`.
 
     Raises:
         UnclearError: cells have two readings.
@@ -71,6 +98,7 @@ def look_at(
     """
     look = Look()
     left_out: Counter[str] = Counter()
+    open_ns = open_times(plan.schemas.values(), now_ns)
     try:
         for rows in table.rows(plan.mapping.columns()):
             batch = reader.read(rows)
@@ -82,6 +110,7 @@ def look_at(
             look.refused += batch.rejected[: _SHOWN_MAX - len(look.refused)]
             for events in batch.events:
                 _add(look, events, plan)
+            _add_sealed(look, batch, plan, open_ns)
             on_rows(look.rows)
     finally:
         reader.close()
@@ -89,14 +118,32 @@ def look_at(
     return look
 
 
+def _add_sealed(look: Look, batch: Batch, plan: Plan, open_ns: Mapping[str, int]) -> None:
+    places: set[int] = set()
+    for events in batch.events:
+        if events.metric in open_ns and events.times is not None:
+            times = np.broadcast_to(events.times, len(events.places))
+            sealed = events.chosen(np.flatnonzero(times < open_ns[events.metric]))
+            if len(sealed.places):
+                _add_months(look.sealed, sealed, plan)
+                places.update(sealed.places.tolist())
+    look.add_sealed_rows([batch.source.lines[place] for place in places])
+
+
 def _add(look: Look, events: EventColumns, plan: Plan) -> None:
-    schema = plan.schemas[events.metric]
-    count = len(events.places)
-    metric = look.metrics.setdefault(events.metric, MetricLook())
-    metric.events += count
+    _add_months(look.metrics, events, plan)
     if len(look.accounts) < ACCOUNTS_MAX:
         accounts = events.accounts
         look.accounts |= set(np.unique(accounts).tolist() if isinstance(accounts, np.ndarray) else accounts)
+    for number in range(min(len(events.places), _SHOWN_MAX - len(look.first))):
+        look.first.append(_first(events, number))
+
+
+def _add_months(metrics: dict[str, MetricLook], events: EventColumns, plan: Plan) -> None:
+    schema = plan.schemas[events.metric]
+    count = len(events.places)
+    metric = metrics.setdefault(events.metric, MetricLook())
+    metric.events += count
     values = events.values if isinstance(events.values, np.ndarray) else None
     months = _months(events.times, schema.time_zone, count)
     for month in np.unique(months).tolist():
@@ -108,8 +155,6 @@ def _add(look: Look, events: EventColumns, plan: Plan) -> None:
             found.total += int(chosen.sum())
         elif schema.aggregation.subtracts and values is not None:
             found.total += sum_of(values[chosen])
-    for number in range(min(count, _SHOWN_MAX - len(look.first))):
-        look.first.append(_first(events, number))
 
 
 def _months(times: Any, zone: str, count: int) -> Ints:

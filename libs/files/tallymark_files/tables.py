@@ -13,6 +13,7 @@ from tallymark_files.cells import UnclearError
 from tallymark_files.times import is_date
 
 SAMPLE_ROWS: Final = 1_000
+KEYS: Final = "*"  # the column that has the names of a file's columns, or the keys of an object
 _HEADER_ROWS_MAX: Final = 40  # above a header are a title, the time of the export, empty rows
 _DATA = re.compile(
     r"[-+(]?[0-9][0-9.,:/ T+-]*\)?|[0-9]{4}-[0-9]{2}-[0-9]{2}.*|[0-9]{1,2}[./][0-9]{1,2}[./][0-9]{2,4}.*"
