@@ -18,7 +18,7 @@ from tallymark_api.cloud_event_files import (
     store_lines,
 )
 from tallymark_files.load_codes import LoadCodes
-from tallymark_files.survey import ACCOUNTS_MAX, Look, MetricLook
+from tallymark_files.survey import ACCOUNTS_MAX, Look, MetricLook, open_times
 from tallymark_files.tables import BadRow, Table
 
 _NO_METRIC: Final = "types that no metric counts"
@@ -34,17 +34,18 @@ class CloudFile(NamedTuple):
 
 
 def read_cloud_file(
-    table: Table, schemas: dict[str, MetricSchema], on_rows: Callable[[int], None]
+    table: Table, schemas: dict[str, MetricSchema], on_rows: Callable[[int], None], now_ns: int
 ) -> CloudFile | None:
     """Read a file of CloudEvents of which metrics count some; return None for any other file.
 
-    `on_rows` is told the number of lines so far.
+    `on_rows` is told the number of lines so far. Periods are sealed as at `now_ns`.
     """
     found = cloud_table(table)
     counting = counting_of(schemas.values())
     if found is None or not counting:
         return None
     look = Look()
+    open_ns = open_times(schemas.values(), now_ns)
     for part in counted_lines(found, counting):
         look.rows += part.lines
         look.rejected += len(part.rejected)
@@ -52,6 +53,13 @@ def read_cloud_file(
         if part.left_out:
             look.left_out[_NO_METRIC] = look.left_out.get(_NO_METRIC, 0) + part.left_out
         add_months(look.metrics, part.events, schemas)
+        sealed = [
+            (event, place)
+            for event, place in zip(part.events, part.places, strict=True)
+            if isinstance(event.timestamp, int) and event.timestamp < open_ns.get(event.metric_code, 0)
+        ]
+        add_months(look.sealed, [event for event, _ in sealed], schemas)
+        look.add_sealed_rows([*{part.numbers[place] for _, place in sealed}])
         for code in part.metrics:
             look.metrics.setdefault(code, MetricLook())
         if len(look.accounts) < ACCOUNTS_MAX:

@@ -14,7 +14,12 @@ class FileParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: Annotated[str, Meta(description="The file's name, for a metric that it creates.")] = "usage"
     metric: Annotated[str | None, Meta(description="The metric of all rows.")] = None
     metric_column: Annotated[str | None, Meta(description="The column that names each row's metric.")] = None
-    account: Annotated[str | None, Meta(description="The column of accounts.")] = None
+    account: Annotated[
+        str | None,
+        Meta(
+            description="The column of accounts; `*` if each column, or each key of an object, is an account."
+        ),
+    ] = None
     one_account: Annotated[
         str | None, Meta(description="The account of all events, for a file without accounts.")
     ] = None
@@ -81,12 +86,13 @@ class FileParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     member: Annotated[str | None, Meta(description="The file in a zip archive.")] = None
 
 
-class FileMonth(msgspec.Struct, frozen=True):
+class FileMonth(msgspec.Struct, frozen=True, omit_defaults=True):
     """A metric's events of a month."""
 
     month: str  # in the metric's zone, such as 2026-11; "" without times
     events: int
     total: str | None  # of the values, in units; null for metrics whose values don't add up
+    sealed_events: int = 0  # of the events, those in sealed billing periods
 
 
 class FileMetric(msgspec.Struct, frozen=True):
@@ -121,6 +127,16 @@ class FileLook(msgspec.Struct, frozen=True):
     rejected: int
     rejections: list[FileRow]  # the first of them
     equal: int = 0  # events that say the same as an earlier one of the file, and count as further ones
+    sealed: Annotated[
+        int,
+        Meta(
+            description="Rows in sealed billing periods. A load refuses them, unless they are stored already."
+        ),
+    ] = 0
+    sealed_lines: Annotated[list[int], Meta(description="The lines of the first of these rows.")] = []
+    warnings: Annotated[
+        list[str], Meta(description="About names of accounts that can be taken for other names.")
+    ] = []
 
 
 class FileInLoad(msgspec.Struct, frozen=True):
@@ -172,6 +188,9 @@ class FileLoaded(msgspec.Struct, frozen=True):
     ] = 0
     created: Annotated[
         list[str], Meta(description="Metrics that the file needed, and that nobody had created.")
+    ] = []
+    warnings: Annotated[
+        list[str], Meta(description="About names of accounts that can be taken for other names.")
     ] = []
     other_loads: Annotated[
         list[str],

@@ -41,9 +41,11 @@ from tallymark_api.file_messages import (
     encoded,
 )
 from tallymark_api.problems import TITLES, Choice, Problem, ProblemError, RefusedEvent, problem, problem_of
+from tallymark_files.account_names import name_warnings
 from tallymark_files.cells import UnclearError
 from tallymark_files.events import EventReader
 from tallymark_files.forms import Forms
+from tallymark_files.layouts import arranged, check_values
 from tallymark_files.load_codes import LoadCodes
 from tallymark_files.loading import Tally, load_table
 from tallymark_files.mapping import Manner
@@ -55,6 +57,7 @@ from tallymark_files.unpacking import SourceFile
 from tallymark_framing.identity import Identity
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError
 from tallymark_protocol.instants import to_ns
+from tallymark_runtime.clock import RealClock
 from tallymark_runtime.tls import CertificateFiles, node_context
 
 # Other callers' events wait behind a file's events in the gateway and the store, so a file has one small request under way.
@@ -180,6 +183,7 @@ async def _store(read: _Read | CloudFile, params: FileParams, order: FileToLoad)
             refused, count = stored.refused, len(stored.refused)
         else:
             done, refused, count = await _load(client, read, _manner(params), codes)
+        done = msgspec.structs.replace(done, warnings=name_warnings(read.look.accounts))
         return FileStored(done, count, _refusal(done, refused, count))
 
 
@@ -239,14 +243,17 @@ def _read(body: bytes, wanted: FileToRead) -> _Read | CloudFile:
         # Of the load that the file replaces, nothing is left.
         named = {code: MetricLook() for code in existing if code == said.metric}
         return CloudFile(None, {}, existing, Look(metrics=named))
+    now_ns = RealClock().now_ns()
     if said.metric is None and said.metric_column is None:
-        events = read_cloud_file(table, every, check)
+        events = read_cloud_file(table, every, check, now_ns)
         if events is not None:
             return events
+    table, said = arranged(table, said, existing)
     forms = Forms(table, manner)
     plan = make_plan(table, said, manner, forms, existing, params.name, can_search=True, creates=True)
+    check_values(table, plan)
     reader = EventReader(table, plan.mapping, manner, plan.schemas, forms, has_ids=False)
-    return _Read(table, plan, forms, look_at(table, plan, reader, check))
+    return _Read(table, plan, forms, look_at(table, plan, reader, check, now_ns=now_ns))
 
 
 def _properties(text: str) -> tuple[tuple[str, str], ...]:
@@ -306,8 +313,12 @@ def _refusal(done: FileLoaded, refused: list[BadRow], count: int) -> Problem | N
         title=TITLES[422],
         status=422,
         code="rows_refused",
-        detail=f"line {first.line}: {first.reason}" + (f"; {more} more are refused" if more else ""),
-        events=[RefusedEvent(row.line, "refused", row.reason) for row in refused[: limits.FILE_REFUSED_MAX]],
+        detail=f"line {first.line}: {_with_parameters(first.reason)}"
+        + (f"; {more} more are refused" if more else ""),
+        events=[
+            RefusedEvent(row.line, "refused", _with_parameters(row.reason))
+            for row in refused[: limits.FILE_REFUSED_MAX]
+        ],
         stored=done.stored + done.duplicates,
     )
 
@@ -361,8 +372,14 @@ def _looked(
     """Return what a file counts, as `FileLook` has it."""
     metrics = []
     for code, found in look.metrics.items():
+        sealed = look.sealed.get(code, MetricLook()).months
         months = [
-            FileMonth(name, month.events, _total(month.total, schemas[code]))
+            FileMonth(
+                name,
+                month.events,
+                _total(month.total, schemas[code]),
+                sealed[name].events if name in sealed else 0,
+            )
             for name, month in found.months.items()
         ]
         metrics.append(
@@ -375,5 +392,8 @@ def _looked(
         "left_out": look.left_out,
         "equal": look.equal,
         "rejected": look.rejected,
-        "rejections": [FileRow(row.line, row.reason) for row in look.refused],
+        "rejections": [FileRow(row.line, _with_parameters(row.reason)) for row in look.refused],
+        "sealed": look.sealed_rows,
+        "sealed_lines": look.sealed_lines,
+        "warnings": name_warnings(look.accounts),
     }

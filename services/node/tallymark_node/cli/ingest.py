@@ -46,7 +46,11 @@ def _only_value(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -
 @click.option("--dry-run", is_flag=True, help="Show what loading would do, and store nothing.")
 @click.option("--metric", "code", metavar="METRIC", help="The metric of all rows.")
 @click.option("--metric-column", metavar="COLUMN", help="The column that names each row's metric.")
-@click.option("--account", metavar="COLUMN", help="Accounts: names or numbers.")
+@click.option(
+    "--account",
+    metavar="COLUMN",
+    help="Accounts: names or numbers; '*' if each column, or each key of an object, is an account.",
+)
 @click.option(
     "--one-account", metavar="ACCOUNT", help="The account of all events, for a file without accounts."
 )

@@ -24,6 +24,14 @@ def differing_note(differing: int) -> str:
     return f", {differing:,} of them with another value, time or property: they count as they are stored"
 
 
+def warn_of_names(accounts: Collection[int | str]) -> None:
+    """Say which accounts have names that readers take for other names."""
+    from tallymark_files.account_names import name_warnings
+
+    for warning in name_warnings(accounts):
+        tell(warning)
+
+
 def warn_of_source(plan: Plan, manner: Manner) -> None:
     """Say so where --source does nothing, because the rows have ids."""
     if manner.source and plan.mapping.id is not None:

@@ -77,6 +77,11 @@ def show_plan(name: str, table: Table, plan: Plan, look: Look, zone: str | None)
         output.line(f"refused: {_counted(look.rejected, 'row')}")
         for row in look.refused:
             output.line(f"  line {row.line}: {output.printable(row.reason)}")
+    if look.sealed_rows:
+        lines = ", ".join(map(str, look.sealed_lines))
+        output.line(
+            f"sealed: {_counted(look.sealed_rows, 'row')} in sealed billing periods, refused unless stored already; first lines: {lines}"
+        )
     output.line()
 
 
@@ -84,9 +89,11 @@ def _show_months(plan: Plan, look: Look) -> None:
     rows = []
     for code, metric in sorted(look.metrics.items())[:_METRICS_MAX]:
         for month, found in sorted(metric.months.items())[-_MONTHS_MAX:]:
-            rows.append(
-                (code, month or "now", _total(plan.schemas[code], found.total), output.number(found.events))
-            )
+            name = month or "now"
+            sealed = look.sealed[code].months.get(month) if code in look.sealed else None
+            if sealed is not None:
+                name += " (sealed)" if sealed.events == found.events else " (partly sealed)"
+            rows.append((code, name, _total(plan.schemas[code], found.total), output.number(found.events)))
     if rows:
         output.line()
         output.table(("metric", "month", "total", "events"), rows, numbers={2, 3})
@@ -141,6 +148,8 @@ def document_of(plan: Plan, look: Look) -> None:
             "repeated": look.repeated,
             "rejected": look.rejected,
             "rejections": [{"line": row.line, "reason": row.reason} for row in look.refused],
+            "sealed": look.sealed_rows,
+            "sealed_lines": look.sealed_lines,
         }
     )
 

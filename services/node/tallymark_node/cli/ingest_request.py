@@ -86,6 +86,8 @@ class Request:
         """Take the answer to a question as if the command line had it."""
         import msgspec
 
+        if option == "one_account":
+            self.said = msgspec.structs.replace(self.said, account=None)
         for name in ("said", "manner", "form"):
             part: Said | Manner | Form = getattr(self, name)
             if option in part.__struct_fields__:

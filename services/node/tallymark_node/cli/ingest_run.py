@@ -19,7 +19,13 @@ from tallymark_node.cli.common import (
     ignore_unread,
     tell,
 )
-from tallymark_node.cli.ingest_outcome import report, tell_of_repeats, warn_of_repeats, warn_of_source
+from tallymark_node.cli.ingest_outcome import (
+    report,
+    tell_of_repeats,
+    warn_of_names,
+    warn_of_repeats,
+    warn_of_source,
+)
 from tallymark_node.cli.ingest_request import Request, saved, saved_load
 
 if TYPE_CHECKING:
@@ -43,6 +49,7 @@ class IngestRun:
         self._client = client
         self._source = source
         self._request = request
+        self._has_warned = False  # of the accounts' names
 
     async def run(self) -> int | None:
         """Plan, show, ask and load. Return the exit status."""
@@ -75,6 +82,8 @@ class IngestRun:
                 document_of(plan, look)
             elif request.is_look or not self._options.as_json:
                 show_plan(self._source.name, table, plan, look, request.manner.zone)
+            warn_of_names(look.accounts)
+            self._has_warned = True
             if request.is_look:
                 return STATUS_REFUSED if look.rejected else None
             if not any(metric.events for metric in look.metrics.values()):
@@ -142,6 +151,7 @@ class IngestRun:
         from tallymark_files.cells import UnclearError
         from tallymark_files.events import EventReader
         from tallymark_files.forms import Forms
+        from tallymark_files.layouts import arranged, check_values
         from tallymark_files.opening import open_table
         from tallymark_files.planning import has_rows, make_plan
 
@@ -151,11 +161,12 @@ class IngestRun:
             table = open_table(source, request.form)
             if not has_rows(table, request.said):
                 return None
+            table, said = arranged(table, request.said, existing)
             can_search = not source.is_live
             forms = Forms(table, request.manner, can_search=can_search)
             found = make_plan(
                 table,
-                request.said,
+                said,
                 request.manner,
                 forms,
                 existing,
@@ -164,6 +175,7 @@ class IngestRun:
                 creates=request.is_sure or not request.says_metric,
                 asks=_has_terminal(),
             )
+            check_values(table, found)
             # Most questions come up here, before anything is stored.
             EventReader(table, found.mapping, request.manner, found.schemas, forms, has_ids=False).read(
                 table.first_rows(found.mapping.columns())
@@ -183,8 +195,15 @@ class IngestRun:
         tell(f"{error.message}:")
         for number, (_, meaning) in enumerate(error.choices, 1):
             tell(f"  {number}  {meaning}")
+        last = len(error.choices)
+        if error.option == "account":
+            last += 1
+            tell(f"  {last}  the whole file is the usage of one account")
         with answerable():
-            chosen = click.prompt("which one", type=click.IntRange(1, len(error.choices)), err=True)
+            chosen = click.prompt("which one", type=click.IntRange(1, last), err=True)
+            if chosen > len(error.choices):
+                self._request.answered("one_account", click.prompt("which account", err=True))
+                return
         self._request.answered(error.option, error.choices[chosen - 1][0])
 
     def _refuse(self, error: UnclearError, more: str = "") -> NoReturn:
@@ -205,7 +224,7 @@ class IngestRun:
                 table, plan.mapping, self._request.manner, plan.schemas, forms, has_ids=False
             )
             try:
-                return await asyncio.to_thread(look_at, table, plan, reader)
+                return await asyncio.to_thread(look_at, table, plan, reader, now_ns=self._client._server_ns())
             except UnclearError as error:
                 self._ask(error)
                 forms.manner = self._request.manner
@@ -317,6 +336,8 @@ class IngestRun:
             rejects.remove_stale()
         if plan.mapping.metric is not None:
             warn_of_repeats(plan, request.manner, tally.metrics)
+        if not self._has_warned:
+            warn_of_names(tally.confusable)
         tell_of_repeats(repeats, plan.mapping.properties)
         seconds = (clock.monotonic_ns() - started) / 1e9
         with ignore_unread():
