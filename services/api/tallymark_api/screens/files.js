@@ -8,10 +8,23 @@ import { sure } from "./parts.js";
 
 const TEXT = /\.(csv|tsv|txt|jsonl|ndjson)$/i;
 const NEWLINE = 10;
-const [NAME_CHARACTERS, REASONS] = [64, 5];
+const [NAME_CHARACTERS, REASONS, LINES] = [64, 5, 5];
 
-const eventsOf = (look) => look.metrics.reduce((sum, one) => sum + one.events, 0);
-const reasonsOf = (refused) => [...new Set(refused.map((one) => one.detail))].slice(0, REASONS).join("; ");
+// By parameter that a refused row's reason names: its values, each with the text of its button.
+const REMEDIES = { round: [["true", "Round the values"]], sums: [["leave-out", "They are sums: leave them out"], ["count", "They are usage: count them"]] };
+
+const sealedOf = (look) => look.metrics.flatMap((one) => one.months).reduce((sum, month) => sum + (month.sealed_events ?? 0), 0);
+/** Returns the number of events that can be stored. */
+const eventsOf = (look) => look.metrics.reduce((sum, one) => sum + one.events, 0) - sealedOf(look);
+const linesOf = (lines, hasMore) => `${lines.length > 1 ? "lines" : "line"} ${lines.join(", ")}${hasMore ? ", …" : ""}`;
+
+/** Returns why rows were refused, each reason with its first lines. */
+function reasonsOf(refused) {
+  return [...new Set(refused.map((one) => one.detail))].slice(0, REASONS).map((detail) => {
+    const lines = [...new Set(refused.filter((one) => one.detail === detail).map((one) => one.index))];
+    return `${linesOf(lines.slice(0, LINES), lines.length > LINES)}: ${detail}`;
+  }).join("; ");
+}
 
 /** A file, with the answers and corrections that somebody has given. */
 class Chosen {
@@ -47,6 +60,11 @@ class Chosen {
 
 /** Returns the refused rows, each with a field to correct it. */
 async function refusedRows(chosen, look, again) {
+  const remedies = Object.entries(REMEDIES).filter(([parameter]) => look.rejections.some(({ detail }) => detail.includes(`(${parameter})`)));
+  const remedy = (parameter, value) => () => {
+    chosen.answers[parameter] = value;
+    again();
+  };
   const mend = async (event) => {
     event.preventDefault();
     for (const [line, text] of new FormData(event.target)) await chosen.mend(Number(line), text);
@@ -57,17 +75,22 @@ async function refusedRows(chosen, look, again) {
   return h("form", { class: "mend question", submit: mend },
     h("p", {}, h("strong", {}, `${many(look.rejected, "row")} can't be stored.`)),
     rows.map(([said, line, found]) => h("p", {}, found ? h("label", {}, said, h("input", { name: line, value: found.text })) : said)),
-    rows.some(([, , found]) => found) && h("button", {}, "Check the corrected rows"));
+    h("div", { class: "row" }, rows.some(([, , found]) => found) && h("button", {}, "Check the corrected rows"),
+      remedies.flatMap(([parameter, values]) => values.map(([value, text]) => h("button", { type: "button", click: remedy(parameter, value) }, text)))));
 }
+
+const monthName = ({ month, events, sealed_events: sealed }) => `${month || "now"}${sealed ? ` (${sealed < events ? "partly " : ""}sealed)` : ""}`;
 
 /** Returns what the file would count, as the command shows it. */
 function preview(look) {
   const columns = [["account", look.account], ["time", look.time], ["id", look.id], ["dimensions", Object.keys(look.properties).join(", ")]].filter(([, column]) => column);
-  const rows = look.metrics.flatMap((one) => one.months.map((month) => [`${one.metric}${one.is_new ? " (new)" : ""}`, one.column ?? "each row counts 1", month.month || "now", month.total, month.events]));
+  const rows = look.metrics.flatMap((one) => one.months.map((month) => [`${one.metric}${one.is_new ? " (new)" : ""}`, one.column ?? "each row counts 1", monthName(month), month.total, month.events]));
   return [
     h("p", {}, `${many(look.rows, "row")} of ${many(look.accounts, "account")}${look.preset ? `, an export of ${look.preset}` : ""}.`),
     h("p", { class: "soft" }, [...columns.map(([meaning, column]) => `${meaning}: ${column}`), ...Object.entries(look.left_out).map(([reason, count]) => `left out: ${number(count)} ${reason}`)].join(" · ")),
     table([["metric", false], ["values from", false, false, true], ["month", false], ["sum of values", "mixed"], ["events", true]], rows, "No usage."),
+    look.sealed > 0 && h("p", { class: "warn" }, `${many(look.sealed, "row")} can't be stored, because the billing period is sealed: ${linesOf(look.sealed_lines, look.sealed > look.sealed_lines.length)}.`),
+    ...look.warnings.map((text) => h("p", { class: "warn" }, `${text[0].toUpperCase()}${text.slice(1)}.`)),
   ];
 }
 
@@ -78,7 +101,8 @@ async function surprises(name, look, stored) {
   const found = [];
   const lacking = eventsOf(look) - stored.stored - (stored.duplicates ?? 0);
   if (stored.events && lacking > 0) {
-    found.push(`${many(lacking, "further event")} could not be stored: ${reasonsOf(stored.events)}.`);
+    const previewed = new Set([...look.rejections.map((row) => row.line), ...look.sealed_lines]);
+    found.push(`${many(lacking, "further event")} could not be stored: ${reasonsOf(stored.events.filter((one) => !previewed.has(one.index)))}.`);
   }
   for (const [code, version] of Object.entries(stored.versions)) {
     const load = await loadOf(code, name);
@@ -110,6 +134,17 @@ class Loading {
     return upload(path, { ...this.chosen.answers, ...more }, this.chosen.content, (part) => (part < 1 ? bar.setAttribute("value", part) : bar.removeAttribute("value")));
   }
 
+  /** Returns a form for a file that is the usage of one account. */
+  oneAccount() {
+    const submit = (event) => {
+      event.preventDefault();
+      delete this.chosen.answers.account;
+      this.chosen.answers.one_account = event.target.elements.one_account.value;
+      this.look();
+    };
+    return h("form", { class: "row tools", submit }, h("label", {}, "The whole file is the usage of the account", h("input", { name: "one_account", required: true })), h("button", {}, "Use this account"));
+  }
+
   /** Does a step. An error that leaves a question open gets a button for each answer. */
   async step(work) {
     try {
@@ -125,8 +160,9 @@ class Loading {
         answer(event.target.elements.answer.value);
       };
       this.show(h("p", { class: parameter ? undefined : "bad", role: "alert" }, error.message),
-        h("div", { class: "row" }, choices.map(({ value, meaning }) => h("button", { type: "button", click: () => answer(value) }, meaning && meaning !== value ? [value, meaning].filter(Boolean).join(": ") : value))),
-        parameter && !choices.length && h("form", { class: "row", submit: typed }, h("label", {}, parameter, h("input", { name: "answer", required: true })), h("button", {}, "Go on")));
+        h("div", { class: "row" }, choices.map(({ value, meaning }) => h("button", { type: "button", click: () => answer(value) }, parameter === "account" ? meaning : meaning && meaning !== value ? [value.trim(), meaning].filter(Boolean).join(": ") : value))),
+        parameter === "account" && this.oneAccount(),
+        parameter && parameter !== "account" && !choices.length && h("form", { class: "row", submit: typed }, h("label", {}, parameter, h("input", { name: "answer", required: true })), h("button", {}, "Go on")));
     }
   }
 
@@ -143,12 +179,14 @@ class Loading {
         this.chosen.load = event.target.elements.load.value;
         return this.store(look);
       };
+      const without = look.rejected + look.sealed;
       this.show(preview(look),
+        look.accounts === 0 && look.rejections.some(({ detail }) => detail === `${look.account} is empty`) && this.oneAccount(),
         look.rejected > 0 && await refusedRows(this.chosen, look, () => this.look()),
         eventsOf(look) > 0 && h("form", { class: "row tools", submit: store },
           isDistinct ? h("p", { class: "warn" }, "Distinct values can't be a load, so this file can't be taken back.")
             : h("label", {}, "Name of the load", h("input", { name: "load", required: true, value: this.chosen.load })),
-          h("button", { class: "first" }, `Count ${many(eventsOf(look), "event")}${look.rejected ? `, without ${many(look.rejected, "row")}` : ""}`)));
+          h("button", { class: "first" }, `Count ${many(eventsOf(look), "event")}${without ? `, without ${many(without, "row")}` : ""}`)));
     });
   }
 
