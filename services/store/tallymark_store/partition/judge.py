@@ -495,5 +495,5 @@ def _look_up(
     )
     at = np.flatnonzero(original >= 0)
     if stores and len(at) and base >= partition.judged.rules.ordered_from:
-        dedup.renew(ids.keys_lo[at], ids.keys_hi[at], fingerprints[at], base + at, original[at])
+        dedup.renew_record(ids.keys_lo[at], ids.keys_hi[at], fingerprints[at], base + at, original[at])
     return original

@@ -238,7 +238,7 @@ class JudgedState:
             # Where the index doesn't know the id, no payload is to pass for the stored event's.
             lost = conflicts & (found != CONFLICT)
             fingerprints[lost] = ~fingerprints[lost]
-        self.dedup.renew(keys_lo, keys_hi, fingerprints, base + repeats, originals)
+        self.dedup.renew_record(keys_lo, keys_hi, fingerprints, base + repeats, originals)
 
     def settle(self, end_offset: int, append_ns: int) -> None:
         """Let go of old chunks and outcomes: the records below an offset are committed and folded."""

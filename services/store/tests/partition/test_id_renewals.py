@@ -52,6 +52,21 @@ def test_a_repeat_keeps_the_id_and_the_stored_events_offset() -> None:
     assert append(index, [(1, 1, 8), (1, 1, 7)], 170, floor=132) == [(0, -1), (CONFLICT, 170)]
 
 
+def test_many_repeats_in_one_record_make_one_renewal() -> None:
+    """Each further entry would lengthen the id's probe chain. Keys that share a half stay apart."""
+    index = DedupIndex()
+    rows = [(1, 1, 7), (1, 2, 8), (2, 2, 9)]
+    append(index, rows, 0)
+    offsets = np.arange(3, 3_000)
+    index.renew_record(*np.array(rows * 999, np.uint64).T, offsets, offsets % 3)
+    assert len(index) == 3 + 3 * 2
+    assert append(index, rows, 5_000, floor=2_998) == [
+        (0, -1),
+        (DUPLICATE, 1),
+        (DUPLICATE, 2),
+    ]
+
+
 def test_truncation_takes_a_renewal_back() -> None:
     """An uncommitted repeat that is truncated leaves the id with its earlier window."""
     index = DedupIndex()

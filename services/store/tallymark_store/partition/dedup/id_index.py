@@ -245,6 +245,21 @@ class DedupIndex:
             np.concatenate([offsets, offsets]),
         )
 
+    def renew_record(
+        self, keys_lo: U64, keys_hi: U64, fingerprints: U64, offsets: I64, originals: I64
+    ) -> None:
+        """Do as `renew` for the repeats of one record, with one renewal for each id.
+
+        Windows, truncations and checkpoints never divide a record, so an id's last repeat stands for its others. All entries of an id lie
+        in one probe chain, where many would take quadratic time.
+        """
+        if np.diff(np.sort(keys_lo)).all():
+            self.renew(keys_lo, keys_hi, fingerprints, offsets, originals)
+            return
+        order = np.lexsort((offsets, keys_hi, keys_lo))
+        last = order[np.append((np.diff(keys_lo[order]) | np.diff(keys_hi[order])) != 0, True)]
+        self.renew(keys_lo[last], keys_hi[last], fingerprints[last], offsets[last], originals[last])
+
     def reserve(self, n: int) -> None:
         """Make room for about `n` more ids at once, before a bulk load; `judge` and `apply` grow by themselves."""
         room = n // SHARD_COUNT
