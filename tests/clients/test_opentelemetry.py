@@ -12,6 +12,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
+from google.rpc.status_pb2 import Status
 
 from tallymark import (
     AggType,
@@ -104,7 +105,7 @@ async def test_one_service_has_the_same_totals_in_three_ways(client, post, addre
         wanted[customer, kind] += count
     assert (await post("/v1/metrics", json.loads(re.search(r"-d '(.*)'", PAGE)[1])))[0] == 201
     for schema in (
-        metric("spans", "spans:gen_ai.usage"),
+        metric("histogram", "gen_ai.client.token.usage"),
         metric("calls", "calls"),
         metric("answers", "gen_ai.client.token.usage", "$.count"),
     ):
@@ -147,7 +148,7 @@ async def test_one_service_has_the_same_totals_in_three_ways(client, post, addre
         for number, (customer, kind, count) in enumerate(usage)
     ]
     await client.ingest(events * 2)
-    for code in ("python", "javascript", "ai_tokens", "spans"):
+    for code in ("python", "javascript", "ai_tokens", "histogram"):
         assert await totals(client, code) == wanted, code
     assert (await client.query(None, "calls", ALL_TIME)).total == len(calls)
     assert (await client.query(None, "answers", ALL_TIME)).total == len(usage)
@@ -175,7 +176,7 @@ async def test_a_refused_point_costs_no_other(client, post, address):
     )
     assert str((await totals(client, "gb"))["acme", None]) == "107.3"
     async with aiohttp.ClientSession(address) as session, session.get("/v1/events/latest") as latest:
-        assert "customer.id" in (await latest.json())["requests"][0]["detail"]
+        assert any("customer.id" in one["detail"] for one in (await latest.json())["requests"])
 
 
 async def test_points_that_differ_in_anything_count_each(client, post):
@@ -199,7 +200,7 @@ async def test_cumulative_values_are_refused_with_the_setting(client, post):
         "/otlp/v1/metrics",
         export({"asInt": "5", "attributes": attributes(customer_id="acme")}, temporality=2),
     )
-    assert (status, "TEMPORALITY_PREFERENCE=delta" in answer["detail"]) == (400, True)
+    assert (status, "TEMPORALITY_PREFERENCE=delta" in answer["message"]) == (400, True)
     assert await totals(client, "gb") == {}
 
 
@@ -243,7 +244,7 @@ async def test_keys_cover_the_accounts_and_metrics_of_points(client, post):
         assert (await post("/otlp/v1/metrics", document, Authorization=f"Bearer {secret}"))[0] == status
 
 
-async def test_bad_bodies_and_sources_are_refused(client, post):
+async def test_bad_bodies_and_sources_are_refused(client, post, address):
     for body in (
         b"[]",
         b"{",
@@ -252,11 +253,21 @@ async def test_bad_bodies_and_sources_are_refused(client, post):
         b"[" * 100_000,
         rb'{"\ud800": 1}',
     ):
-        assert (await post("/otlp/v1/metrics", body))[1]["code"] == "malformed"
-    for media in ("application/x-protobuf", "text/plain"):
-        assert (await post("/otlp/v1/traces", b"\xff\xff", **{"Content-Type": media}))[1][
-            "code"
-        ] == "malformed"
+        status, answer = await post("/otlp/v1/metrics", body)
+        assert (status, answer["code"], "no export of metrics" in answer["message"]) == (400, 3, True)
+    assert (
+        "no export of trace"
+        in (await post("/otlp/v1/traces", b"\xff\xff", **{"Content-Type": "text/plain"}))[1]["message"]
+    )
+    async with aiohttp.ClientSession(address, headers={"Content-Type": "application/x-protobuf"}) as session:
+        for path, wanted, words in (
+            ("traces", (400, 3), "no export of trace"),
+            ("logs", (404, 5), "there is no path"),
+        ):
+            async with session.post(f"/otlp/v1/{path}", data=b"\xff\xff") as answer:
+                found = Status.FromString(await answer.read())
+                assert (answer.status, found.code) == wanted
+                assert (answer.content_type, words in found.message) == ("application/x-protobuf", True)
     for kind, aggregation, said in (
         ("gb", AggType.SUM, "its subject"),
         ("otlp:gb", AggType.COUNT, "aggregation sum"),

@@ -4,8 +4,6 @@ import contextlib
 import gzip
 import io
 import json
-import os
-import signal
 import socket
 import subprocess
 import sys
@@ -15,15 +13,13 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import openpyxl
-import psutil
 import pytest
+from capped_server import ADMIN, MEMORY_MAX, Capped
 
 from tallymark import Client, DimensionFilter, Event, MetricSchema
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-ADMIN = "an administrator's key for tests"
-MEMORY_MAX = 1024 * 1024 * 1024  # of the server and its processes
 SECONDS_MAX = 0.5  # for another program's request, all the while
 VALUES = 300_000  # of a dimension
 HOUR_NS = 3_600 * 10**9
@@ -52,56 +48,6 @@ def documents() -> dict[str, bytes]:
         "empty lists": b'{"customer":"acme","gb":[' + b"[]," * (5 * 2**20) + b"1]}",
         "a million rows": gzip.compress(b"customer,at,gb\n" + ROWS * 990_000, 1),
     }
-
-
-class Capped:
-    """A server whose memory is watched: it is killed where it takes too much, as by the system."""
-
-    def __init__(self, data: Path) -> None:
-        command = [sys.executable, "-m", "tallymark_node.main", "dev", "--port", "0", "--api-port", "0"]
-        environment = {name: text for name, text in os.environ.items() if not name.startswith("TALLYMARK_")}
-        self._log = (data / "log").open("w")
-        self._process = subprocess.Popen(
-            [*command, "--data-dir", str(data / "store")],
-            env=environment | {"TALLYMARK_ADMIN_KEY": ADMIN},
-            stdout=subprocess.PIPE,
-            stderr=self._log,
-            text=True,
-        )
-        assert self._process.stdout is not None
-        line = next(line for line in self._process.stdout if line.startswith("ready"))
-        names = dict(word.split("=", 1) for word in line.split()[1:] if "=" in word)
-        self.address, self.api = names["gateway"], names["api"].removeprefix("http://").rstrip("/")
-        self.pid = self._process.pid
-        self.peak = 0
-        self._is_over = threading.Event()
-        self._watcher = threading.Thread(target=self._watch)
-        self._watcher.start()
-
-    def _watch(self) -> None:
-        server = psutil.Process(self.pid)
-        while not self._is_over.wait(0.05):
-            size = 0
-            with contextlib.suppress(psutil.Error):
-                for process in (server, *server.children(recursive=True)):
-                    with contextlib.suppress(psutil.Error):  # it has ended
-                        size += process.memory_full_info().pss
-            self.peak = max(self.peak, size)
-            if size > MEMORY_MAX:
-                self._process.kill()
-                return
-
-    def close(self) -> None:
-        """End the server."""
-        self._is_over.set()
-        self._watcher.join()
-        self._process.send_signal(signal.SIGTERM)
-        try:
-            self._process.wait(30)
-        finally:
-            self._process.kill()
-            self._process.communicate()
-            self._log.close()
 
 
 @pytest.fixture(scope="module")

@@ -20,6 +20,7 @@ from tallymark.cluster.webhooks import AsyncWebhooks
 from tallymark.connections.account_numbers import NameBook
 from tallymark.connections.calling import TIMEOUT_SECONDS_MAX, closed
 from tallymark.connections.credentials import Tls, identity_for
+from tallymark.connections.delegation import Delegation
 from tallymark.connections.gateways import Gateways
 from tallymark.events.sender import Sender
 from tallymark.events.unresolved import UnresolvedEvents
@@ -64,6 +65,7 @@ class AsyncClient(AsyncLimitCalls, AsyncCorrectionCalls):
         tls: Tls | None = None,
         _identity: Identity | None = None,
         _inside: Callable[[str], str] | None = None,
+        _delegation: Delegation | None = None,
         _rng: random.Random | None = None,
         _how_to_connect: str = "use `async with`, or await connect()",
     ) -> None:
@@ -71,6 +73,7 @@ class AsyncClient(AsyncLimitCalls, AsyncCorrectionCalls):
         self._identity = identity_for(self._addresses, key, tls) if _identity is None else _identity
         self._is_node = _identity is not None
         self._inside = _inside
+        self._delegation = _delegation
         self._timeout = timeout
         self._how_to_connect = _how_to_connect
         self._rng = _rng if _rng is not None else random.SystemRandom()
@@ -129,6 +132,7 @@ class AsyncClient(AsyncLimitCalls, AsyncCorrectionCalls):
             identity=self._identity,
             is_local=self._is_node,
             inside=self._inside,
+            delegation=self._delegation,
         )
         self._sender = Sender(loop, self._rng, self._gateways)
         self._loop = loop

@@ -116,6 +116,7 @@ class Grants(NamedTuple):
 
 EVERYTHING: Final = Grants(frozenset(Right))
 
+_LOAD_OF_OTHERS: Final = "the key is bound to accounts, and a load concerns others as well"
 _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     # One of these rights is needed.
     AccountNumbers: frozenset({Right.INGEST, Right.READ, Right.MANAGE, Right.CREDIT}),
@@ -278,6 +279,10 @@ def check(grants: Grants, call: Call) -> None:
     if grants.accounts is not None:
         if isinstance(call, QueryTotals | QueryRealtime | QueryEvents | QueryAlerts | QueryLatest):
             check_shown(call.metric_code or "")
+        if isinstance(call, CorrectionPreview) and call.terms.with_load:
+            raise NotAllowedError(
+                _LOAD_OF_OTHERS
+            )  # whoever applies or reverts the correction switches the load
         if isinstance(call, _FOR_ALL_ACCOUNTS):
             raise NotAllowedError("the key is bound to accounts, and this call concerns others as well")
         _check_accounts(grants, call)
@@ -298,7 +303,7 @@ def check_subject(grants: Grants, code: str, account: int | None) -> None:
 def check_shown(code: str) -> None:
     """Refuse a caller that is bound to accounts the events of a load by themselves, which may not count. Raises NotAllowedError."""
     if is_part(code):
-        raise NotAllowedError("the key is bound to accounts, and a load concerns others as well")
+        raise NotAllowedError(_LOAD_OF_OTHERS)
 
 
 def check_right(grants: Grants, *needed: Right) -> None:

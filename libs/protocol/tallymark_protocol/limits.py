@@ -92,6 +92,7 @@ THRESHOLD_VALUE_MAX = 2**63 - 1
 DECIMALS_MAX = 12  # of a metric's units
 SOURCE_TYPE_BYTES_MAX = 1_024  # of the type of CloudEvents that count for a metric
 SOURCE_DIMENSIONS_MAX = 64
+SOURCE_WHERE_VALUES_MAX = 32  # for each path
 SOURCE_METRICS_MAX = 2  # metrics that count the events of one other metric: all go into one record
 PARTS_MAX = 1_000  # loads that count for a metric
 PARTS_KNOWN_MAX = 10_000  # with those that count in sealed periods alone

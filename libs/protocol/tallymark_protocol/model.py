@@ -97,6 +97,8 @@ class EventSource(msgspec.Struct, frozen=True, kw_only=True):
     account: str = (
         ""  # the path of the account, where the type is `otlp:` and the name of OpenTelemetry's points
     )
+    # Of OpenTelemetry's points: by path, the values of which a point needs one to count.
+    where: dict[str, list[str]] = {}
 
 
 class MetricSchema(msgspec.Struct, frozen=True, kw_only=True):

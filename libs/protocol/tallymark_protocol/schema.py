@@ -146,7 +146,7 @@ def _check_source(source: EventSource, schema: MetricSchema) -> None:
         check_metric_code(source.metric)
         if source.metric == schema.code:
             raise _invalid("a metric counts its own events anyway: a source names another metric")
-        if source.type or source.value is not None or source.dimensions or source.account:
+        if source.type or source.value is not None or source.dimensions or source.account or source.where:
             raise _invalid(
                 "a source that names a metric has no type, value or dimensions: the events count as they are"
             )
@@ -162,12 +162,24 @@ def _check_source(source: EventSource, schema: MetricSchema) -> None:
         raise _invalid(
             "a point of OpenTelemetry stands for many events: count its value by the aggregation sum"
         )
+    if source.where and not source.account:
+        raise _invalid(
+            "only a source of OpenTelemetry's points, which has a path of the account, can have `where`"
+        )
+    if len(source.where) > limits.DIMENSIONS_MAX:
+        raise _invalid(f"a source's `where` has at most {limits.DIMENSIONS_MAX} paths")
+    for path, texts in source.where.items():
+        if not 0 < len(texts) <= limits.SOURCE_WHERE_VALUES_MAX:
+            raise _invalid(f"`where` needs 1 to {limits.SOURCE_WHERE_VALUES_MAX} values for {path!r:.80}")
+        for text in texts:
+            _check_text(text, "a value of a source's `where`", limits.PROPERTY_VALUE_BYTES_MAX)
     if len(source.dimensions) > limits.SOURCE_DIMENSIONS_MAX:
         raise _invalid(f"a source has at most {limits.SOURCE_DIMENSIONS_MAX} dimensions")
     for key, path in (
         ("value", source.value or "$.x"),
         ("account", source.account or "$.x"),
         *source.dimensions.items(),
+        *(("where", path) for path in source.where),
     ):
         _check_text(key, "a source's dimension", limits.PROPERTY_KEY_BYTES_MAX)
         if not _PATH.fullmatch(path):

@@ -339,26 +339,34 @@ class Access:
     def check(self, caller: Caller | None, call: Call) -> None:
         """Refuse a call that its caller may not make. Raises as `grants` does."""
         if not self.is_open_to(caller):
-            grants = self.grants(caller)
-            check(grants, call)
-            if isinstance(call, TakeWithdraw) and grants is not EVERYTHING:
-                _check_chunk(grants, call.chunk)
+            check_call(self.grants(caller), call)
 
     def check_frame(self, caller: Caller | None, frame: Frame) -> None:
         """Refuse events that their sender may not store. Raises as `grants` does."""
-        grants = self.grants(caller)
-        if grants is EVERYTHING:
-            return
-        if frame.type not in {FrameType.INGEST, FrameType.TAKE, FrameType.LOOK_UP}:
-            raise NotAllowedError("only nodes of the cluster may send this")
-        if frame.type == FrameType.LOOK_UP:
-            _check_look_up(grants, frame.body)
-            return
-        may_be_special = any(prefix in frame.body for prefix in _PREFIXES)
-        if not may_be_special:
-            check_right(grants, Right.INGEST)
-        if may_be_special or grants.accounts is not None or grants.metrics is not None:
-            _check_chunk(grants, frame.body)
+        check_events(self.grants(caller), frame.type, frame.body)
+
+
+def check_call(grants: Grants, call: Call) -> None:
+    """Refuse a call that the grants don't cover. Raises NotAllowedError."""
+    check(grants, call)
+    if isinstance(call, TakeWithdraw) and grants is not EVERYTHING:
+        _check_chunk(grants, call.chunk)
+
+
+def check_events(grants: Grants, kind: int, body: bytes) -> None:
+    """Refuse the body of a frame with events that the grants don't cover. Raises NotAllowedError."""
+    if grants is EVERYTHING:
+        return
+    if kind not in {FrameType.INGEST, FrameType.TAKE, FrameType.LOOK_UP}:
+        raise NotAllowedError("only nodes of the cluster may send this")
+    if kind == FrameType.LOOK_UP:
+        _check_look_up(grants, body)
+        return
+    may_be_special = any(prefix in body for prefix in _PREFIXES)
+    if not may_be_special:
+        check_right(grants, Right.INGEST)
+    if may_be_special or grants.accounts is not None or grants.metrics is not None:
+        _check_chunk(grants, body)
 
 
 def _is_among(given: bytes, known: Iterable[bytes]) -> bool:

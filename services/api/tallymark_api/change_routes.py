@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import unicodedata
 from collections.abc import AsyncIterator, Callable
 from decimal import Decimal, localcontext
 from typing import Annotated, Final, Literal, TypeVar
@@ -21,7 +22,13 @@ ACCOUNTS_MAX: Final = 100_000  # with usage in one of the ranges
 _DIGITS: Final = 100  # more than any total has, so that differences are exact
 
 _Row = TypeVar("_Row", AccountTotal, FeatureUsage)
-Search = Annotated[str, Meta(description="Only accounts whose name has each of these words, in any case.")]
+_WITHOUT_STROKE: Final = str.maketrans("øłđı", "oldi")
+Search = Annotated[
+    str,
+    Meta(
+        description="Only accounts whose name has each of these words, in any case and without regard to accents."
+    ),
+]
 Order = Literal["total", "rise", "fall", "change"]
 _KEYS: Final[dict[Order, Callable[[Decimal, Decimal], Decimal]]] = {
     "total": lambda now, _: now,
@@ -91,8 +98,16 @@ async def _totals(around: Surroundings, params: ChangeParams, period: PeriodLike
 
 def name_test(search: str) -> Callable[[str], bool]:
     """Return a function that tells whether a name has each word of a search."""
-    words = search.casefold().split()
-    return lambda name: not words or all(word in name.casefold() for word in words)
+    words = _plain(search).split()
+    return lambda name: not words or all(word in _plain(name) for word in words)
+
+
+def _plain(text: str) -> str:
+    """Return a text in lower case, and without accents."""
+    if text.isascii():
+        return text.lower()
+    letters = unicodedata.normalize("NFKD", text.casefold()).translate(_WITHOUT_STROKE)
+    return "".join(letter for letter in letters if not unicodedata.combining(letter))
 
 
 async def bounded(rows: AsyncIterator[_Row]) -> AsyncIterator[_Row]:

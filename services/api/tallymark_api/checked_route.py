@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, get_type_hints
 from urllib.parse import unquote
 
@@ -59,8 +59,11 @@ class CheckedRoute:
                 f"the query parameters are wrong: {reason_of(error, self.route.params)}",
             ) from None
 
-    def document(self, body: bytes) -> Any:
-        """Return the document of a body; None where the route reads the body itself."""
+    def document(self, body: bytes, headers: Mapping[str, str]) -> Any:
+        """Return the document of a body; None where the route reads the body itself. Either way its values are bounded."""
+        most = self.route.values_max
+        if most is not None and len(body) > most and self.route.values_in(body, headers) > most:
+            raise problem(413, "too_large", f"the body has over {most} values: send less at once")
         if self._decoder is None:
             return None
         if self.route.may_lack_body and not body.strip():

@@ -16,6 +16,7 @@ from urllib.parse import unquote_to_bytes
 import msgspec
 
 from tallymark import InvalidRequestError, MetricSchema, UniqueType
+from tallymark_api.body_values import check_event_values
 from tallymark_api.documents import NewEvent
 from tallymark_api.values import ABSENT, decimal_decoder
 from tallymark_protocol.cloud_event_ids import cloud_event_id, is_of_lago
@@ -146,7 +147,9 @@ def _object_in(event: CloudEvent, code: str) -> dict[str, Any] | None:
         encoded = data
     if encoded is not None:
         try:
-            data = _decoder.decode(base64.b64decode(encoded, validate=True))
+            text = base64.b64decode(encoded, validate=True)
+            check_event_values(text)
+            data = _decoder.decode(text)
         except (ValueError, RecursionError):  # the decoder's errors are ValueErrors as well
             raise InvalidRequestError(
                 f"its binary data are no JSON, in which {code} looks for values: send a JSON object as `data`"

@@ -19,7 +19,9 @@ from tallymark import (
     UniqueType,
 )
 from tallymark_api import limits, values
+from tallymark_api.change_routes import ACCOUNTS_MAX, Search, name_test
 from tallymark_api.cursors import decoded, encoded
+from tallymark_api.delegation import with_right_to_read
 from tallymark_api.documents import (
     Accounts,
     Dimension,
@@ -84,6 +86,7 @@ def schema_of(metric: Metric) -> MetricSchema:
             value=metric.source.value,
             dimensions=metric.source.dimensions,
             account=metric.source.account or "",
+            where=metric.source.where or {},
             metric=metric.source.metric,
         ),
         time_unit=None if metric.time_unit is msgspec.UNSET else metric.time_unit,
@@ -127,6 +130,7 @@ def document_of(schema: MetricSchema) -> Metric:
             schema.source.dimensions,
             schema.source.metric,
             schema.source.account or msgspec.UNSET,
+            schema.source.where or msgspec.UNSET,
         ),
         time_unit=schema.time_unit or msgspec.UNSET,
         ends_with_period=schema.ends_with_period or msgspec.UNSET,
@@ -185,7 +189,9 @@ async def update_metric(around: Surroundings, call: Call) -> Answer:
     if covered is not None:
         known = await around.client.metrics.get(schema.code, timeout=limits.CALL_SECONDS)
         check_source(covered, schema.source, known.source)
-    return Answer(200, document_of(await around.client.metrics.update(schema, timeout=limits.CALL_SECONDS)))
+    with with_right_to_read():  # new decimals are refused if they would change the meaning of stored usage
+        updated = await around.client.metrics.update(schema, timeout=limits.CALL_SECONDS)
+    return Answer(200, document_of(updated))
 
 
 async def delete_metric(around: Surroundings, call: Call) -> Answer:
@@ -198,20 +204,31 @@ class AccountParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The query parameters of `/v1/accounts`."""
 
     prefix: str = ""
+    search: Search = ""
     cursor: Annotated[str, Meta(description="Of the page before.")] = ""
     limit: Annotated[int, Meta(ge=1, le=limits.PAGE_MAX)] = 1_000
 
 
 async def list_accounts(around: Surroundings, call: Call) -> Answer:
-    """Return a page of named accounts."""
+    """Return a page of named accounts. The page of a search may be short, or empty, though more pages follow."""
     params: AccountParams = call.params
-    found = await around.client.accounts.page(
-        prefix=params.prefix, after=_name_of(params.cursor), limit=params.limit, timeout=limits.CALL_SECONDS
-    )
-    accounts = [NamedAccount(item.account, str(item.account_id)) for item in found]
-    return Answer(
-        200, Accounts(accounts, encoded(found[-1].account.encode()) if len(found) == params.limit else None)
-    )
+    is_wanted, size = name_test(params.search), limits.SHORT_PAGE if params.search else params.limit
+    accounts: list[NamedAccount] = []
+    after = _name_of(params.cursor)
+    for _ in range(ACCOUNTS_MAX // limits.SHORT_PAGE):
+        found = await around.client.accounts.page(
+            prefix=params.prefix, after=after, limit=size, timeout=limits.CALL_SECONDS
+        )
+        accounts += [
+            NamedAccount(item.account, str(item.account_id)) for item in found if is_wanted(item.account)
+        ]
+        if len(accounts) >= params.limit:
+            after = accounts[params.limit - 1].account
+            break
+        if len(found) < size:
+            return Answer(200, Accounts(accounts, None))
+        after = found[-1].account
+    return Answer(200, Accounts(accounts[: params.limit], encoded(after.encode())))
 
 
 async def forget_account(around: Surroundings, call: Call) -> Answer:

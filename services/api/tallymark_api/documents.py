@@ -88,6 +88,15 @@ class Source(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Annotated[str, Meta(description="Of OpenTelemetry's points: the attribute, as in `$.customer.id`.")]
         | msgspec.UnsetType
     ) = msgspec.UNSET
+    where: (
+        Annotated[
+            dict[str, list[str]],
+            Meta(
+                description="Of OpenTelemetry's points: by path, the values of which a point needs one to count."
+            ),
+        ]
+        | msgspec.UnsetType
+    ) = msgspec.UNSET
 
 
 class Metric(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -17,6 +17,7 @@ from aiohttp import web
 from tallymark_api import limits
 from tallymark_api.checked_route import CheckedRoute
 from tallymark_api.counters import ApiCounters
+from tallymark_api.delegation import on_behalf_of
 from tallymark_api.http_connection import HttpConnection, invite_body
 from tallymark_api.kept_answers import KeptAnswers
 from tallymark_api.long_answers import LongAnswers, Pieces
@@ -89,13 +90,24 @@ class Executor:
             with self._counted() as count:
                 body = await self._body(request, route.bytes_max, count)
                 grants, digest = self._caller(request)  # the key may have been revoked while the body came
-                document = checked.document(body)
+                document = checked.document(body, request.headers)
+                connection = request.protocol
+                assert isinstance(connection, HttpConnection), "the service makes all connections"
                 call = Call(
-                    path, params, filters, body, document, request.headers, grants, digest, repeat_key=key
+                    path,
+                    params,
+                    filters,
+                    body,
+                    document,
+                    request.headers,
+                    grants,
+                    digest,
+                    repeat_key=key,
+                    connection=connection,
+                    route=route.path,
                 )
                 if route.finishes:
-                    assert isinstance(request.protocol, HttpConnection), "the service makes all connections"
-                    request.protocol.unfinished = None
+                    connection.unfinished = None
                 return await self._answer_once(around, request, route, call), call.caller
         except (ProblemError, TallymarkError) as error:
             if route.repeated is Repeats.BY_IDS and around.refused is not None:  # a route that stores events
@@ -135,7 +147,8 @@ class Executor:
                 is_long = route.is_long(call)
                 if is_long:
                     await ends.enter_async_context(self._long_answers.turn(call.caller))
-                answer = _in_pieces(await route.handler(around, call))
+                with on_behalf_of(call.grants):
+                    answer = _in_pieces(await route.handler(around, call))
                 if not is_long and route.method == "GET" and answer.document is not None:
                     self._long_answers.check_room(call.caller, answer.document)
                 return answer

@@ -64,7 +64,7 @@ def _needs(call: Call, found: FileRead) -> list[Need]:
         return [Need((Right.MANAGE,), metrics=metrics)]
     needs = [Need((right,), found.accounts, metrics) for right in rights_to_store(metrics) or {Right.INGEST}]
     if found.new:
-        needs.append(Need((Right.MANAGE,), found.accounts, [schema.code for schema in found.new]))
+        needs.append(Need((Right.MANAGE,), metrics=[schema.code for schema in found.new]))
     return needs
 
 
@@ -142,6 +142,7 @@ ROUTES = [
         params=FileParams,
         body=bytes,
         bytes_max=limits.BODY_BYTES_MAX,
+        values_max=None,
         media="application/octet-stream",
         takes_bytes=True,
         description=(
@@ -159,6 +160,7 @@ ROUTES = [
         params=FileParams,
         body=bytes,
         bytes_max=limits.BODY_BYTES_MAX,
+        values_max=None,
         media="application/octet-stream",
         takes_bytes=True,
         repeats=Repeats.HARMLESS,

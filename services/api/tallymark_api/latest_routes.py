@@ -10,6 +10,7 @@ from msgspec import Meta
 from tallymark import Reason
 from tallymark_api import limits, values
 from tallymark_api.documents import AlertOut, EventOut
+from tallymark_api.otlp.notes import TelemetryNote
 from tallymark_api.reading import READING, alert_out, decimals_of, event_out
 from tallymark_api.refused_requests import RefusedRequest
 from tallymark_api.routes import Answer, Call, Permit, Route, Surroundings
@@ -23,6 +24,7 @@ class LatestParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
     account: str | None = None
     metric: str | None = None
+    id: Annotated[str | None, Meta(description="Only events with this id.")] = None
     refused: Annotated[Literal["true", "false"], Meta(description="Only events that were not stored.")] = (
         "false"
     )
@@ -46,7 +48,13 @@ class Latest(msgspec.Struct, frozen=True):
     requests: Annotated[
         list[RefusedRequest],
         Meta(
-            description="Those that this instance has refused in the last 15 minutes. Empty with `account` or `metric`."
+            description="Requests and events that this instance has refused in the last 15 minutes, before they reached the log. Empty with `account` or `metric`."
+        ),
+    ]
+    telemetry: Annotated[
+        list[TelemetryNote],
+        Meta(
+            description="OpenTelemetry's points that this instance hasn't counted in the last day, or doubts. Empty with `account` or `metric`."
         ),
     ]
 
@@ -58,6 +66,7 @@ async def latest(around: Surroundings, call: Call) -> Answer:
         None if params.account is None else values.account(params.account),
         metric_code=params.metric,
         only_refused=params.refused == "true",
+        id=params.id,
         limit=params.limit,
         timeout=limits.CALL_SECONDS,
     )
@@ -65,11 +74,13 @@ async def latest(around: Surroundings, call: Call) -> Answer:
         around, {one.event.metric_code for one in found if one.reason not in _WITHOUT_METRIC}
     )
     events = [Arrival(event_out(one.event, decimals), code_of(one.reason), one.message) for one in found]
-    # Only a key for all accounts and metrics may ask without both.
-    is_of_all = params.account is None and params.metric is None
-    return Answer(
-        200, Latest(events, around.refused.latest(around.now_ns()) if is_of_all and around.refused else [])
-    )
+    if params.account is not None or params.metric is not None:  # only a key for all may ask without both
+        return Answer(200, Latest(events, [], []))
+    now_ns = around.now_ns()
+    requests = around.refused.latest(now_ns) if around.refused else []
+    if params.id is not None:
+        return Answer(200, Latest(events, [one for one in requests if one.id == params.id], []))
+    return Answer(200, Latest(events, requests, around.otlp.notes.latest(now_ns)))
 
 
 class LatestAlertParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

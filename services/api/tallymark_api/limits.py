@@ -4,6 +4,13 @@ from typing import Final
 
 BODY_BYTES_MAX: Final = 16 * 1024 * 1024  # of a request with events, a file or a metric, unpacked
 DOCUMENT_BYTES_MAX: Final = 1024 * 1024  # of any other request
+DOCUMENT_VALUES_MAX: Final = 20_000  # in the JSON of a request, unless its route says otherwise
+BODY_VALUES_MAX: Final = 2_200_000  # in a request with events: 16 MiB of them have fewer
+LAGO_VALUES_MAX: Final = 100_000  # in a batch of Lago's events, which is read in one step
+OTLP_BYTES_MAX: Final = 8 * 1024 * 1024  # of an export, unpacked
+OTLP_VALUES_MAX: Final = 600_000  # of an export: values of JSON, or messages of protobuf
+OTLP_ATTRIBUTES_MAX: Final = 10_000  # of one resource, scope, point or span
+OTLP_LEVELS_MAX: Final = 2_000  # readings of gauges in an export that become levels
 FILE_ROWS_MAX: Final = 1_000_000  # of a file, which may be packed
 FILE_UNPACKED_MAX: Final = 512 * 1024 * 1024  # bytes that a packed file may hold
 FILE_SECONDS: Final = 120.0  # for a file to be read

@@ -290,6 +290,11 @@ def _accounts(named: EventChoice | OfAccount | Settling) -> list[int | str] | No
     return None if account is None else [account]
 
 
+def _corrected_accounts(call: Call) -> list[int | str] | None:
+    """Return the accounts whose totals a new correction changes. A load may have events of any account."""
+    return None if call.document.with_load else _accounts(call.document)
+
+
 _BY_DOCUMENT: Final = Permit((Right.MANAGE,), lambda call: _accounts(call.document), metric_in_path)
 _LISTING: Final = Permit((Right.READ, Right.MANAGE), lambda call: _accounts(call.params), metric_in_path)
 _CORRECTIONS: Final = "/v1/metrics/{code}/corrections"
@@ -312,7 +317,7 @@ ROUTES = [
         "Correct many events",
         apply,
         {200: EffectOut},
-        _BY_DOCUMENT,
+        _BY_DOCUMENT._replace(accounts=_corrected_accounts),
         body=NewCorrection,
         finishes=True,
         description="Voids or amends the chosen events. The same request again finishes a correction that was cut off.",

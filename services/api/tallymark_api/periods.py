@@ -22,6 +22,7 @@ from tallymark.answers.results import PeriodLike, period_of_argument
 from tallymark.history.invoices import billed_range
 from tallymark.history.period_bounds import bounds_of
 from tallymark_api import limits
+from tallymark_api.delegation import with_right_to_read
 from tallymark_api.documents import Interval
 from tallymark_protocol.instants import rfc3339, to_ns
 from tallymark_protocol.period_names import (
@@ -122,7 +123,10 @@ async def billed_period(
             )
         if month is None:
             return period
-        return await billed_range(client, account, metric, period_of_argument(period), limits.CALL_SECONDS)
+        with with_right_to_read():  # the account's billing day
+            return await billed_range(
+                client, account, metric, period_of_argument(period), limits.CALL_SECONDS
+            )
     if re.fullmatch("[0-9]{1,2}", day) is None:
         raise InvalidRequestError(f"billing_day must be 1 to 31, or {OWN}, not {day!r:.40}")
     if month is not None:
@@ -147,7 +151,8 @@ async def listed_range(
             "dates and periods go by a metric's zone: name the metric, or give instants such as 2026-11-01T00:00:00Z"
         )
     period = await billed_period(client, params, metric, account)
-    return await bounds_of(client, metric, period, account, limits.CALL_SECONDS)
+    with with_right_to_read():
+        return await bounds_of(client, metric, period, account, limits.CALL_SECONDS)
 
 
 def interval(period: Period) -> Interval:

@@ -1,6 +1,7 @@
-"""What the caller of a request may do. The role checks its callers itself, and makes its own calls as a node of the cluster.
+"""What the caller of a request may do. The role checks its callers itself, because the cluster knows it as a node.
 
-The service asks `check_rights` before it reads a body, and `check` before a route's function runs. Errors of the cluster pass
+The service asks `check_rights` before it reads a body, and `check` before a route's function runs; `delegation` checks
+what that function does. Errors of the cluster pass
 `without_others` on their way to the caller.
 """
 

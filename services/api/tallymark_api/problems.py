@@ -19,6 +19,7 @@ from tallymark_protocol.errors import (
     UnavailableError,
 )
 
+_NAME_MAX: Final = 256  # characters of an account or an id that an error quotes
 TITLES: Final = {
     400: "The request is wrong",
     401: "A key is needed",
@@ -42,6 +43,18 @@ class RefusedEvent(msgspec.Struct, frozen=True):
     code: str
     detail: str
     metric: str | None = None  # the metric that it doesn't count for; None: any
+    account: str | msgspec.UnsetType = msgspec.UNSET  # as far as the event could be read
+    id: str | msgspec.UnsetType = msgspec.UNSET
+
+
+def refused_event(
+    index: int, code: str, detail: str, metric: str | None, account: object, event_id: object
+) -> RefusedEvent:
+    """Return a refused event with its account and its id, if these are texts or numbers."""
+    account_text, id_text = (
+        str(one)[:_NAME_MAX] if isinstance(one, str | int) else msgspec.UNSET for one in (account, event_id)
+    )
+    return RefusedEvent(index, code, detail, metric, account_text, id_text)
 
 
 class Choice(msgspec.Struct, frozen=True):

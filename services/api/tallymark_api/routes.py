@@ -1,6 +1,6 @@
 """The routes of the API: for each its path, its documents, its rules, and the function that answers.
 
-The rules of a route are who may make its requests, how long a body may be, which answers are short, and how a repeated request is
+The rules of a route are who may make its requests, how many bytes and values a body may have, which answers are short, and how a repeated request is
 known. The service follows them before the function runs, so a function can't forget them.
 """
 
@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
 from tallymark_api import limits
+from tallymark_api.body_values import json_values
+from tallymark_api.otlp.memory import OtlpMemory
+from tallymark_api.otlp.twins import Connection
 from tallymark_api.refused_requests import RefusedRequests
 from tallymark_protocol.access import EVERYTHING, Grants, Right
 
@@ -30,9 +33,13 @@ class Surroundings(NamedTuple):
     client: AsyncClient
     metrics: MetricBook
     now_ns: Callable[[], int]  # the time
+    otlp: OtlpMemory
     readers: FileReaders | None = None  # None where no files come
     way: Callable[[], Way] | None = None  # for the processes that read files
     refused: RefusedRequests | None = None
+    customers: AbstractAsyncContextManager[None] = (
+        nullcontext()
+    )  # held while customers of accounts are stored
 
 
 class Call(NamedTuple):
@@ -50,6 +57,8 @@ class Call(NamedTuple):
     repeat_key: str = ""  # the `Idempotency-Key`
     # The same for every repeat of a request whose answer is kept: ids and secrets can be made of it.
     seed: bytes = b""
+    connection: Connection | None = None  # over which a request with a body has come
+    route: str = ""  # the path of its route, if it has a body
 
     @property
     def caller(self) -> Hashable:
@@ -161,6 +170,10 @@ class Route(NamedTuple):
     params: type[msgspec.Struct] = NoParams
     body: Any = None  # the type of the request's document; None: there is none
     bytes_max: int = limits.DOCUMENT_BYTES_MAX  # of the request's body, unpacked
+    values_max: int | None = (
+        limits.DOCUMENT_VALUES_MAX
+    )  # in the body; None: a process with its own limits reads it
+    values_in: Callable[[bytes, Mapping[str, str]], int] = json_values  # counts them, given the headers
     media: str = "application/json"  # the type of the request's body
     answer_media: str = ""  # the type of an answer whose document is `bytes`
     takes_bytes: bool = False  # whether `reads` or the function reads the body itself

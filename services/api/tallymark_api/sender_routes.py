@@ -12,6 +12,7 @@ from tallymark_api import limits
 from tallymark_api.routes import MANAGING, Answer, Call, Route, Surroundings
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.instants import rfc3339, to_ns
+from tallymark_protocol.limits import SENDER_CUSTOMERS_MAX
 from tallymark_protocol.sent_usage import STRIPE_URL, ReportTime, SenderKind
 
 
@@ -210,7 +211,8 @@ async def settle_report(around: Surroundings, call: Call) -> Answer:
 
 async def set_customers(around: Surroundings, call: Call) -> Answer:
     """Store which Stripe customers accounts are."""
-    count = await around.client.senders.set_customers(call.document, timeout=limits.CALL_SECONDS)
+    async with around.customers:  # calls that run side by side would make each other start again
+        count = await around.client.senders.set_customers(call.document, timeout=limits.CALL_SECONDS)
     return Answer(200, CustomersOut(count))
 
 
@@ -265,6 +267,7 @@ ROUTES = [
         MANAGING,
         body=dict[str, str],
         bytes_max=limits.BODY_BYTES_MAX,
+        values_max=SENDER_CUSTOMERS_MAX + 1,
         finishes=True,
         description='Which Stripe customer each account is, for all senders; "" for none any more.',
     ),

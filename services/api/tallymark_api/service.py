@@ -51,6 +51,7 @@ from tallymark_api import (
 )
 from tallymark_api.checked_route import CheckedRoute
 from tallymark_api.counters import ApiCounters
+from tallymark_api.delegation import CallersRights
 from tallymark_api.executing import Executor
 from tallymark_api.file_messages import Way
 from tallymark_api.file_readers import FileReaders
@@ -67,6 +68,8 @@ from tallymark_api.openmeter import events as openmeter_events
 from tallymark_api.openmeter import meters, queries, subjects
 from tallymark_api.origins import Origins
 from tallymark_api.otlp import routes as otlp_routes
+from tallymark_api.otlp.memory import OtlpMemory
+from tallymark_api.otlp.messages import status_of
 from tallymark_api.pages import docs_page
 from tallymark_api.problems import Problem, ProblemError, headers_of, problem, problem_of
 from tallymark_api.refused_requests import RefusedRequests
@@ -204,6 +207,7 @@ class ApiService:
             timeout=limits.CALL_SECONDS,
             _identity=identity,
             _inside=self._nodes.inside,
+            _delegation=CallersRights(),
         )
         while True:
             try:
@@ -216,7 +220,14 @@ class ApiService:
             return Way(addresses, self._nodes.insides(), identity.shown, identity.files)
 
         self._around = Surroundings(
-            client, self._metrics, self._clock.now_ns, self._readers, way, RefusedRequests()
+            client,
+            self._metrics,
+            self._clock.now_ns,
+            OtlpMemory(),
+            self._readers,
+            way,
+            RefusedRequests(),
+            asyncio.Lock(),
         )
         self._connected.set()
 
@@ -291,8 +302,8 @@ class ApiService:
         headers["Content-Security-Policy"] = "default-src 'none'; frame-ancestors 'none'"
         if found is not None:
             headers |= headers_of(found)
-            headers["Content-Type"] = "application/problem+json"
-            response = web.Response(status=status, body=msgspec.json.encode(found) + b"\n", headers=headers)
+            headers["Content-Type"], body = _error(found, request)
+            response = web.Response(status=status, body=body, headers=headers)
             if waits_with_body(request):
                 response.force_close()  # the client may send another request in place of the body
             return response
@@ -339,6 +350,13 @@ def _described(version: str) -> dict[str, tuple[str, bytes, str]]:
         "/openapi.json": ("application/json", msgspec.json.encode(document), pages.SECURITY),
         "/docs": ("text/html", docs_page(document).encode(), pages.SECURITY),
     }
+
+
+def _error(found: Problem, request: web.BaseRequest) -> tuple[str, bytes]:
+    """Return the media type and the body of an error, as the request's protocol has them."""
+    if request.path.startswith(otlp_routes.PREFIX):
+        return status_of(found, request.headers)
+    return "application/problem+json", msgspec.json.encode(found) + b"\n"
 
 
 def _page(content_type: str, body: bytes, security: str) -> web.Response:

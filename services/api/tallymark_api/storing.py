@@ -26,7 +26,7 @@ from tallymark_api.event_bodies import (
     has_cloud_lines,
 )
 from tallymark_api.json_pieces import json_pieces, line_pieces
-from tallymark_api.problems import TITLES, Problem, ProblemError, RefusedEvent, problem_of
+from tallymark_api.problems import TITLES, Problem, ProblemError, RefusedEvent, problem_of, refused_event
 from tallymark_api.routes import Answer, Call, Need, Permit, Reading, Repeats, Route, Surroundings
 from tallymark_framing.turns import Turns, in_steps
 from tallymark_protocol.access import Right, rights_to_store
@@ -71,8 +71,19 @@ async def read(around: Surroundings, call: Call) -> Reading:
 
 
 async def store(around: Surroundings, call: Call) -> Answer:
-    """Store the events that `read` has found in a request, some at a time: others have their turn in between."""
-    events, places, refused, counted, can_repeat = call.document
+    """Store the events that `read` has found in a request."""
+    stored, duplicates, refused = await store_events(around, call, call.document)
+    if call.repeat_key:  # the answer is that to the first attempt, which may have stored them
+        stored, duplicates = stored + duplicates, 0
+    return _answer(stored, duplicates, refused, call.document.counted)
+
+
+async def store_events(
+    around: Surroundings, call: Call, sent: SentEvents
+) -> tuple[int, int, list[RefusedEvent]]:
+    """Store events, some at a time: others have their turn in between. Return how many are new and duplicates, and the refused ones."""
+    events, places, refused, _, can_repeat = sent
+    unlogged = [*refused]  # the log has the other refused events, with their reasons
     stored = duplicates = 0
     deadline = asyncio.get_running_loop().time() + limits.CALL_SECONDS
     for first in range(0, len(events), _TOGETHER):
@@ -85,10 +96,14 @@ async def store(around: Surroundings, call: Call) -> Answer:
             raise ProblemError(found) from error
         stored += receipt.n_stored
         duplicates += receipt.n_duplicates
-        refused += _refused(receipt, places[first : first + _TOGETHER], part)
-    if call.repeat_key:  # the answer is that to the first attempt, which may have stored them
-        stored, duplicates = stored + duplicates, 0
-    return _answer(stored, duplicates, refused, counted)
+        some = places[first : first + _TOGETHER]
+        found_refused = _refused(receipt, some, part)
+        unsent = {some[bad.index] for bad in receipt._bad}
+        unlogged += [event for event in found_refused if event.index in unsent]
+        refused += found_refused
+    if unlogged and around.refused is not None:
+        around.refused.note_events(around.now_ns(), call.route, unlogged)
+    return stored, duplicates, refused
 
 
 async def _read(around: Surroundings, call: Call, content_type: str, key: str) -> Reading:
@@ -150,12 +165,18 @@ class Reader:
             if schema is None:
                 # A gateway may know a metric that was created a moment ago, but the event's value can't be read without it.
                 text = f"no metric has the code {code!r:.80}: create it first"
-                self.refused.append(RefusedEvent(before + index, "unknown_metric", text, code))
+                self.refused.append(
+                    refused_event(before + index, "unknown_metric", text, code, item.account, item.id)
+                )
                 continue
             try:
                 self.events.append(event_of(item, schema, identifier))
             except InvalidRequestError as error:
-                self.refused.append(RefusedEvent(before + index, "invalid_argument", error.message, code))
+                self.refused.append(
+                    refused_event(
+                        before + index, "invalid_argument", error.message, code, item.account, item.id
+                    )
+                )
             else:
                 self.places.append(before + index)
                 if schema.agg_type is _COUNT and item.value is not _ABSENT and item.value != 1:
@@ -192,7 +213,9 @@ async def _counted(
         try:
             check(event)
         except InvalidRequestError as error:
-            refused.append(RefusedEvent(index, "invalid_argument", error.message))
+            refused.append(
+                refused_event(index, "invalid_argument", error.message, None, event.subject, event.id)
+            )
             continue
         if event.type not in counting:
             counting[event.type] = await around.metrics.counting(event.type)
@@ -201,14 +224,16 @@ async def _counted(
             text = (
                 f"no metric counts events of type {event.type!r:.200}: name the type in a metric's `source`"
             )
-            refused.append(RefusedEvent(index, "unknown_type", text))
+            refused.append(refused_event(index, "unknown_type", text, None, event.subject, event.id))
         for schema in schemas:
             try:
                 found.append((index, usage_of(event, schema)))
             except InvalidRequestError as error:
                 # The event is missing from the metrics that count this one's events, too.
                 for code in (schema.code, *around.metrics.counting_events_of(schema.code)):
-                    refused.append(RefusedEvent(index, "invalid_argument", error.message, code))
+                    refused.append(
+                        refused_event(index, "invalid_argument", error.message, code, event.subject, event.id)
+                    )
     return found, refused, {schema.code for schemas in counting.values() for schema in schemas}
 
 
@@ -272,23 +297,19 @@ def _refused(receipt: Receipt, places: list[int], events: list[Event]) -> list[R
     """Return the events that the cluster has refused, with their positions in the request."""
     if receipt.ok:
         return []
-    found = [
-        RefusedEvent(
-            places[item.index],
-            code_of(item.reason),
-            item.message.removeprefix(f"event {item.index}: "),
-            events[item.index].metric_code,
-        )
+    causes = [
+        (item.index, code_of(item.reason), item.message.removeprefix(f"event {item.index}: "))
         for item in receipt.rejected
     ]
-    return found + [
-        RefusedEvent(
-            places[item.index],
-            "conflict",
-            "an event with this id but other content is stored already",
-            events[item.index].metric_code,
-        )
+    causes += [
+        (item.index, "conflict", "an event with this id but other content is stored already")
         for item in receipt.conflicts
+    ]
+    return [
+        refused_event(
+            places[index], code, detail, events[index].metric_code, events[index].account_id, events[index].id
+        )
+        for index, code, detail in causes
     ]
 
 
@@ -346,6 +367,7 @@ _STORING: Final = Route(
     params=StoreParams,
     body=NewEvent | list[NewEvent],
     bytes_max=limits.BODY_BYTES_MAX,
+    values_max=limits.BODY_VALUES_MAX,
     takes_bytes=True,
     finishes=True,
     repeats=Repeats.BY_IDS,

@@ -1,7 +1,8 @@
 """Values between JSON, where they are units, and the log, where they are whole numbers. Pure.
 
 Numbers are read as decimal text, never as floats. A number with more digits than the metric has is rounded, half to even,
-because programs print floats: `1.7500000000000002e-05`. Text was written by somebody who means it, and must fit.
+because programs print floats: `1.7500000000000002e-05`. A metric without `decimals` rounds only such noise, and refuses a
+real fraction. Text was written by somebody who means it, and must fit.
 
 JavaScript rounds whole numbers beyond 2^53. So totals go out as text, and an account or a distinct value beyond 2^53 is taken
 as text only.
@@ -33,6 +34,8 @@ ABSENT: Final = msgspec.UNSET  # of a field that a document lacks
 NUMBERS: Final = (int, Decimal, str)
 EXACT_MAX: Final = 2**53  # every whole number up to it is a double
 _DIGITS: Final = 60  # of a number that is rounded; more than any value has
+_NOISE: Final = Decimal("1e-12")  # relative to a number
+_NOISE_MAX: Final = Decimal("0.001")
 _CONTEXT: Final = Context(prec=_DIGITS, rounding=ROUND_HALF_EVEN)
 
 
@@ -72,12 +75,18 @@ def number_of(given: int | Decimal | str, decimals: int | None) -> int:
     if isinstance(given, str):
         return scale(given, places)
     if isinstance(given, Decimal):
-        if decimals is None and given != given.to_integral_value():
+        if decimals is None and not _is_whole_but_for_noise(given):
             raise InvalidRequestError(
                 f"its value {given!s:.60} has decimals, and the metric has whole numbers: use a metric with `decimals`"
             )
         given = _rounded(given, places)
     return scale(given, places)
+
+
+def _is_whole_but_for_noise(given: Decimal) -> bool:
+    """Return whether a number is whole, or off by no more than the errors of floats, as 0.1 added up thirty times is."""
+    whole = given.to_integral_value()
+    return given == whole or (bool(whole) and abs(given - whole) <= min(abs(whole) * _NOISE, _NOISE_MAX))
 
 
 def _rounded(given: Decimal, places: int) -> Decimal:

@@ -1,12 +1,14 @@
 """Every HTTP route, and the SDK's call for the same, is asked with keys of every right and scope: both refuse the same keys."""
 
 import asyncio
+import contextlib
 import http.client
 import json
 import re
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
+import msgspec
 import pytest
 
 from tallymark import (
@@ -27,8 +29,10 @@ from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_protocol.access import Right
 from tallymark_protocol.features import grants_metric
-from tallymark_protocol.messages import ClusterInfo, ClusterStatus
+from tallymark_protocol.messages import ClusterInfo, ClusterStatus, CorrectionApply, CorrectionEffect
 from tallymark_protocol.periods import Period
+
+from .optional_fields import optional_fields
 
 ADMIN = "an administrator's key for tests"
 ALL = Period(0, 2**62)
@@ -405,6 +409,102 @@ async def test_every_route_and_call_asks_for_the_same_key(node):
                     wrong.append((key.name, route, "the SDK"))
     connection.close()
     assert not wrong, "\n".join(map(str, wrong))
+
+
+async def of_others(client, scope):
+    """Return all that a key of a scope may not change."""
+    metrics = [schema for schema in await client.metrics.list() if scope == "a" or schema.code not in COVERED]
+    metrics = [schema for schema in metrics if not schema.code.startswith("tallymark.")]
+    account = "rival" if scope == "a" else None
+    return [
+        (schema, await client.loads.list(schema.code), (await client.query(account, schema.code, ALL)).total)
+        for schema in metrics
+    ]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("name", ["for acme", "for gb"])
+async def test_no_optional_field_changes_what_a_key_does_not_cover(node, name):
+    """Each route gets its request once with each optional field."""
+    key = next(key for key in await created(node) if key.name == name)
+    async with AsyncClient(node.address, key=ADMIN) as client:
+        shared = await client.loads.create("gb", "shared")
+        events = [Event("rival", code, 5, id="r") for code in ("gb", "secrets", shared.code)]
+        assert (await client.ingest(events)).ok
+        before, refused = await of_others(client, key.scope), set()
+        with contextlib.closing(http.client.HTTPConnection(node.api_address, timeout=30)) as connection:
+            for route, rule in RULES.items():
+                for number, (field, value) in enumerate(optional_fields(route).items()):
+                    if not is_covered(key, rule):
+                        continue
+                    body = rule.body | {field: value}
+                    if (
+                        route == "POST /v1/metrics/{code}/corrections"
+                    ):  # a new correction that covers an event
+                        assert (await client.ingest(Event("acme", "gb", 1, id=f"a{number}"))).ok
+                        body |= {"name": f"c{number}", "id_prefix": "a"}
+                    status, text = await asyncio.to_thread(
+                        over_http, connection, route, rule._replace(body=body), key
+                    )
+                    assert status < 500, (route, field, text)
+                    assert await of_others(client, key.scope) == before, (route, field)
+                    refused |= {field} if status == 403 else set()
+    assert refused == ({"account", "load", "with_load"} if key.scope == "a" else {"source", "draws", "used"})
+
+
+@pytest.mark.ci
+async def test_a_key_for_one_account_switches_no_load_by_a_correction(node):
+    """Neither by reverting an administrator's correction, nor by leaving one for an administrator to revert."""
+    key = next(key for key in await created(node) if key.name == "for acme")
+    async with (
+        AsyncClient(node.address, key=ADMIN) as admin,
+        AsyncClient(node.address, key=key.secret) as bound,
+    ):
+        assert (await admin.ingest(Event("rival", (await admin.loads.create("gb", "shared")).code, 500))).ok
+        preview = await admin.corrections.preview("gb", ALL, account="acme", id_prefix="a")
+        await admin.corrections.apply(preview, "x", with_load="shared")
+        route = "POST /v1/metrics/{code}/corrections/{name}/revert"
+        with contextlib.closing(http.client.HTTPConnection(node.api_address, timeout=30)) as connection:
+            assert (await asyncio.to_thread(over_http, connection, route, RULES[route], key))[0] == 403
+        with pytest.raises(NotAllowedError):
+            await bound.corrections.revert("gb", "x", account="acme")
+        terms = (await admin.corrections.preview("gb", ALL, account="acme", id_prefix="b")).terms
+        terms = msgspec.structs.replace(terms, name="y", with_load="shared")
+        with pytest.raises(NotAllowedError):
+            await bound._call(CorrectionApply(next(iter(terms.until)), terms, 1), CorrectionEffect, None)
+        assert [(one.name, one.state) for one in await admin.corrections.list("gb")] == [("x", "in_force")]
+        assert (await admin.query("rival", "gb", ALL)).total == 500
+
+
+@pytest.mark.ci
+async def test_a_route_that_forgets_a_check_does_no_more_than_its_caller_may(node, monkeypatch):
+    """All permits are switched off here. The role's client still refuses the calls and the events."""
+    keys = {key.name: key for key in await created(node)}
+
+    async def unchecked(*_):
+        pass
+
+    monkeypatch.setattr("tallymark_api.permits.check", unchecked)
+    with contextlib.closing(http.client.HTTPConnection(node.api_address, timeout=30)) as connection:
+        for name in ("for rival", "for secrets"):
+            for route in (
+                "POST /v1/events",
+                "POST /v1/take",
+                "POST /v1/grants",
+                "GET /v1/usage",
+                "POST /v1/events/void",
+                "POST /v1/metrics/{code}/loads/{name}/apply",
+            ):
+                status, text = await asyncio.to_thread(over_http, connection, route, RULES[route], keys[name])
+                assert status == 403, (name, route, text)
+
+
+@pytest.mark.ci
+async def test_a_key_for_one_account_creates_no_metric_by_a_file(node):
+    key = next(key for key in await created(node) if key.name == "for acme")
+    rule = RULES["POST /v1/files"]._replace(query="", body=b"customer,at,minutes\nacme,2026-11-01,5\n")
+    with contextlib.closing(http.client.HTTPConnection(node.api_address, timeout=30)) as connection:
+        assert (await asyncio.to_thread(over_http, connection, "POST /v1/files", rule, key))[0] == 403
 
 
 @pytest.mark.ci

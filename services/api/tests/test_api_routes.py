@@ -8,6 +8,7 @@ import pytest
 
 from tallymark import Client, Event, InvalidRequestError, MetricSchema, Receipt
 from tallymark.answers.failures import ingest_error
+from tallymark_api.otlp.memory import OtlpMemory
 from tallymark_api.problems import ProblemError
 from tallymark_api.routes import Call, Surroundings
 from tallymark_api.storing import read, store
@@ -481,7 +482,7 @@ class Failing:
 async def problem_of(client, book, document, **headers):
     """Store a document; return the problem."""
     call = Call({}, None, {}, json.dumps(document).encode(), None, headers)
-    around = Surroundings(client, book, RealClock().now_ns)
+    around = Surroundings(client, book, RealClock().now_ns, OtlpMemory())
     with pytest.raises(ProblemError) as caught:
         await store(around, call._replace(document=(await read(around, call)).document))
     return caught.value.problem

@@ -374,6 +374,7 @@ def latest(request: QueryLatest, partition_count: int) -> list[StoreEvents]:
             limit=request.limit,
             latest=True,
             only_refused=request.only_refused,
+            event_ids=request.event_ids,
         )
         for partition in (
             range(partition_count) if account is None else [partition_of(account, partition_count)]

@@ -185,11 +185,12 @@ def _single(result: MetricsResult, sent: MetricSchema) -> MetricSchema:
                 f"the server's release doesn't know a metric's {field}: the metric was stored without",
                 retriable=False,
             )
-    if sent.source and made.source and sent.source.account != made.source.account:
-        raise UnavailableError(
-            "the server's release doesn't know a source's account: the metric was stored without",
-            retriable=False,
-        )
+    for field in ("account", "where"):
+        if sent.source and made.source and getattr(sent.source, field) != getattr(made.source, field):
+            raise UnavailableError(
+                f"the server's release doesn't know a source's {field}: the metric was stored without",
+                retriable=False,
+            )
     if sent.has_retired_thresholds and not made.has_retired_thresholds:
         raise UnavailableError("the server's release retires no threshold: they stay active", retriable=False)
     return made

@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, Literal, TypeVar
 
+from tallymark.connections.delegation import Delegation
 from tallymark_framing.connecting import open_link, split_address
 from tallymark_framing.identity import NOBODY, Identity
 from tallymark_framing.link import Link, LinkOptions, LinkOwner, Reply, timed_out
@@ -85,6 +86,7 @@ class Gateways(LinkOwner):
         is_local: bool = False,
         inside: Callable[[str], str] | None = None,
         clock_ns: Callable[[], int] = boot_ns,
+        delegation: Delegation | None = None,
     ) -> None:
         if not addresses:
             raise InvalidRequestError("a client needs at least one gateway address")
@@ -96,6 +98,7 @@ class Gateways(LinkOwner):
         self.topology: Topology | None = None  # None before the first handshake
         self.error: TallymarkError | None = None  # why the last attempt to connect failed
         self.link: Link | None = None  # to the gateway that gets the chunks; None: `connect` finds one
+        self.delegation = delegation
         self._identity = identity
         self._is_local = is_local  # whether servers of this very loop are reached without sockets
         self._inside = inside  # returns where a node reaches the address of another; None for applications
@@ -261,6 +264,8 @@ class Gateways(LinkOwner):
         deadline names the last cause: the error `earlier` of the caller, if the deadline cuts the first try short.
         An error that the service answers has `details["repeated"]` where an earlier try, whose answer was lost, may have taken effect.
         """
+        if self.delegation is not None:
+            self.delegation.check_call(message)
         body = encode(message)
         attempt = 0
         repeated = False
@@ -306,6 +311,8 @@ class Gateways(LinkOwner):
         Raises:
             UnavailableError: the node couldn't be reached, or didn't answer in time.
         """
+        if self.delegation is not None:
+            self.delegation.check_call(message)
         link = await self._call_link(deadline, attempt, role)
         reply = Reply(self._loop)
         link.request(reply, _CALL, encode(message), timeout_s=deadline - self._loop.time())

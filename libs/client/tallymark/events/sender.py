@@ -332,6 +332,8 @@ class Sender:
 
         A flight that has ended stays as it is, and one that another call has resumed goes on.
         """
+        if self.gateways.delegation is not None:
+            self.gateways.delegation.check_chunk(flight.kind, flight.chunk.body)
         if flight.state in _IDLE and (self._closed or self._admissions or not self._fits(flight.size)):
             return False
         self._admit(flight, deadline, landing)

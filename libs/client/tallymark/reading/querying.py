@@ -45,7 +45,7 @@ from tallymark_protocol.errors import (
     InvalidRequestError,
     UnavailableError,
 )
-from tallymark_protocol.identifiers import check_account_id
+from tallymark_protocol.identifiers import check_account_id, event_ids_named
 from tallymark_protocol.instants import instant_of_argument
 from tallymark_protocol.messages import (
     AlertsPage,
@@ -63,6 +63,7 @@ from tallymark_protocol.messages import (
     QueryTop,
     QueryTotals,
 )
+from tallymark_protocol.model import EventId
 from tallymark_protocol.periods import Period
 from tallymark_protocol.zones import TIME_END_NS
 
@@ -409,6 +410,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
         *,
         metric_code: str | None = None,
         only_refused: bool = False,
+        id: EventId | None = None,  # noqa: A002  # the name that events have for it
         limit: int = 100,
         timeout: float | None = None,
     ) -> list[LatestEvent]:
@@ -421,14 +423,21 @@ class AsyncQueryCalls(AsyncIngestCalls):
             account_id: only events that were sent to this account.
             metric_code: only events that were sent with this code, which need not be a metric's.
             only_refused: leave out the stored events.
+            id: only events with this id, or with one that lists of events show as this text.
             limit: 1 to 200.
             timeout: seconds.
         """
         number = None if account_id is None else await self._number_of(account_id, timeout)
+        ids = [] if id is None else event_ids_named(id)
+        if id is not None and not ids:
+            raise InvalidRequestError(f"no event can have the id {id!r:.80}")
         page: EventsPage = await self._query(
-            QueryLatest(number, metric_code, limit, only_refused), EventsPage, timeout
+            QueryLatest(number, metric_code, limit, only_refused, ids), EventsPage, timeout
         )
-        return [LatestEvent(stored_event_of(record), record.verdict) for record in page.events]
+        found = [LatestEvent(stored_event_of(record), record.verdict) for record in page.events]
+        if ids and any(id not in (one.event.id, one.event.id_text) for one in found):
+            raise UnavailableError("a server's release can't search the latest events by id", retriable=False)
+        return found
 
     async def _events_message(
         self,

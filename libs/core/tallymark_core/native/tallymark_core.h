@@ -1553,6 +1553,17 @@ TM_LONG int64_t tm_number_keys(
 /* Copy the entries of a table to a larger, empty one. */
 TM_LONG void tm_move_numbers(const uint64_t *table, int64_t capacity, uint64_t *larger, int64_t larger_capacity);
 
+/* ---------------------------------------------------------------- bodies of HTTP requests: bodies.c */
+
+#define PROTOBUF_FIELDS 32
+
+/* Return one more than the number of commas and opening brackets outside the strings of JSON. */
+TM_LONG int64_t tm_json_values(const uint8_t *text, int64_t length);
+/* Return the number of messages in a protobuf message of type 0, itself included; -1 if it is malformed or 100 levels deep.
+ *
+ * `field_types` has PROTOBUF_FIELDS bytes for each type: by field number the type of the field's message, or 0 for other fields. */
+TM_LONG int64_t tm_protobuf_messages(const uint8_t *data, int64_t length, const uint8_t *field_types);
+
 /* ---------------------------------------------------------------- the library itself: library.c */
 
 /* A digest of this header, which Python compares before it calls anything. */

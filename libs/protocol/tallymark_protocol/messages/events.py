@@ -112,7 +112,7 @@ class StoreEvents(Message, frozen=True, tag="store_events"):
     corrected: bool = False  # also the events that corrections have taken out
     # For uniting sets: the events have no ids, their strings are hashed, and an erased account has its events, too.
     as_members: bool = False
-    # The newest events of the log, the newest first, also refused ones. Only account, metric and limit choose among them.
+    # The newest events of the log, the newest first, also refused ones. Only account, metric, ids and limit choose among them.
     latest: bool = False
     only_refused: bool = False  # of the latest events
 
@@ -158,6 +158,7 @@ class QueryLatest(Message, frozen=True, tag="query_latest"):
     metric_code: str | None = None
     limit: int = 100
     only_refused: bool = False
+    event_ids: list[bytes] = []  # as in StoreEvents
 
 
 class QueryEvents(Message, frozen=True, tag="query_events"):

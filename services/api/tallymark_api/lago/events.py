@@ -12,6 +12,7 @@ import msgspec
 
 from tallymark import InvalidRequestError
 from tallymark_api import limits
+from tallymark_api.body_values import check_event_values
 from tallymark_api.cloud_events import BATCH
 from tallymark_api.problems import ProblemError
 from tallymark_api.routes import Answer, Call, Permit, Reading, Repeats, Route, Surroundings
@@ -66,6 +67,7 @@ def is_of_lago(call: Call) -> bool:
 
 
 def _body(call: Call) -> dict[str, Any]:
+    check_event_values(call.body)
     try:
         found = _decoder.decode(call.body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -175,6 +177,7 @@ ROUTES: Final = [
         Permit(SENDERS, reads=read_batch),
         body=bytes,
         bytes_max=limits.BODY_BYTES_MAX,
+        values_max=limits.LAGO_VALUES_MAX,
         takes_bytes=True,
         finishes=True,
         repeats=Repeats.BY_IDS,

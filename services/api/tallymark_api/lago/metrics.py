@@ -21,6 +21,7 @@ from tallymark import (
 )
 from tallymark_api import limits
 from tallymark_api.defining import created, delete_metric
+from tallymark_api.delegation import with_right_to_read
 from tallymark_api.openmeter.history import with_events
 from tallymark_api.openmeter.meters import DECIMALS
 from tallymark_api.routes import (
@@ -165,7 +166,9 @@ async def create(around: Surroundings, call: Call) -> Answer:
     """Create a billable metric; the same one again is no error."""
     schema = schema_of(_wanted(call))
     is_new = await around.metrics.lookup(schema.code) is None
-    if is_new and call.grants.metrics is None and await with_events(around, schema):
+    with with_right_to_read():
+        lacks_events = is_new and call.grants.metrics is None and await with_events(around, schema)
+    if lacks_events:
         # Lago would count them.
         raise InvalidRequestError(
             f"another metric has events with the code {schema.code!r} already, and this one would lack them: create it by "

@@ -14,6 +14,7 @@ import msgspec
 
 from tallymark import EventSource, InvalidRequestError, MetricSchema, Period
 from tallymark_api import limits
+from tallymark_api.delegation import with_right_to_read
 from tallymark_api.routes import Surroundings
 from tallymark_protocol.limits import SOURCE_METRICS_MAX
 from tallymark_protocol.loads import LoadState
@@ -141,7 +142,8 @@ async def fill(around: Surroundings, schema: MetricSchema) -> None:
     if any(load.state is not LoadState.STAGED for load in loads):
         return  # somebody may have taken them back since
     try:
-        await around.client.backfill(schema.code, timeout=limits.CALL_SECONDS)
+        with with_right_to_read():
+            await around.client.backfill(schema.code, timeout=limits.CALL_SECONDS)
     except InvalidRequestError as error:
         await around.client.metrics.delete(schema.code, timeout=limits.CALL_SECONDS)
         raise _refused(schema, f"and it can't: {error.message}") from error

@@ -23,6 +23,7 @@ from tallymark import (
 )
 from tallymark_api import limits
 from tallymark_api.defining import created, delete_metric
+from tallymark_api.delegation import with_right_to_read
 from tallymark_api.openmeter.history import fill, source_of, with_history
 from tallymark_api.routes import Answer, Call, Permit, Route, Surroundings, covered_metrics, nothing
 from tallymark_protocol.access import Right
@@ -169,7 +170,8 @@ async def create(around: Surroundings, call: Call) -> Answer:
         known, meter = await found_meter(around, schema.code)
     except NotFoundError:
         if call.grants.metrics is None:  # no other key can make a metric that counts a type
-            schema = await with_history(around, schema)
+            with with_right_to_read():
+                schema = await with_history(around, schema)
     else:
         if meter == wanted:
             await fill(around, known)

@@ -23,7 +23,7 @@ _IDS_MAX: Final = 4  # of a question: one of each kind
 
 def narrowed(partition: Partition, call: StoreEvents) -> StoreEvents:
     """Return a question that reads fewer events. Raises InvalidRequestError for malformed ids."""
-    _check(call.event_ids)
+    check_event_ids(call.event_ids)
     if not call.event_ids or call.account_id is None or call.consistency == Consistency.STALE:
         return call
     check_account(call.account_id)
@@ -47,7 +47,8 @@ def narrowed(partition: Partition, call: StoreEvents) -> StoreEvents:
     return msgspec.structs.replace(call, end_offset=min(end, max(ids.floor, max(of_loads, default=-1) + 1)))
 
 
-def _check(event_ids: list[bytes]) -> None:
+def check_event_ids(event_ids: list[bytes]) -> None:
+    """Refuse too many ids, and bytes that are no id. Raises InvalidRequestError."""
     if len(event_ids) > _IDS_MAX:
         raise InvalidRequestError(f"a question names at most {_IDS_MAX} event ids, not {len(event_ids)}")
     for event_id in event_ids:

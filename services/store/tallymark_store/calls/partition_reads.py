@@ -31,7 +31,7 @@ from tallymark_protocol.periods import current_period, period_of
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.metric_catalogs import MetricCatalog
 from tallymark_store.archive.archiving import Archiving
-from tallymark_store.calls.events_by_id import narrowed
+from tallymark_store.calls.events_by_id import check_event_ids, narrowed
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold
@@ -134,6 +134,7 @@ class PartitionReads:
             if own is not None:
                 return own
         if isinstance(call, StoreEvents) and call.latest:  # also those of metrics that don't exist
+            check_event_ids(call.event_ids)
             return await self._in_steps(partition, self.of(partition).plan_latest(call))
         if call.metric_code is not None and not self.knows(partition, call.metric_code):
             nothing = await self._read_nothing(partition, call, call.metric_code)

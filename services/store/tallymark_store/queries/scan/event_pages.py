@@ -203,7 +203,7 @@ class EventsScan:
         described = self._described[: len(hits)]
         core.describe_events(data, len(data), records, hits, len(hits), described)
         is_below = described[:, EventParts.OFFSET] < self._end_offset  # a record may reach beyond the end
-        for fields in described[is_below & self._have_id(data, described)].tolist():
+        for fields in described[is_below & have_id(self._event_ids, data, described)].tolist():
             size = (
                 _EVENT_BYTES
                 + (fields[EventParts.PROPERTIES_END] - fields[EventParts.PROPERTIES_START])
@@ -217,14 +217,15 @@ class EventsScan:
             self.events.append(event_at(data, fields, self._source.partition))
         return not is_below.all()
 
-    def _have_id(self, data: ByteArray, described: IntArray) -> npt.NDArray[np.bool_]:
-        """Return for each event whether its id is wanted."""
-        found = np.full(len(described), not self._event_ids)
-        for event_id in self._event_ids:
-            found |= are_equal_to(
-                event_id, data, described[:, EventParts.ID_START], described[:, EventParts.ID_END]
-            )
-        return found
+
+def have_id(event_ids: Sequence[bytes], data: ByteArray, described: IntArray) -> npt.NDArray[np.bool_]:
+    """Return for each event whether it has one of some ids. Without ids, every event does."""
+    found = np.full(len(described), not event_ids)
+    for event_id in event_ids:
+        found |= are_equal_to(
+            event_id, data, described[:, EventParts.ID_START], described[:, EventParts.ID_END]
+        )
+    return found
 
 
 def event_at(data: ByteArray, fields: list[int], partition: int) -> EventRecord:

@@ -19,7 +19,7 @@ from tallymark_protocol.messages import EventRecord, StoreEvents
 from tallymark_protocol.model import OperationType
 from tallymark_protocol.payload import parse_properties
 from tallymark_store.queries.scan import scan_fields as k
-from tallymark_store.queries.scan.event_pages import event_at
+from tallymark_store.queries.scan.event_pages import event_at, have_id
 from tallymark_store.queries.scan.raw_totals import METRIC_INDEXES, RUN_EVENTS
 from tallymark_store.queries.scan.record_source import (
     ByteArray,
@@ -116,6 +116,7 @@ class LatestScan:
             )
         described = np.zeros((int(state[ScanState.HITS]), EventParts.WORDS), np.int64)
         core.describe_events(data, len(data), records, hits, len(described), described)
+        described = described[have_id(self._request.event_ids, data, described)]
         found = []
         for row in described[described[:, EventParts.OFFSET] < self._end][::-1]:
             event = self._shown(event_at(data, _readable(data, row.tolist()), self._source.partition))

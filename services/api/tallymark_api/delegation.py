@@ -1,0 +1,54 @@
+"""Whatever a route's function does for a caller is checked against that caller's rights.
+
+The role has one client, which the cluster knows as a node. So the client checks each call and each chunk itself before it sends
+them, by the rules that a gateway applies to a key. A route's `Permit` refuses a request before anything is done; this check holds
+where a permit has overlooked a step.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from contextvars import ContextVar
+from typing import Final
+
+from tallymark_protocol.access import EVERYTHING, Grants, Right
+from tallymark_protocol.chunk import Body, seal
+from tallymark_protocol.messages import Call, FrameType, Message, MetricList
+from tallymark_runtime.access import check_call, check_events
+
+_grants: Final = ContextVar("grants", default=EVERYTHING)
+
+
+@contextlib.contextmanager
+def on_behalf_of(grants: Grants) -> Iterator[None]:
+    """Hold the calls of this task, and of the tasks that it starts, to a caller's grants."""
+    token = _grants.set(grants)
+    try:
+        yield
+    finally:
+        _grants.reset(token)
+
+
+def with_right_to_read() -> contextlib.AbstractContextManager[None]:
+    """Add the right to read, for a step whose result the caller doesn't get. The key's accounts and metrics still bound it."""
+    grants = _grants.get()
+    return on_behalf_of(
+        grants if Right.READ in grants.rights else grants._replace(rights=grants.rights | {Right.READ})
+    )
+
+
+class CallersRights:
+    """The `Delegation` of the role's client."""
+
+    def check_call(self, message: Message) -> None:
+        """Refuse a call that the current caller may not make."""
+        assert isinstance(message, Call), "clients send calls"
+        # All routes need the metrics' definitions. The routes that list them leave out those that a key doesn't cover.
+        if not isinstance(message, MetricList):
+            check_call(_grants.get(), message)
+
+    def check_chunk(self, kind: FrameType, body: Body) -> None:
+        """Refuse events that the current caller may not send."""
+        if (grants := _grants.get()) is not EVERYTHING:
+            check_events(grants, kind, seal(body, producer_id=1, sequence=1, first_sent_ns=0))

@@ -1,0 +1,93 @@
+"""The tokens of spans: each call of a model counts once, however many spans report it. Pure.
+
+Frameworks repeat the tokens of calls on the span of an agent, and two instrumentations may each make a span of one call. So the spans of
+agents and tools don't count, and neither does a span whose usage is the sum of its children's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+from typing import Any, Final, NamedTuple
+
+from tallymark import EventSource
+from tallymark_api.otlp.points import Origin, Point, digest, fields_of
+from tallymark_protocol.model import OTLP_PREFIX
+
+SPAN_TOKENS: Final = f"{OTLP_PREFIX}spans:gen_ai.usage"  # the type of the tokens that spans report
+USAGE_PATHS: Final = "$.gen_ai.usage."  # the beginning of the paths of a span's usage
+OPERATION: Final = "$.gen_ai.operation.name"
+# The operations of the semantic conventions that are no call of a model. Instrumentations may make up names for those that are.
+_NO_MODEL_CALLS: Final = frozenset(
+    {"create_agent", "invoke_agent", "invoke_workflow", "execute_tool", "plan", "retrieval"}
+)
+# By type of token, its attributes: that of the semantic conventions, and that of their earlier versions.
+_TOKENS: Final = {
+    "input": ("gen_ai.usage.input_tokens", "gen_ai.usage.prompt_tokens"),
+    "output": ("gen_ai.usage.output_tokens", "gen_ai.usage.completion_tokens"),
+}
+ATTRIBUTES: Final = frozenset({OPERATION.removeprefix("$."), *_TOKENS["input"], *_TOKENS["output"]})
+_PARENTS_MAX: Final = 20_000  # that `Children` remembers
+_CHILDREN_MAX: Final = 200_000
+
+
+class Span(NamedTuple):
+    """A span that reports tokens."""
+
+    points: list[Point]  # one for each type of token, as the histogram of tokens has
+    whole: Point  # without a type of token
+    trace_id: bytes
+    span_id: bytes
+    parent_id: bytes
+
+    def points_for(self, source: EventSource) -> list[Point]:
+        """Return the points that a source counts. A value that is an attribute of the span counts once."""
+        return self.points if source.value in {"$.value", "$.count"} else [self.whole]
+
+    def is_model_call(self, source: EventSource) -> bool:
+        """Return whether the span is a call of a model. A source that chooses operations decides that by itself."""
+        return OPERATION in source.where or self.whole.at(OPERATION) not in _NO_MODEL_CALLS
+
+
+def span_of(span: Any, origin: Origin, wanted: Container[str]) -> Span | None:
+    """Return a span with the `wanted` attributes, among which are `ATTRIBUTES`; None if it reports no tokens."""
+    own = fields_of(span.attributes, wanted)
+    points = [
+        Point(
+            own | {"gen_ai.token.type": kind, "value": tokens, "count": 1},
+            origin,
+            span.end_time_unix_nano,
+            digest(span.trace_id, span.span_id, kind.encode()),
+        )
+        for kind, names in (_TOKENS.items() if own else ())
+        if (tokens := own.get(names[0], own.get(names[1]))) is not None
+    ]
+    if not points:
+        return None
+    return Span(points, points[0]._replace(fields=own), span.trace_id, span.span_id, span.parent_span_id)
+
+
+class Children:
+    """The usage of the latest spans, by their parents. A child ends before its parent, and may come in an earlier export."""
+
+    def __init__(self) -> None:
+        self._by_parent: dict[bytes, dict[bytes, int]] = {}
+        self._count = 0
+
+    def add(self, subject: Sequence[str], span: Span, usage: int) -> None:
+        """Remember a span's usage of a subject: a metric and an account."""
+        if not span.parent_id or span.parent_id == span.span_id:
+            return
+        children = self._by_parent.setdefault(_key(subject, span.trace_id, span.parent_id), {})
+        self._count += span.whole.identity not in children
+        children[span.whole.identity] = usage
+        while len(self._by_parent) > _PARENTS_MAX or self._count > _CHILDREN_MAX:
+            self._count -= len(self._by_parent.pop(next(iter(self._by_parent))))
+
+    def total(self, subject: Sequence[str], span: Span) -> int | None:
+        """Return the usage of a span's children together; None if none is known."""
+        children = self._by_parent.get(_key(subject, span.trace_id, span.span_id))
+        return None if children is None else sum(children.values())
+
+
+def _key(subject: Sequence[str], trace_id: bytes, span_id: bytes) -> bytes:
+    return digest(*(text.encode() for text in subject), trace_id, span_id)

@@ -1,0 +1,57 @@
+"""A value for each optional field of a request's document, for the tests over all routes."""
+
+import msgspec
+
+from tallymark_api.service import OTHER_ROUTES, ROUTES
+
+ALL_ROUTES = {f"{route.method} {route.path}": route for route in ROUTES + OTHER_ROUTES}
+PAST, FUTURE = "2026-11-01T00:00:00Z", "2126-11-01T00:00:00Z"
+# By name. A value that can name other accounts or metrics than `acme` and `gb` does.
+VALUES = {
+    **dict.fromkeys(["description", "reason", "author", "name", "id", "id_prefix", "event_name"], "a"),
+    **dict.fromkeys(["time", "from", "starts_at", "since", "start", "eventFrom"], PAST),
+    **dict.fromkeys(["to", "expires_at"], FUTURE),
+    **dict.fromkeys(["replace", "repeats", "move_credits", "from_start", "ends_with_period"], True),
+    **{name: {"k": "v"} for name in ("properties", "where", "metadata")},
+    **dict.fromkeys(["value", "amount", "max_overage", "decimals", "billing_cycle_day"], 2),
+    **dict.fromkeys(["seconds", "expires_in", "grace_seconds", "retain_raw_days"], 600),
+    **dict.fromkeys(["credit_note", "invoice"], "7"),
+    "account": "rival",
+    "accounts": ["rival"],
+    "aggregation": "sum",
+    "alert_at_percent": [80],
+    "alert_below": [1],
+    "billing_day": "own",
+    "default": {"amount": 1},
+    "dimensions": [{"key": "k", "values": ["v"]}],
+    "draws": [{"metric": "secrets", "by": "k", "rates": {"v": 1}, "otherwise": 1}],
+    "every": "month",
+    "factor": "2",
+    "groupBy": {"k": "$.k"},
+    "limit": "soft",
+    "load": "shared",
+    "metrics": ["secrets"],
+    "period": "all",
+    "place": "0:0",
+    "report_time": "end",
+    "secret": "a secret of enough characters for a test",
+    "source": {"metric": "secrets"},
+    "thresholds": [{"code": "t", "value": 1}],
+    "time_unit": "hour",
+    "time_zone": "UTC",
+    "unique_type": "string",
+    "until": {"0": 99},
+    "used": {"secrets": 1},
+    "valueProperty": "$.v",
+    "version": "",
+    "with_load": "shared",
+}
+
+
+def optional_fields(route: str) -> dict:
+    """Return the optional fields of a route's document, with values. A field with a new name needs one in `VALUES`."""
+    kind = ALL_ROUTES[route].body
+    if not (isinstance(kind, type) and issubclass(kind, msgspec.Struct)):
+        return {}
+    names = [field.encode_name for field in msgspec.structs.fields(kind) if not field.required]
+    return {name: VALUES[name] for name in names}

@@ -1,0 +1,284 @@
+"""What the spans and points of OpenTelemetry count, and what is said about those that don't."""
+
+import http.client
+import json
+import time
+from contextlib import closing
+
+import pytest
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
+
+from tallymark_api import limits
+from tallymark_api.body_values import json_values, protobuf_messages
+from tallymark_api.otlp.twins import EXPORTER, Twins
+
+SECOND = 10**9
+NOW = (time.time_ns() // SECOND - 60) * SECOND
+SPANS = "otlp:spans:gen_ai.usage"
+OPERATION = "gen_ai.operation.name"
+
+
+@pytest.fixture
+def code(request):
+    """Return a name that only this test uses: for its metric, its instrument and the attribute of its accounts."""
+    return request.node.name.replace("[", "_").strip("]")[-60:].lstrip("_")
+
+
+def attributes(entries):
+    kinds = {int: "intValue", str: "stringValue"}
+    return [{"key": key, "value": {kinds[type(value)]: str(value)}} for key, value in entries.items()]
+
+
+class Meter:
+    """A metric with a source of OpenTelemetry. It is deleted after its test, so that it counts no later spans."""
+
+    def __init__(self, api, code):
+        self.api, self.code, self.made = api, code, []
+
+    def create(self, kind=None, *, suffix="", value="$.value", where=None, by=None, **more):
+        source = {"type": kind or f"otlp:{self.code}", "account": "$.customer", "value": value}
+        source |= {"where": where or {}, "dimensions": {by: f"$.{by}"} if by else {}}
+        document = {
+            "code": self.code + suffix,
+            "aggregation": "sum",
+            "source": source,
+            "dimensions": [{"key": by}] if by else [],
+        }
+        status, answer, _ = self.api("POST", "/v1/metrics", document | more)
+        assert status == 201, answer
+        self.made.append(self.code + suffix)
+
+    def usage(self, suffix="", query="period=all"):
+        return self.api("GET", f"/v1/usage?account=acme&metric={self.code}{suffix}&{query}")[1]
+
+    def spans(self, *each, scope="a"):
+        """Export spans of one trace; each is its number, that of its parent, and its attributes."""
+        spans = [
+            {
+                "traceId": "5a" * 16,
+                "spanId": f"{own:016x}",
+                "parentSpanId": f"{parent:016x}" if parent else "",
+            }
+            | {"endTimeUnixNano": str(NOW), "attributes": attributes(values)}
+            for own, parent, values in each
+        ]
+        return self.api(
+            "POST",
+            "/otlp/v1/traces",
+            {"resourceSpans": [{"scopeSpans": [{"scope": {"name": scope}, "spans": spans}]}]},
+        )[:2]
+
+    def export(self, kind, *points, resource=None, **data):
+        """Return an export of points; each is its time, its value, and further attributes."""
+        data["dataPoints"] = [
+            {"startTimeUnixNano": str(NOW - SECOND), "timeUnixNano": str(at), "asDouble": value}
+            | {"attributes": attributes({"customer": "acme"} | more)}
+            for at, value, more in points
+        ]
+        scopes = [{"metrics": [{"name": self.code, kind: data}]}]
+        return {
+            "resourceMetrics": [
+                {"resource": {"attributes": attributes(resource or {})}, "scopeMetrics": scopes}
+            ]
+        }
+
+    def post(self, export):
+        return self.api("POST", "/otlp/v1/metrics", export)[:2]
+
+    def notes(self):
+        found = self.api("GET", "/v1/events/latest")[1]["telemetry"]
+        return [note for note in found if self.code in f"{note['metric']} {note['type']}"]
+
+
+@pytest.fixture
+def meter(api, code):
+    found = Meter(api, code)
+    yield found
+    for made in found.made:
+        api("DELETE", f"/v1/metrics/{made}")
+
+
+def call(given, made, operation="chat", **more):
+    tokens = {"gen_ai.usage.input_tokens": given, "gen_ai.usage.output_tokens": made}
+    return {"customer": "acme", **tokens, **({OPERATION: operation} if operation else {}), **more}
+
+
+def test_a_value_that_is_an_attribute_counts_once_for_a_span(meter):
+    for kind in ("input_tokens", "cache_read.input_tokens"):
+        meter.create(SPANS, suffix=kind[:2], value=f"$.gen_ai.usage.{kind}")
+    meter.create(SPANS)
+    cached = call(1_000, 40, **{"gen_ai.usage.cache_read.input_tokens": 800})
+    for _ in range(2):
+        assert meter.spans((1, 0, cached), (2, 0, call(5, 1))) == (200, {})
+    assert [meter.usage(suffix)["total"] for suffix in ("in", "ca", "")] == ["1005", "800", "1046"]
+
+
+@pytest.mark.parametrize("operation", ["invoke_agent", "execute_tool", "chat", None])
+@pytest.mark.parametrize("apart", [False, True])
+def test_a_span_that_repeats_its_children_adds_nothing(meter, operation, apart):
+    meter.create(SPANS)
+    spans = [(2, 1, call(120, 30)), (3, 1, call(200, 50)), (1, 0, call(320, 80, operation))]
+    for some in [spans[:1], spans[:1], spans[1:2], spans[2:]] if apart else [spans[::-1]]:
+        assert meter.spans(*some) == (200, {})
+    assert meter.usage()["total"] == "400"
+    assert [note["points"] for note in meter.notes()] == [1]
+
+
+def test_a_call_counts_beside_other_calls_within_it(meter):
+    meter.create(SPANS)
+    meter.spans(
+        (2, 1, call(10, 1)),
+        (1, 0, call(500, 7)),
+        (4, 3, call(9, 0) | {"customer": "other"}),
+        (3, 0, call(9, 0)),
+    )
+    assert meter.usage()["total"] == "527"
+
+
+def test_a_source_chooses_spans_by_attributes(meter, api):
+    meter.create(SPANS, suffix="1", where={f"$.{OPERATION}": ["invoke_agent"]})
+    meter.create(SPANS, suffix="2", where={"$.otel.scope.name": ["b"], "$.tier": ["1", "2"]})
+    meter.spans((1, 0, call(7, 0, "invoke_agent")), (2, 0, call(20, 0, tier=1)))
+    meter.spans(
+        (3, 0, call(300, 0, tier=2)), (4, 0, call(4_000, 0, tier=3)), (5, 0, call(50_000, 0)), scope="b"
+    )
+    assert [meter.usage(suffix)["total"] for suffix in "12"] == ["7", "300"]
+    assert api("GET", f"/v1/metrics/{meter.code}1")[1]["source"]["where"] == {
+        f"$.{OPERATION}": ["invoke_agent"]
+    }
+    status, answer, _ = api(
+        "POST", "/v1/metrics", {"code": "c", "source": {"type": "t", "where": {"$.a": ["b"]}}}
+    )
+    assert (status, "where" in answer["detail"]) == (400, True)
+
+
+def test_readings_of_a_gauge_are_levels(meter):
+    meter.create(aggregation="time_sum", time_unit="second", by="volume")
+    for second, level in [
+        (0, 100),
+        (10, 100),
+        (30, 40),
+        (10, 100),
+        (20, 70),
+    ]:  # one is repeated, and one is late
+        assert meter.post(meter.export("gauge", (NOW + second * SECOND, level, {"volume": "a"}))) == (200, {})
+    assert (
+        meter.post(meter.export("gauge", (NOW, 1, {"volume": "b"}), (NOW + 40 * SECOND, 0, {"volume": "b"})))[
+            0
+        ]
+        == 200
+    )
+    start, end = (
+        time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(NOW // SECOND + second)) for second in (0, 50)
+    )
+    found = meter.usage(query=f"from={start}&to={end}")
+    assert (float(found["amount"]), float(found["total"])) == (40, 100 * 20 + 70 * 10 + 40 * 20 + 40)
+
+
+def test_readings_that_would_replace_each_other_are_refused(meter):
+    meter.create(aggregation="time_average")
+    status, answer = meter.post(meter.export("gauge", (NOW, 5, {"volume": "a"}), (NOW, 7, {"volume": "b"})))
+    assert (status, "declare those attributes as dimensions" in answer["message"]) == (400, True)
+    assert meter.usage()["count"] == 0
+    too_many = [(NOW + number, 1, {}) for number in range(limits.OTLP_LEVELS_MAX + 1)]
+    assert meter.post(meter.export("gauge", *too_many))[0] == 413
+
+
+def test_deltas_stay_changes_of_an_amount(meter):
+    meter.create(aggregation="time_average")
+    assert (
+        meter.post(meter.export("sum", (NOW, 5, {}), (NOW + SECOND, -2, {}), aggregationTemporality=1))[0]
+        == 200
+    )
+    assert float(meter.usage()["amount"]) == 3
+
+
+def test_points_without_a_metric_or_an_account_are_listed(meter):
+    export = meter.export("sum", (NOW, 100, {}), (NOW + 1, 7.5, {}), aggregationTemporality=1)
+    assert meter.post(export) == (200, {})
+    assert [(note["metric"], note["points"]) for note in meter.notes()] == [(None, 2)]
+    meter.create(decimals=1)
+    assert meter.post(json.loads(json.dumps(export).replace('"customer"', '"user"')))[0] == 400
+    assert [(note["metric"], note["points"], note["usage"]) for note in meter.notes()[:1]] == [
+        (meter.code, 2, "107.5")
+    ]
+
+
+@pytest.mark.parametrize(
+    ("value", "total"), [(3.0000000000000013, "3"), (2.9999999999999996, "3"), (2.5, "0"), (1e-15, "0")]
+)
+def test_a_metric_without_decimals_takes_the_noise_of_floats_and_no_fraction(meter, value, total):
+    meter.create()
+    assert meter.post(meter.export("sum", (NOW, value, {}), aggregationTemporality=1))[0] == (
+        400 if total == "0" else 200
+    )
+    assert meter.usage()["total"] == total
+
+
+def test_the_first_value_of_an_observable_counter_gets_a_warning(meter):
+    meter.create()
+    for at, has_warning in ((NOW - SECOND, True), (NOW, False)):
+        status, answer = meter.post(
+            meter.export("sum", (at, 500, {}), aggregationTemporality=1, isMonotonic=True)
+        )
+        assert (status, "observable counter" in json.dumps(answer)) == (200, has_warning)
+    assert [note["points"] for note in meter.notes()] == [1]
+
+
+@pytest.mark.parametrize(("resource", "has_warning"), [({}, True), ({"service.instance.id": "1"}, False)])
+def test_a_repeat_without_an_instance_gets_a_warning(meter, resource, has_warning):
+    meter.create()
+    export = meter.export("sum", (NOW, 1, {}), resource=resource, aggregationTemporality=1)
+    assert meter.post(export) == (200, {})
+    assert ("service.instance.id" in json.dumps(meter.post(export)[1])) == has_warning
+    assert meter.usage()["total"] == "1"
+
+
+def test_equal_exports_of_two_node_processes_count_each(meter, node, monkeypatch):
+    monkeypatch.setattr("tallymark_api.otlp.twins._TOGETHER_NS", 600 * SECOND)
+    meter.create()
+    body = json.dumps(meter.export("sum", (NOW, 1, {}), aggregationTemporality=1))
+    with (
+        closing(http.client.HTTPConnection(node.api_address)) as one,
+        closing(http.client.HTTPConnection(node.api_address)) as other,
+    ):
+        for connection in (one, other, other, one):
+            connection.request("POST", "/otlp/v1/metrics", body, {"User-Agent": f"{EXPORTER}/1"})
+            assert connection.getresponse().read()
+    assert meter.usage()["total"] == "2"
+
+
+class Connection:
+    connected = True
+
+
+def test_a_late_export_or_one_after_a_lost_connection_is_a_repeat():
+    twins, first = Twins(), Connection()
+    assert [twins.number_of(b"late", Connection(), at) for at in (0, SECOND // 100, SECOND)] == [0, 1, 0]
+    assert twins.number_of(b"lost", first, SECOND) == 0
+    first.connected = False
+    assert twins.number_of(b"lost", Connection(), SECOND + 1) == 0
+
+
+def test_values_are_counted_outside_of_texts():
+    assert json_values(rb'{"a,[\"{": [1, 2, "\\"], "b": {"c": null}}') == 7
+    assert json_values(b'["\\') == 2
+
+
+def test_messages_are_counted_by_their_types_and_malformed_bytes_are_told():
+    def count(body):
+        return protobuf_messages(body, ExportTraceServiceRequest.DESCRIPTOR)
+
+    span = {
+        "name": "\x12\x00" * 9,
+        "end_time_unix_nano": 1,
+        "flags": 1,
+        "kind": 1,
+        "attributes": [{"value": {}}],
+    }
+    body = ExportTraceServiceRequest(
+        resource_spans=[{"scope_spans": [{"spans": [span, {}]}]}]
+    ).SerializeToString()
+    assert count(body) == 7
+    assert {count(body[:end]) for end in range(1, len(body))} == {None}
+    assert {count(other) for other in (b"\x0b", b"\x0a" + b"\xff" * 9 + b"\x01", b"\xff" * 11)} == {None}
