@@ -32,7 +32,7 @@ TOOLS = {
     "benchmarks": ["peers"],
     "libs/core": ["compiler", "aarch64"],
     "services/node": ["systemd"],
-    "tests/clients": ["node", "clients", "pythons", "aarch64"],
+    "tests/clients": ["node", "clients", "otel", "pythons", "aarch64"],
     "tests/integration": ["network"],
     "tests/screens": ["browser"],
     "tests/sim": ["compiler"],
