@@ -225,8 +225,8 @@ async def test_support_finds_the_customers_with_the_least_left(world):
     assert text.index("Spent") < text.index("Careful") < text.index("Big")
     assert await flaws_of(page) == []
     await page.go(f"{base}#/accounts/ful")
-    await page.text_with("No usage of an account with this name")
-    assert "Careful" in await page.click("Look for names like it")
+    await page.text_with("No account has this name")
+    assert "Careful" in await page.click("Search for similar names")
     assert page.errors == []
 
 

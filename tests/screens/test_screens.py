@@ -396,7 +396,7 @@ async def test_an_accounts_plan_is_shown_by_its_own_month(node):
         await page.load(f"http://{node.api_address}/#/accounts/kiwi")
         text = " ".join((await page.text_with("987")).split())
         for words in (
-            "soft, up to 200 over",
+            "Soft limit, up to 200 over",
             "day 17, Pacific/Auckland",
             "-16 623 500 123",
             "-16 41 41 0",

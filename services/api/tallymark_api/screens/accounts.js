@@ -3,7 +3,7 @@
 import { adjustments, corrections } from "./adjustments.js";
 import { latestAlerts } from "./alerts.js";
 import { allowance } from "./allowances.js";
-import { allFeatures, allMetrics, ask, isSealing, key, metricOf, namesLike } from "./api.js";
+import { allFeatures, allMetrics, ask, isSealing, isUnknown, key, metricOf, namesLike } from "./api.js";
 import { sparkline } from "./chart.js";
 import { explanation, statement } from "./corrections.js";
 import { accountLinks } from "./customers.js";
@@ -94,6 +94,16 @@ async function joins(name) {
     note("Its totals have the usage of ", found.filter((one) => one.into === name).map((one) => one.account))];
 }
 
+/** Returns the section of an account without usage. While no account has the name, it hides the tiles: a default allowance would make one up. */
+const withoutUsage = (name, tiles) => live("", async () => {
+  const isMissing = await isUnknown(name);
+  if (tiles) tiles.hidden = isMissing;
+  return [
+    h("p", { class: "question" }, isMissing ? "No account has this name. " : "No usage of this account has arrived. ", link(["customers"], "Search for similar names", { search: name }), "."),
+    isMissing && accountLinks("Similar names: ", await namesLike(name)),
+  ];
+}, { class: "wide line" });
+
 /** An account: what it has left, what it has used, why it was refused, and what it has sent. */
 export async function account([name], settings) {
   const unless = (nothing) => (error) => (error.status === 401 ? Promise.reject(error) : nothing);
@@ -103,11 +113,13 @@ export async function account([name], settings) {
   ]);
   const drawn = features.filter((one) => one.draws.length);
   const timeOf = (feature) => (instant) => time(instant, billing.time_zone ?? feature.time_zone).slice(0, 16);
+  const hasNone = isEmpty && !joined.some(Boolean);
+  const tiles = features.length > 0 && h("div", { class: "tiles wide", hidden: hasNone }, features.map((one) => allowance(name, one.code, timeOf(one), () => curve(name, one, metrics))));
   return [name,
     h("h1", {}, name, h("small", {}, `Usage in ${note} `, ownMonths(billing), link(["events"], "All its events", { account: name, ...span.settings }))),
-    isEmpty && h("p", { class: "question" }, "No usage of an account with this name has arrived. ", link(["customers"], "Look for names like it", { search: name }), "."),
+    hasNone && withoutUsage(name, tiles),
     ...joined,
-    features.length > 0 && h("div", { class: "tiles wide" }, features.map((one) => allowance(name, one.code, timeOf(one), () => curve(name, one, metrics)))),
+    tiles,
     spanLinks(span, "UTC", ["accounts", name]),
     live("Usage", () => usage(name, new URLSearchParams(span.settings)), { class: "wide" }),
     drawn.length > 0 && live("Refusals", () => refusals(name, drawn, billing), { class: "wide" }),

@@ -7,7 +7,7 @@ import { live } from "./parts.js";
 
 const NEARLY = 0.8; // of what is included
 
-const limitOf = ({ limit, max_overage: most }) => (limit === "hard" ? "hard" : `soft${most === null ? "" : `, up to ${number(most)} over`}`);
+const limitOf = ({ limit, max_overage: most }) => (limit === "hard" ? "Hard limit." : `Soft limit${most === null ? "" : `, up to ${number(most)} over`}.`);
 
 /**
  * Returns the tile of a feature.
@@ -19,13 +19,17 @@ export const allowance = (account, feature, timeOf, more = () => null) => live(f
   const [found, end] = await Promise.all([ask("/v1/entitlements", { account, feature }), more()]);
   if (found.left === null) return [h("p", { class: "figure" }, "no limit"), h("p", { class: "soft" }, `${number(found.used)} used`), end];
   const included = sum([found.used, found.left, found.held]);
-  const part = Number(included) ? 1 - Number(found.left) / Number(included) : 1;
+  if (!Number(included)) {
+    const over = Number(found.overage) > 0 && h("p", {}, badge(`${number(found.overage)} over`, "warn"));
+    return [h("p", { class: "figure" }, "none"), h("p", { class: "soft" }, "No plan or credits include it now."), over, end];
+  }
+  const part = 1 - Number(found.left) / Number(included);
   const kind = !found.allowed ? "bad" : part >= NEARLY ? "warn" : "";
   return [
     figure(found.left, " left"),
     meter(part, kind),
     h("p", {}, `${number(found.used)} of ${number(included)} used `, Number(found.overage) > 0 && badge(`${number(found.overage)} over`, "warn"), " ", !found.allowed && badge("refused now", "bad")),
-    h("p", { class: "soft" }, [Number(found.held) > 0 && `${number(found.held)} reserved`, `limit: ${limitOf(found)}`, found.resets_at && `anew: ${timeOf(found.resets_at)}`].filter(Boolean).join(" · ")),
+    h("p", { class: "soft" }, [Number(found.held) > 0 && `${number(found.held)} reserved.`, limitOf(found), found.resets_at && `Resets on ${timeOf(found.resets_at)}.`].filter(Boolean).join(" ")),
     end,
   ];
 });

@@ -1,6 +1,7 @@
 // Requests to the HTTP API. A key stays in this tab of the browser.
 
 const KEY = "tallymark-key";
+const ANSWER_MS = 60_000; // longer than the server lets a request wait for its turn and its answer
 
 /** A refused or failed request. `status` 401: a key is needed. */
 export class Problem extends Error {
@@ -38,8 +39,9 @@ const problemOf = (status, text) => new Problem(status, documentIn(text).detail 
 /** Returns the text at a path. Parameters without a value are left out. `document` is sent as the request's body. */
 export async function textOf(path, parameters = {}, { method = "GET", document: body } = {}) {
   const given = Object.fromEntries(Object.entries(parameters).filter(([, value]) => value !== ""));
-  const answer = await fetch(addressOf(path, given), { method, headers: headers(), body: body && JSON.stringify(body) }).catch(() => Promise.reject(silence()));
-  const text = await answer.text();
+  const signal = method === "GET" ? AbortSignal.timeout(ANSWER_MS) : undefined;
+  const answer = await fetch(addressOf(path, given), { method, headers: headers(), body: body && JSON.stringify(body), signal }).catch(() => Promise.reject(silence()));
+  const text = await answer.text().catch(() => Promise.reject(silence()));
   if (!answer.ok) throw problemOf(answer.status, text);
   return text;
 }
@@ -69,9 +71,12 @@ function documentIn(text) {
 const OWN = "tallymark."; // how the codes of metrics begin that features and senders keep their records in
 let metrics;
 
+/** Returns whether a metric is one in which a feature or a sender keeps its records. */
+export const isInternal = (code) => code.startsWith(OWN);
+
 /** Returns the metrics that people have made, as they were when the screen was opened. */
 export function allMetrics() {
-  metrics ??= ask("/v1/metrics").then((found) => found.metrics.filter((metric) => !metric.code.startsWith(OWN))).catch((error) => {
+  metrics ??= ask("/v1/metrics").then((found) => found.metrics.filter((metric) => !isInternal(metric.code))).catch((error) => {
     metrics = undefined;
     throw error;
   });
@@ -99,9 +104,13 @@ export const metricPath = (code, rest) => `/v1/metrics/${encodeURIComponent(code
 
 const NAMES = 20;
 
-/** Returns the names of accounts that begin like a text, in any case. */
-export async function namesLike(start) {
-  const starts = new Set([start, start.toLowerCase(), start.toUpperCase(), start.slice(0, 1).toUpperCase() + start.slice(1).toLowerCase()]);
-  const pages = await Promise.all([...starts].map((prefix) => ask("/v1/accounts", { prefix, limit: NAMES }).catch(() => ({ accounts: [] }))));
-  return pages.flatMap((page) => page.accounts.map((one) => one.account)).slice(0, NAMES);
+const namesBy = async (choice) => (await ask("/v1/accounts", { ...choice, limit: NAMES })).accounts.map((one) => one.account);
+
+/** Returns the names of accounts that begin with a text, and then those that have its words, whatever their case and accents. */
+export async function namesLike(text) {
+  const found = await Promise.all([{ prefix: text }, { search: text }].map((choice) => namesBy(choice).catch(() => [])));
+  return [...new Set(found.flat())].slice(0, NAMES);
 }
+
+/** Returns whether it is certain that no account has a name. Each number is an account. */
+export const isUnknown = async (name) => !/^\d+$/.test(name) && namesBy({ prefix: name }).then((names) => !names.includes(name), () => false);

@@ -27,6 +27,9 @@ async function read() {
   return { ...found, stores, rate, tookMs: Math.round(at - began) };
 }
 
+/** Returns whether an error says that the cluster can't be reached. The last reading may then be far from the truth. */
+const isSilence = ({ status }) => status === 0 || status >= 500;
+
 /** Returns a cluster's troubles in words. */
 function troubles({ stores, partitions }) {
   return [
@@ -64,7 +67,12 @@ const CURVES = [
 function health() {
   const readings = [];
   return live("", async () => {
-    readings.push(await read());
+    try {
+      readings.push(await read());
+    } catch (error) {
+      if (!isSilence(error)) throw error;
+      return [h("h2", { class: "bad" }, "The cluster's state is unknown"), h("p", {}, `It can't be read: ${error.message}.`)];
+    }
     readings.splice(0, readings.length - READINGS);
     const wrong = troubles(readings.at(-1));
     return [
@@ -99,6 +107,7 @@ export function clusterLine() {
     try {
       return await line(section);
     } catch (error) {
+      if (isSilence(error)) return [h("p", { class: "bad" }, `The cluster's state is unknown: ${error.message}.`)];
       if (error.status === 403) section.remove();
       throw error;
     }

@@ -7,6 +7,7 @@ import { ask, key } from "./api.js";
 import { chart } from "./chart.js";
 import { figure, h } from "./elements.js";
 import { change, dateIn, day, number, speak } from "./format.js";
+import { showFreshness } from "./freshness.js";
 import { allLoaded, leave, live, renewAll } from "./parts.js";
 import { asked, daysLater, later, monthOf, nameOf, spanOf } from "./spans.js";
 
@@ -111,6 +112,7 @@ async function show() {
     main.replaceChildren(h("p", { class: "bad", role: "alert" }, "This page has expired. Load it again."));
   }
   main.removeAttribute("aria-busy");
+  showFreshness();
 }
 
 async function keepUp() {

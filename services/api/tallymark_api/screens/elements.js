@@ -1,6 +1,6 @@
 // Elements of a page. Text becomes text nodes, so that no name of a customer is ever markup.
 
-import { decimals, number } from "./format.js";
+import { decimals, isCut, number } from "./format.js";
 
 const ROWS = 50; // of a table at first
 const [NARROW_COLUMNS, NARROW_TEXTS] = [4, 2]; // that a telephone has room for, and how many of them have text; a row with more becomes a block
@@ -66,7 +66,7 @@ export function table(columns, rows, nothing, file = "") {
   const places = columns.map(([, isNumber, isOut], place) => (isNumber === true && !isOut ? Math.max(...rows.map((row) => (row[place] instanceof Element ? 0 : decimals(row[place])))) : 0));
   const cell = (value, place) => {
     if (value instanceof Element && value.tagName === "TD") return value;
-    return h("td", { ...kind(place), "data-name": columns[place][0], "data-long": !columns[place][1] && LONG_WORD.test(textOf(value)) }, columns[place][1] && !(value instanceof Element) && !columns[place][2] ? number(value, places[place]) : value);
+    return h("td", { ...kind(place), title: columns[place][1] && isCut(value) && value, "data-name": columns[place][0], "data-long": !columns[place][1] && LONG_WORD.test(textOf(value)) }, columns[place][1] && !(value instanceof Element) && !columns[place][2] ? number(value, places[place]) : value);
   };
   const lines = new Map(rows.map((row, line) => [h("tr", { class: line < ROWS ? undefined : "more" }, row.map(cell)), row]));
   const grid = h("table", {},
@@ -114,7 +114,7 @@ export const badge = (text, kind = "") => h("span", { class: `badge ${kind}` }, 
 /** Returns the number that a section is about, in smaller type where it lacks room. */
 export function figure(total, words = "") {
   const text = number(total) + words;
-  return h("p", { class: `figure ${text.length > 16 ? "longer" : text.length > 9 ? "long" : ""}` }, text);
+  return h("p", { class: `figure ${text.length > 16 ? "longer" : text.length > 9 ? "long" : ""}`, title: isCut(total) && total }, text);
 }
 
 /** Returns a bar that is filled to a part of 1; `kind` as for `badge`. The numbers must stand beside it. */

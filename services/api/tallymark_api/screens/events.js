@@ -1,6 +1,6 @@
 // The stored events of an account.
 
-import { allMetrics, ask, metricOf } from "./api.js";
+import { allMetrics, ask, isInternal, metricOf } from "./api.js";
 import { correcting } from "./corrections.js";
 import { h, link, moment, save } from "./elements.js";
 import { midnight, number, time } from "./format.js";
@@ -26,7 +26,7 @@ class Events {
     const page = await ask("/v1/events", { account, metric, from: midnight(from, this.zone), to: midnight(to, this.zone), limit, cursor: this.cursor });
     this.cursor = page.cursor ?? "";
     this.isDone = !this.cursor;
-    return page.events.filter((event) => this.filters.every(([name, value]) => event.properties[name.slice(7)] === value));
+    return page.events.filter((event) => (metric || !isInternal(event.metric)) && this.filters.every(([name, value]) => event.properties[name.slice(7)] === value));
   }
 }
 

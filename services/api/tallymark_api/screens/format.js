@@ -20,13 +20,24 @@ export const rounded = (value, top) => value.toLocaleString(language ?? "en", { 
 /** Returns a date such as 2026-11-30 with the parts that `Intl.DateTimeFormat` is asked for, in the language of the page. */
 export const dateIn = (date, parts) => new Intl.DateTimeFormat(language ?? "en", { timeZone: "UTC", ...parts }).format(new Date(`${date}T00:00Z`));
 
-/** Returns a decimal number with separators between its thousands, and with so many decimals or more. */
+const [DECIMALS_MAX, SHOWN_DIGITS] = [6, 3];
+
+/** Returns whether a number has too many decimals to read, as amounts over time do. */
+export const isCut = (text) => decimals(String(text)) > DECIMALS_MAX;
+
+/** Returns a decimal number with separators between its thousands, and with so many decimals or more. Many decimals end in "…". */
 export function number(text, places = 0) {
   if (text === null || text === undefined || text === "") return "–";
   const [whole, fraction = ""] = String(text).split(".");
-  const padded = /\d$/.test(whole) ? fraction.padEnd(places, "0") : fraction;
+  const kept = Math.max(SHOWN_DIGITS, Number(whole) ? 0 : fraction.search(/[1-9]/) + SHOWN_DIGITS);
+  if (isCut(text) && /[1-9]/.test(fraction.slice(kept))) return `${exactly(whole, fraction.slice(0, kept))}…`;
+  const digits = isCut(text) ? fraction.replace(/0+$/, "") : fraction;
+  return exactly(whole, /\d$/.test(whole) ? digits.padEnd(places > DECIMALS_MAX ? SHOWN_DIGITS : places, "0") : digits);
+}
+
+function exactly(whole, padded) {
   if (language && /^-?\d+$/.test(whole)) { // `Intl` takes a text exactly
-    return new Intl.NumberFormat(language, { minimumFractionDigits: padded.length, maximumFractionDigits: padded.length }).format(String(text));
+    return new Intl.NumberFormat(language, { minimumFractionDigits: padded.length, maximumFractionDigits: padded.length }).format(`${whole}.${padded || 0}`);
   }
   return whole.replace(/\B(?=(\d{3})+$)/g, ",") + (padded ? `.${padded}` : "");
 }

@@ -1,7 +1,7 @@
 // The live log: has an event arrived, and why not?
 
-import { allMetrics, ask } from "./api.js";
-import { address, badge, h, link, moment } from "./elements.js";
+import { allMetrics, ask, isInternal } from "./api.js";
+import { address, badge, h, link, moment, table } from "./elements.js";
 import { day, number, time } from "./format.js";
 import { live } from "./parts.js";
 import { testEvent } from "./sending.js";
@@ -24,22 +24,30 @@ function eventLine({ event, outcome, detail }, metrics) {
       zone && link(["events"], "Its events of that day, to correct one", { account: event.account, metric: event.metric, period: day(event.time, zone) })));
 }
 
-const requestLine = ({ at, path, status, detail }) => h("details", { class: "arrival", "data-key": at },
-  h("summary", {}, when(at), badge("refused", "bad"), h("span", { class: "long bad" }, detail)),
-  h("p", {}, `The answer to POST ${path} had the status ${status}.`));
+/** Returns the line of a request, or of one of its events, that never reached the log. */
+const requestLine = ({ at, path, detail, account, metric, id }) => h("details", { class: "arrival", "data-key": [at, account, id, detail].join() },
+  h("summary", {}, when(at), badge("refused", "bad"),
+    account ? [h("bdi", {}, account), h("span", {}, metric), h("span"), h("span", { class: "soft bad" }, detail)] : h("span", { class: "long bad" }, detail)),
+  h("p", {}, id && ["Its id is ", h("code", {}, id), ". "], `It came by POST ${path}.`));
+
+/** Returns the table of OpenTelemetry's points that haven't counted, or are doubtful. */
+const telemetryTable = (notes) => notes.length > 0 && h("div", { class: "question" }, h("p", {}, h("strong", {}, "Telemetry that didn't count as it came")),
+  table([["type", false], ["metric", false], ["points", true], ["usage without an account", "mixed"], ["why", false], ["last", false, false, true]],
+    notes.map((one) => [one.type, one.metric ?? "–", one.points, one.usage, one.detail, when(one.last_at)]), ""));
 
 /** Returns the section with the events that came last. `choice` has parameters of /v1/events/latest. */
 export const latestEvents = (title, choice) => live(title, async () => {
-  const [{ events, requests }, metrics] = await Promise.all([ask("/v1/events/latest", { limit: LINES, ...choice }), allMetrics()]);
-  const lines = [...events.map((one) => [one.event.stored_at, eventLine(one, metrics)]), ...requests.map((one) => [one.at, requestLine(one)])];
+  const [{ events, requests, telemetry }, metrics] = await Promise.all([ask("/v1/events/latest", { limit: LINES, ...choice }), allMetrics()]);
+  const listed = events.filter(({ event }) => choice.metric || !isInternal(event.metric));
+  const lines = [...listed.map((one) => [one.event.stored_at, eventLine(one, metrics)]), ...requests.map((one) => [one.at, requestLine(one)])];
   lines.sort(([one], [other]) => Date.parse(other) - Date.parse(one));
-  return lines.length ? lines.map(([, line]) => line) : [h("p", { class: "soft" }, "No such event has come lately. New events appear here by themselves.")];
+  return [telemetryTable(telemetry), lines.length ? lines.map(([, line]) => line) : h("p", { class: "soft" }, "No such event has come lately. New events appear here by themselves.")];
 }, { class: "wide" }, LIVE_MS);
 
 /** The events of all accounts as they come, the refused ones among them. */
 export async function log(_, settings) {
   const metrics = await allMetrics();
-  const choice = Object.fromEntries(["account", "metric", "refused"].map((name) => [name, settings.get(name) ?? ""]));
+  const choice = Object.fromEntries(["account", "metric", "id", "refused"].map((name) => [name, settings.get(name) ?? ""]));
   const filter = (event) => {
     event.preventDefault();
     location.hash = address(["log"], Object.fromEntries(new FormData(event.currentTarget)));
@@ -50,6 +58,7 @@ export async function log(_, settings) {
       h("label", {}, "Account", h("input", { name: "account", value: choice.account, autocomplete: "off" })),
       h("label", {}, "Metric", h("input", { name: "metric", value: choice.metric, list: "codes", autocomplete: "off" })),
       h("datalist", { id: "codes" }, metrics.map(({ code }) => h("option", { value: code }))),
+      h("label", {}, "Id", h("input", { name: "id", value: choice.id, autocomplete: "off" })),
       h("label", {}, h("input", { type: "checkbox", name: "refused", value: "true", checked: choice.refused === "true" }), "Only those that weren't stored"),
       h("button", {}, "Show")),
     (choice.account || choice.metric) && h("p", { class: "soft" }, "A request that the HTTP API has refused, as for a misspelt metric, is listed ", link(["log"], "without an account and a metric", { refused: "true" }), "."),

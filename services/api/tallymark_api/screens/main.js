@@ -1,7 +1,8 @@
 // The frame of all screens: the address says which one is shown, and the header leads to the others.
 
-import { allMetrics, forget, key, namesLike } from "./api.js";
+import { allMetrics, forget, isUnknown, key, namesLike } from "./api.js";
 import { address, h } from "./elements.js";
+import { showFreshness } from "./freshness.js";
 import { allLoaded, leave, renewAll } from "./parts.js";
 
 const NAMES = [
@@ -44,6 +45,13 @@ function place() {
   }
 }
 
+/** Returns the address of the account with a name, or of the only one with such a name; otherwise that of the search. */
+async function addressOfName(name) {
+  if (!await isUnknown(name)) return address(["accounts", name]);
+  const found = await namesLike(name.trim());
+  return found.length === 1 ? address(["accounts", found[0]]) : address(["customers"], { search: name.trim() });
+}
+
 function header(screen) {
   const current = UNDER[screen] ?? screen;
   const names = h("datalist", { id: "names" });
@@ -52,10 +60,10 @@ function header(screen) {
     const found = typed.trim() ? await namesLike(typed) : [];
     if (target.value === typed) names.replaceChildren(...found.map((value) => h("option", { value })));
   };
-  const find = h("form", { role: "search", submit: (event) => {
+  const find = h("form", { role: "search", submit: async (event) => {
     event.preventDefault();
     const name = event.target.elements.account.value;
-    if (name.trim()) location.hash = address(["accounts", name]);
+    if (name.trim()) location.hash = await addressOfName(name);
   } },
   h("input", { name: "account", type: "search", placeholder: "Open an account", "aria-label": "Open an account by its name or number", autocomplete: "off", list: "names", input: suggest }),
   names);
@@ -114,6 +122,7 @@ async function show() {
     else main.replaceChildren(h("section", { class: "wide", role: "alert" }, h("p", { class: "bad" }, error.message)));
   }
   main.removeAttribute("aria-busy");
+  showFreshness();
 }
 
 addEventListener("hashchange", show);

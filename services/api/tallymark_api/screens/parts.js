@@ -42,6 +42,7 @@ export async function allLoaded() {
 
 /**
  * Returns a section, which fills once its figures are there. `content` reads them, and is called again while the screen is open.
+ * The section has `readAt` of the figures that it shows, `askedAt` of a reading under way, and the `failure` of its last reading.
  * @param {string} title
  * @param {() => Promise<Array>} content
  * @param {object} attributes of the section
@@ -56,9 +57,22 @@ export function live(title, content, attributes = {}, everyMs = RENEWED_MS) {
   section.renew = async (isDue = false) => {
     if (isDue && performance.now() < due) return;
     const [began, reading] = [performance.now(), ++readings];
-    const fresh = h("div", {}, await content());
+    const askedAt = Date.now();
+    section.askedAt ??= askedAt;
+    let fresh;
+    try {
+      fresh = h("div", {}, await content());
+      section.failure = "";
+    } catch (error) {
+      section.failure = error.message;
+      throw error;
+    } finally {
+      section.askedAt = undefined;
+    }
     due = performance.now() + Math.max(everyMs, SHARE * (performance.now() - began));
+    if (fresh.outerHTML === last) section.readAt = askedAt;
     if (reading < shown || fresh.outerHTML === last || (last && body.contains(document.activeElement))) return;
+    section.readAt = askedAt;
     shown = reading;
     last = fresh.outerHTML;
     keepOpen(body, fresh);
@@ -74,6 +88,7 @@ export function live(title, content, attributes = {}, everyMs = RENEWED_MS) {
     } catch (error) {
       if (error.status === 401) throw error;
       last = "";
+      section.readAt = undefined;
       body.replaceChildren(h("p", { class: "bad" }, error.message));
     } finally {
       if (question === questions) section.removeAttribute("aria-busy");
@@ -108,7 +123,7 @@ export async function renewAll(isDue = true) {
       await section.renew(isDue);
     } catch (error) {
       if (error.status === 401) return false;
-      // The figures stay until the server answers again.
+      // The figures stay until the server answers again, and `freshness.js` says how old they are.
     }
   }
   return true;

@@ -1,0 +1,34 @@
+// When the figures of a screen were read, and a warning while no new ones can be read.
+
+import { h } from "./elements.js";
+
+const [CHECK_MS, PATIENCE_MS] = [1_000, 10_000]; // a request that takes longer counts as unanswered until its answer comes
+
+const clock = (ms) => new Date(ms).toLocaleString("sv", Date.now() - ms < 43_200_000 ? { timeStyle: "medium" } : {});
+
+/** Returns why a section's figures are out of date; "" if they aren't. */
+const troubleOf = ({ readAt, askedAt, failure }) => (readAt && (failure || (Date.now() - askedAt > PATIENCE_MS && "the server is slow to answer"))) || "";
+
+/** Says at the end of the screen how old its oldest figures are, and at its top if they are out of date. */
+export function showFreshness() {
+  const main = document.querySelector("main:not([aria-busy], .sign-in)");
+  if (!main) return;
+  main.openedAt ??= Date.now();
+  const sections = [...main.querySelectorAll("[data-live]")];
+  const troubles = sections.map(troubleOf);
+  sections.forEach((section, place) => section.classList.toggle("stale", Boolean(troubles[place])));
+  const times = sections.map(({ readAt }) => readAt).filter(Boolean);
+  const since = clock(times.length ? Math.min(...times) : main.openedAt);
+  const trouble = troubles.find(Boolean);
+  const [kind, text] = trouble ? ["outdated", `These figures are from ${since}, and may be out of date: ${trouble}.`] : ["freshness", `Figures from ${since}.`];
+  const shown = main.querySelector(":scope > .freshness, :scope > .outdated");
+  if (shown?.classList.contains(kind)) {
+    if (shown.textContent !== text) shown.textContent = text;
+    return;
+  }
+  shown?.remove();
+  if (trouble) main.prepend(h("p", { class: "outdated question", role: "alert" }, text));
+  else main.append(h("p", { class: "freshness soft" }, text));
+}
+
+setInterval(showFreshness, CHECK_MS);
