@@ -57,14 +57,14 @@ demo: $(VENV)/.server core ## meter a git repository's history, show totals, lea
 	@$(BIN)/tallymark demo --git .
 
 # The tiers of tests are explained in tests/plugins/tiers.py.
-# Many tests wait, for a lease to run out or a process to end, so there are more workers than the two processors. The faults
-# of clusters in the long tier go by the clock, so there each worker has a processor to itself. A crashed worker ends the run: its
+# Many tests wait, for a lease to run out or a process to end, so three workers share two processors. The faults of clusters
+# in the long tier go by the clock, so there each worker has a processor to itself. A crashed worker ends the run: its
 # replacement would get a finished file, and wait for ever.
 PYTEST = $(BIN)/python -m pytest --max-worker-restart 0
 BY_FILE = --dist loadfile --no-loadscope-reorder
 .PHONY: ci test-ci test-long test-sim test-slow test-part test-tools catching-seeds
 test: $(VENV)/.test etcd core ## two minutes: units, scenarios, a few seeds of each simulator, a killed server, a small cluster
-	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),4) --tier quick
+	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),3) --tier quick
 
 ci: TIER = quick,ci
 ci: check test test-ci integration ## twenty minutes: everything that must hold before a change lands; .ci/run calls it
@@ -103,7 +103,7 @@ core: $(CORE)/tallymark_core.so ## compile the native core, if its sources have 
 # pytest doesn't look into tests/containers unless it is told to: everything else runs without an engine.
 integration: $(VENV)/.test kubectl ## images, a cluster of containers, the compose file, and the Kubernetes manifests; needs no registry
 	@.ci/install-docker
-	@.ci/start-docker bash -c '.ci/build-images && exec $(BIN)/python -m pytest $(or $(TESTS),tests/containers) $(if $(TIER),--tier $(TIER))'
+	@.ci/start-docker bash -c '.ci/build-images $(if $(findstring long,$(or $(TIER),long)),--with-release) && exec $(BIN)/python -m pytest $(or $(TESTS),tests/containers) $(if $(TIER),--tier $(TIER))'
 
 HOST ?= 127.0.0.1:7001
 SECONDS ?= 30

@@ -21,6 +21,8 @@ from tallymark import (
 from tallymark_node import dev
 from tallymark_node.config import Settings
 
+pytestmark = pytest.mark.ci
+
 CODE = "watched"
 EACH = MetricSchema(code=CODE, thresholds=[AlertThreshold(code="each", value=1, recurring=True)])
 

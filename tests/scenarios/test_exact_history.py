@@ -27,6 +27,8 @@ from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_protocol.aggregations import FIRST_AGGREGATIONS
 
+pytestmark = pytest.mark.ci
+
 SECOND = 10**9
 AREAS = ["crates", "docs", ".github", "scripts", "test"]
 DECLARED = {"area": AREAS, "kind": []}

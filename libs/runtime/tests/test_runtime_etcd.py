@@ -30,6 +30,8 @@ from tallymark_runtime.coordinator import etcd as etcd_module
 from tallymark_runtime.coordinator.etcd import EtcdCoordinator
 from tallymark_runtime.generated import etcdserverpb
 
+pytestmark = pytest.mark.ci
+
 PATIENCE_S = 30.0  # only a defect takes this long
 
 
@@ -202,7 +204,6 @@ async def test_a_transaction_that_changes_a_key_twice_is_refused(coordinator, et
 # ---------------------------------------------------------------- leases
 
 
-@pytest.mark.ci
 async def test_a_lease_that_runs_out_deletes_its_keys_in_one_revision(coordinator, etcd):
     """The keys are in order, as with the embedded coordinator. Nothing can use or renew the lease any more."""
     lease = await coordinator.lease_grant(1)
@@ -286,7 +287,6 @@ async def test_a_follower_behind_the_compaction_lists_the_keys_again(coordinator
     await following.aclose()
 
 
-@pytest.mark.ci
 async def test_a_long_history_comes_whole_and_in_order(coordinator, etcd):
     """It has more revisions than etcd sends at once. No revision is split over two items."""
     start = await coordinator.put(b"h/start", b"") + 1
@@ -305,7 +305,6 @@ async def test_a_long_history_comes_whole_and_in_order(coordinator, etcd):
 # ---------------------------------------------------------------- faults
 
 
-@pytest.mark.ci
 async def test_a_watch_survives_a_restart_of_etcd(coordinator, etcd):
     """Changes from before and after the restart come once."""
     revision = (await coordinator.range(b"")).revision
@@ -325,7 +324,6 @@ async def test_a_watch_survives_a_restart_of_etcd(coordinator, etcd):
     await other.close()
 
 
-@pytest.mark.ci
 async def test_the_client_leaves_a_killed_member(coordinator, three):
     """Reads go on without an error and watches without a gap. Changes are possible again soon."""
     await coordinator.put(b"k", b"1")
@@ -468,7 +466,6 @@ async def test_a_watch_gives_each_change_once_while_members_fail(three):
     await reader.close()
 
 
-@pytest.mark.ci
 async def test_an_unreachable_etcd_is_an_error_within_the_timeout(etcd):
     """The error names an address."""
     etcd.kill()
@@ -486,7 +483,6 @@ async def test_an_unreachable_etcd_is_an_error_within_the_timeout(etcd):
     await coordinator.close()
 
 
-@pytest.mark.ci
 async def test_a_lost_connection_does_not_end_the_callers_own_deadline(coordinator, etcd):
     """grpclib ends calls by cancelling their task, and a deadline around the call could take that for its own end."""
     impatient = connect(etcd, seed=2, timeout_s=0.5)

@@ -4,10 +4,11 @@ import gzip
 
 import pytest
 
+pytestmark = pytest.mark.ci
+
 SHEET = "Kunde;Datum;Menge\nMüller;30.11.2026;1.234,5\nÖz;01.12.2026;12,25\nSumme;;1.246,75\n".encode()
 
 
-@pytest.mark.ci
 def test_a_file_is_previewed_and_loaded(api):
     """Under the columns that it has."""
     status, look, _ = api("POST", "/v1/files/preview?name=november.csv", body=SHEET)
@@ -142,7 +143,6 @@ def test_a_load_is_discarded_with_what_others_have_stored(api):
     assert api("GET", "/v1/metrics/dropped/loads")[1] == {"loads": []}
 
 
-@pytest.mark.ci
 def test_a_header_with_bytes_that_are_no_text_costs_no_row(api):
     body = "account,tokens,größe,time,".encode() + b"note\xee\nacme,5,1,2026-11-01,x\n"
     status, look, _ = api("POST", "/v1/files/preview?encoding=utf-8&metric=tokens&value=tokens", body=body)

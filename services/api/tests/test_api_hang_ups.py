@@ -12,6 +12,8 @@ from tallymark_api.http_connection import HttpConnection
 from tallymark_api.routes import Reading
 from tallymark_api.storing import SentEvents
 
+pytestmark = pytest.mark.ci
+
 SECONDS = 30  # the longest wait for another thread
 
 
@@ -118,7 +120,6 @@ def test_an_abandoned_file_takes_no_load_over(api, lost, monkeypatch):
     assert api("GET", "/v1/usage?account=acme&metric=bill&period=2026-11")[1]["total"] == "7"
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(("path", "status"), [("/v1/events", 400), ("/v1/files", 400), ("/v1/nowhere", 404)])
 def test_a_body_that_cannot_be_unpacked_leaves_nothing_in_the_log(api, lost, caplog, path, status):
     """It is the client's fault, which the answer says."""

@@ -12,6 +12,8 @@ from tallymark_api import limits
 from tallymark_api.body_values import json_values, protobuf_messages
 from tallymark_api.otlp.twins import EXPORTER, Twins
 
+pytestmark = pytest.mark.ci
+
 SECOND = 10**9
 NOW = (time.time_ns() // SECOND - 60) * SECOND
 SPANS = "otlp:spans:gen_ai.usage"

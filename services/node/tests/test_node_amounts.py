@@ -30,6 +30,8 @@ from tallymark_node.archived_usage import differences_from_archive
 from tallymark_protocol.instants import rfc3339
 from tallymark_store.calls.partition_reads import PartitionReads
 
+pytestmark = pytest.mark.ci
+
 SETTINGS = {"archive": "on", "archive_interval_seconds": 0.05}
 HOUR = 3_600 * 10**9
 DAY = 24 * HOUR
@@ -358,7 +360,6 @@ def test_a_file_of_changes_is_loaded(client, create, code, tally, tmp_path):
     assert totals(client, "acme", code, range(2)) == [192, 144]
 
 
-@pytest.mark.ci
 def test_a_files_sum_of_changes_is_no_account(client, create, code, tally, tmp_path):
     create()
     rows = [
@@ -386,7 +387,6 @@ def test_the_source_of_an_amount_keeps_taking_late_changes(client, create, code)
 # ---------------------------------------------------------------- time alone
 
 
-@pytest.mark.ci
 def test_time_alone_reaches_thresholds(client, create, code):
     thresholds = [AlertThreshold(code="budget", value=1_500), AlertThreshold(code="never", value=2**62)]
     create(time_unit="second", period_type=PeriodType.LIFETIME, thresholds=thresholds)
@@ -411,7 +411,6 @@ def test_an_amount_from_an_earlier_period_reaches_a_threshold(client, create, co
 # ---------------------------------------------------------------- levels
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("ends", [False, True])
 def test_levels_hold_until_the_next_one_in_any_order(client, create, code, ends):
     create(AggType.TIME_AVERAGE, ends_with_period=ends)

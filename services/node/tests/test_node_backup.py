@@ -48,6 +48,8 @@ from tallymark_store.copies import backups, loans
 from tallymark_store.copies.loans import Terms
 from tallymark_store.wal import DamagedError
 
+pytestmark = pytest.mark.ci
+
 NOW = 1_800_000_000 * 10**9
 METRICS = [
     MetricSchema(code="sum", agg_type=AggType.SUM, filters=[DimensionFilter(key="z", values=["1", "2"])]),
@@ -116,7 +118,6 @@ def restored(target: Path, folder: Path, number: int = 0) -> Restorer:
     return restorer
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(("archive", "memory_bytes"), [("on", -1), ("", -1), ("on", 1)])
 async def test_a_restored_server_has_the_same_state_and_goes_on(
     tmp_path: Path, archive: str, memory_bytes: int
@@ -194,7 +195,6 @@ async def test_loads_and_statements_come_back_with_a_backup(tmp_path: Path) -> N
         assert await client.statement(5, "sum", last_month()) == statement
 
 
-@pytest.mark.ci
 async def test_a_backup_restores_a_log_whose_beginning_was_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -238,7 +238,6 @@ async def test_a_backup_restores_a_log_whose_beginning_was_dropped(
         assert (await client.ingest([again])).n_duplicates == 1
 
 
-@pytest.mark.ci
 async def test_a_backup_restores_a_partition_whose_whole_log_was_dropped(tmp_path: Path) -> None:
     """The partition is quiet, and others have filled the segments. Its log goes on where the checkpoint ends."""
     target, folder = tmp_path / "target", tmp_path / "restored"
@@ -367,7 +366,6 @@ async def with_a_short_log(node: dev.Node, client: AsyncClient) -> None:
     raise AssertionError("nothing of the log was dropped")
 
 
-@pytest.mark.ci
 async def test_a_damaged_checkpoint_is_in_no_backup(tmp_path: Path) -> None:
     """The server writes a new checkpoint from memory instead.
 
@@ -394,7 +392,6 @@ def command(*arguments: str):
     return asyncio.to_thread(CliRunner().invoke, cli, list(arguments))
 
 
-@pytest.mark.ci
 async def test_a_backup_without_an_archive_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The backup lacks an archive that is refused, or has a damaged, unreadable or missing file.
 
@@ -465,7 +462,6 @@ async def test_a_backup_without_an_archive_says_so(tmp_path: Path, monkeypatch: 
     assert any("its archive begins at offset" in note for note in found["notes"])
 
 
-@pytest.mark.ci
 async def test_a_further_backup_copies_only_new_files(tmp_path: Path) -> None:
     """Each backup is complete, and an older one can be restored."""
     target = tmp_path / "target"

@@ -19,6 +19,8 @@ from tallymark_node import output
 from tallymark_node.cli import common
 from tallymark_node.main import cli
 
+pytestmark = pytest.mark.ci
+
 ENVIRONMENT = {
     "GIT_AUTHOR_NAME": "Ada",
     "GIT_AUTHOR_EMAIL": "ada@example.com",
@@ -533,7 +535,6 @@ def test_a_files_name_does_not_matter(tally, usage_file, tmp_path):
     assert "stored before  5" in tally("ingest", path, *MAPPING).stdout
 
 
-@pytest.mark.ci
 def test_help_starts_without_the_servers_packages():
     """Help and client commands don't import numpy or the servers, which take long to load."""
     code = (
@@ -547,7 +548,6 @@ def test_help_starts_without_the_servers_packages():
     subprocess.run([sys.executable, "-c", code], check=True, capture_output=True)
 
 
-@pytest.mark.ci
 def test_a_server_without_telemetry_starts_without_its_libraries(tmp_path):
     """They take longer to load than the log to open."""
     code = (
@@ -593,7 +593,6 @@ def test_accounts_are_listed_by_name_and_forgotten(tally):
     tally("accounts", "forget", "nobody", status=1)
 
 
-@pytest.mark.ci
 def test_a_server_without_the_native_core_says_so(tmp_path):
     """The SDK can be installed without the core; the reason and the remedy are one line."""
     code = """
@@ -635,7 +634,6 @@ def test_a_table_is_folded_between_words():
     assert "1 234 567" in text.getvalue()
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("is_bare", [False, True])
 def test_the_demo_meters_a_git_repository(tmp_path, is_bare):
     """The demo stores the history as events and shows tables. Without a terminal it ends with status 0."""
@@ -673,7 +671,6 @@ def test_the_demo_meters_a_git_repository(tmp_path, is_bare):
     assert "run `tallymark demo` in a terminal, or `tallymark dev`" in shown
 
 
-@pytest.mark.ci
 def test_the_demo_needs_a_git_repository(tmp_path):
     """The error names the folder that is in no repository."""
     result = subprocess.run(
@@ -686,7 +683,6 @@ def test_the_demo_needs_a_git_repository(tmp_path):
     assert f"{tmp_path} is not in a git repository" in result.stderr
 
 
-@pytest.mark.ci
 def test_dev_says_ready_and_stops_on_sigterm(tmp_path):
     """The ready line has the address. A second server says that the port or the data directory is in use."""
     command = [sys.executable, "-m", "tallymark_node.main", "dev", "--data-dir"]
@@ -721,7 +717,6 @@ def test_dev_says_ready_and_stops_on_sigterm(tmp_path):
     assert rest == ""
 
 
-@pytest.mark.ci
 def test_the_help_of_bench_names_the_command():
     """The usage line begins with `tallymark bench`."""
     shown = subprocess.run(

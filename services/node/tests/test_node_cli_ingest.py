@@ -8,6 +8,8 @@ import pytest
 
 from tallymark import Client, Event, current_month
 
+pytestmark = pytest.mark.ci
+
 NOVEMBER = 1_796_040_000 * 10**9
 
 
@@ -22,7 +24,6 @@ def total(tally, account, metric):
 SHEET = "Nutzung November;;\n;;\nKunde;Datum;Menge\nMüller;30.11.2026;1.234,5\nÖz;01.12.2026;12,25\nSumme;;1.246,75\n"
 
 
-@pytest.mark.ci
 def test_a_file_is_shown_before_it_counts(tally, tmp_path):
     """With --dry-run nothing is stored. With --yes there is no question."""
     path = tmp_path / "sheet.csv"
@@ -185,7 +186,6 @@ def test_a_day_that_is_said_is_one_of_the_metrics_zone(tally, tmp_path):
 GROWN = [f"{1 + n % 3},2026-12-0{1 + n % 9},r{n},{n % 4}" for n in range(30)]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("header", "first", "second", "options"),
     [
@@ -211,7 +211,6 @@ def test_a_file_loaded_again_counts_once(tally, tmp_path, request, header, first
     assert total(tally, 1, metric) == str(expected)
 
 
-@pytest.mark.ci
 def test_a_few_rows_that_are_stored_under_other_ids_count_once(tally, tmp_path):
     """Also among thousands, where no sample would show them."""
     tally("metrics", "create", "few", "--agg", "sum")
@@ -224,7 +223,6 @@ def test_a_few_rows_that_are_stored_under_other_ids_count_once(tally, tmp_path):
     assert loaded(tally, path, "--metric", "few", "--source", "other")["stored"] == 9_000
 
 
-@pytest.mark.ci
 def test_corrected_rows_of_several_metrics_count_once(tally, tmp_path):
     """Each metric has its own dimensions, in the file of rejected rows as well."""
     tally("metrics", "create", "ma", "--agg", "sum", "-d", "region")

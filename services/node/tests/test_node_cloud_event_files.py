@@ -5,6 +5,8 @@ import json
 
 import pytest
 
+pytestmark = pytest.mark.ci
+
 CLOUD_EVENTS = {"Content-Type": "application/cloudevents-batch+json"}
 
 
@@ -79,7 +81,6 @@ def test_an_event_counts_once_by_file_and_by_http(api, tally, tmp_path, form, re
     assert totals(api, kind) == ["12.25", "3"]
 
 
-@pytest.mark.ci
 def test_a_changed_event_counts_as_it_is_stored(api, tally, tmp_path, metrics):
     """And both ways to load a file say so."""
     path = tmp_path / "events.ndjson"
@@ -228,7 +229,6 @@ def test_a_usage_file_can_name_the_source_of_its_events(api, tally, tmp_path, by
     assert "name that with --id" in tally("ingest", path, *columns, *ids[2:], status=2).stderr
 
 
-@pytest.mark.ci
 def test_no_load_is_begun_that_cant_be_whole(api, tally, tmp_path, metrics):
     """Distinct values have no loads, so the file's other events don't go into one either."""
     metric = {"code": f"{metrics}_users", "aggregation": "count_unique", "unique_type": "string"}

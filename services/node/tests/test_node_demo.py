@@ -24,6 +24,8 @@ from tallymark_node.main import cli
 from tallymark_protocol.periods import ALL_TIME, month_of
 from tallymark_protocol.zones import UTC
 
+pytestmark = pytest.mark.ci
+
 ROOT = Path(__file__).parents[3]
 DEMO = [sys.executable, "-m", "tallymark_node.main", "demo"]
 
@@ -38,7 +40,6 @@ async def client(tmp_path):
         yield found
 
 
-@pytest.mark.ci
 def test_the_demo_needs_no_git_and_its_suggested_commands_run(tmp_path):
     """In a terminal the server stays up until Ctrl-C."""
     ours, theirs = pty.openpty()
@@ -70,7 +71,6 @@ def test_the_demo_needs_no_git_and_its_suggested_commands_run(tmp_path):
             os.close(ours)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("is_first_instant", [False, True])
 async def test_the_last_month_has_overage_refusals_and_alerts(client, is_first_instant):
     """The running month may have just begun. Usage from before the plans is no overage, and a free account has none."""
@@ -91,7 +91,6 @@ async def test_the_last_month_has_overage_refusals_and_alerts(client, is_first_i
     assert "budget" in {alert.threshold_code for alert in await client.list_alerts()}
 
 
-@pytest.mark.ci
 async def test_a_later_run_on_the_same_data_adds_only_the_new_days(client):
     """Each account has one event of calls a day."""
     now_ns = time.time_ns()
@@ -102,7 +101,6 @@ async def test_a_later_run_on_the_same_data_adds_only_the_new_days(client):
     assert counts[1:] == [counts[0] + 2 * len(ACCOUNTS)] * 2
 
 
-@pytest.mark.ci
 async def test_made_up_usage_is_not_mixed_with_real_usage(client):
     """The data of `demo --git` is no real usage."""
     for code in (demo.COUNT, TOKENS):
@@ -133,7 +131,6 @@ def test_options_of_a_history_choose_a_repository(monkeypatch, arguments, paths)
     assert asked == paths
 
 
-@pytest.mark.ci
 def test_no_page_or_error_installs_tallymark_by_its_name():
     """No package index has Tallymark, so a command has to name a folder or a file."""
     advice = r"""(pip3?|pipx|npm|uv) (install|add|i) (-[^ ]+ )*['"]?tallymark([^-/]|$)"""

@@ -14,6 +14,8 @@ import pyarrow as pa
 import pyarrow.parquet
 import pytest
 
+pytestmark = pytest.mark.ci
+
 COLUMNS = ["customer", "at", "gb", "region"]
 DAY = timedelta(days=1)
 

@@ -44,6 +44,8 @@ from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.messages import AccountJoin, JoinsResult, QueryAccounts, QueryResult, QueryTotals
 from tallymark_protocol.periods import Period
 
+pytestmark = pytest.mark.ci
+
 ALWAYS = Period(0, 2**63 - 1)
 DAY_NS = 86_400 * 10**9
 REGIONS = [DimensionFilter(key="region", values=["eu", "us"])]
@@ -205,7 +207,6 @@ def test_the_running_total_and_later_events_go_by_a_join(client, code, old, new)
     assert (client.query_realtime(new, code).total, client.query_realtime(old, code).total) == (7, 105)
 
 
-@pytest.mark.ci
 async def test_small_pages_have_each_account_once(server, code):
     """Also where a page has only accounts that are joined into others."""
     async with AsyncClient([server]) as client:
@@ -301,7 +302,6 @@ def test_a_join_leaves_a_sealed_period_alone(client, code, old, new):
     assert listed(client, code, ALWAYS) == {old: 1, new: 4_320}
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("agg", AggType, ids=lambda agg: agg.name)
 async def test_a_separation_leaves_a_sealed_period_joined(tmp_path, agg):
     """The statement stays the same text, and the archive proves it."""
@@ -520,7 +520,6 @@ def test_corrected_usage_of_a_joined_account_is_paid_once(client, code, old, new
     assert (left(client, code, old, new), client.entitlement(old, code).overage) == ([700, 1], 0)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(("agg", "credited"), [(AggType.SUM, ["-9"]), (AggType.MAX, [])])
 def test_an_adjustment_goes_to_the_account_that_got_the_invoice(client, tally, code, old, new, agg, credited):
     """The sealed month stays joined. The change of one account's peak isn't that of the common peak, so it stays open."""
@@ -537,7 +536,6 @@ def test_an_adjustment_goes_to_the_account_that_got_the_invoice(client, tally, c
     assert len(client.adjustments.list(code)) == ("stay open" in found.stderr) == (not credited)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("then", ["join", "separate"])
 @pytest.mark.parametrize("stored", range(5))
 async def test_credits_arrive_once_wherever_a_call_dies(server, client, code, old, new, stored, then):
@@ -580,7 +578,6 @@ def test_overage_is_on_one_invoice(client, tally, code, old, new):
 # ---------------------------------------------------------------- the command, and HTTP
 
 
-@pytest.mark.ci
 def test_the_command_joins_lists_and_separates(client, tally, code, old, new):
     client.metrics.create(schema_of(code, decimals=2))
     client.features.create(Feature(code, [Draw(code)]))

@@ -21,6 +21,8 @@ from tallymark import (
     current_month,
 )
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture(scope="module")
 def client(server):
@@ -156,7 +158,6 @@ def test_a_file_is_loaded_apart_and_taken_back(client, tally, tmp_path):
     assert "name it with --load" in tally("ingest", file, "--apply", status=2).output
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("applied", ["later", "by hand"])
 def test_corrected_rows_come_into_the_load_that_refused_them(client, tally, tmp_path, applied):
     """Whoever loads the file of rejected rows needs no options, and can't replace the load by these rows alone."""
@@ -207,7 +208,6 @@ def test_corrected_rows_come_into_no_later_version(client, tally, tmp_path):
     assert client.query("first", "days", Period(0, 2**62)).sum == 7
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("replaces", [True, False])
 def test_a_load_that_waited_for_another_metrics_row_is_applied_with_it(client, tally, tmp_path, replaces):
     """One file, two metrics, one wrong row. Without `--replace` the other load may be of another file, so the command names it."""
@@ -245,7 +245,6 @@ def test_a_load_of_what_counts_already_is_applied_on_purpose_alone(client, tally
     assert client.query(None, "twice", Period(0, 2**62)).total == 33
 
 
-@pytest.mark.ci
 def test_whoever_loads_the_rows_of_a_load_again_is_told(client, tally, tmp_path):
     """Equal rows may be usage from another source, so a script goes on."""
     file = tmp_path / "november.csv"

@@ -38,6 +38,8 @@ from tallymark_runtime.randomness import new_random
 from tallymark_runtime.readiness import Readiness
 from tallymark_runtime.telemetry import Scrape
 
+pytestmark = pytest.mark.ci
+
 WAIT_S = 60.0  # longest wait for any condition, on a busy machine
 PAGE = Path(__file__).parents[3] / "docs" / "telemetry.md"
 
@@ -83,7 +85,6 @@ async def _ready(monitor):
             await asyncio.sleep(0.01)
 
 
-@pytest.mark.ci
 async def test_telemetry_counts_events_and_queries_exactly(tmp_path):
     """Three events are stored. A duplicate, a conflict and a rejection follow, then two queries and a failed one."""
     async with dev.running(_settings(tmp_path)) as node:
@@ -235,7 +236,6 @@ async def test_a_server_ends_when_its_coordinator_fails(tmp_path, monkeypatch, r
         assert await _get(server.monitor.address, "/healthz") == (503, "coordinator: it has failed\n")
 
 
-@pytest.mark.ci
 async def test_each_role_has_its_own_telemetry(tmp_path):
     """A process of one role is ready, and has the figures of that role alone."""
     store_settings = _settings(tmp_path)
@@ -380,7 +380,6 @@ async def test_a_telemetry_port_in_use_is_an_error_that_names_the_setting(tmp_pa
                 pass
 
 
-@pytest.mark.ci
 def test_a_role_logs_json_lines(tmp_path):
     """Each line has the node and its role.
 

@@ -21,6 +21,8 @@ from tallymark import (
 from tallymark.limits import unanswered_takes as unanswered
 from tallymark_protocol.messages import FrameType, TakeWithdraw, Withdrawn
 
+pytestmark = pytest.mark.ci
+
 ALL_TIME = Period(0, 2**63 - 1)
 
 
@@ -150,7 +152,6 @@ async def test_an_event_that_comes_too_late_is_not_stored(server):
         assert (await _totals(client, "late"))[1:] == (0, 100)
 
 
-@pytest.mark.ci
 async def test_a_client_takes_back_when_it_closes(server):
     """The block's end waits until no leader stores the event any more."""
     async with AsyncClient([server]) as client:
@@ -160,7 +161,6 @@ async def test_a_client_takes_back_when_it_closes(server):
         assert (await _totals(other, "closing"))[1:] == (0, 100)
 
 
-@pytest.mark.ci
 async def test_only_the_sender_takes_back(server):
     """A chunk that somebody makes up takes nothing back."""
     async with AsyncClient([server]) as client:

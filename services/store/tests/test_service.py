@@ -44,6 +44,8 @@ from tallymark_store.wal import LogBusyError, LogFullError, WalConfig
 from .payload_builder import event
 from .store_driver import BASE, payload_of
 
+pytestmark = pytest.mark.ci
+
 MINUTE = 60 * 10**9
 HOUR = 60 * MINUTE
 CONFIG = StoreConfig(node_id="s", partition_count=2, wal=WalConfig(segment_bytes=64 * 1024))
@@ -568,7 +570,6 @@ async def test_a_damaged_id_file_does_not_end_checkpoints(
     assert world.reports == []
 
 
-@pytest.mark.ci
 async def test_an_empty_store_does_not_take_the_name_of_a_running_one(world: World) -> None:
     """The running store keeps its partitions, and the other one doesn't start."""
     async with world.life():

@@ -32,6 +32,8 @@ from .test_archiver import World
 from .test_retention import DAY_NS, Kept
 from .test_snapshots import BATCH, archiver, behind, installed, manifest_of
 
+pytestmark = pytest.mark.ci
+
 FOLDER = "p-0000/first"  # of the objects of `World`'s copy
 
 
@@ -381,7 +383,6 @@ async def test_a_manifest_whose_fate_is_unknown_stays(monkeypatch: pytest.Monkey
     assert world.reports == []
 
 
-@pytest.mark.ci
 async def test_a_home_that_fails_holds_up_nothing() -> None:
     """At any failed call, archiving and reads of local files go on, and files are sent later."""
     for calls in range(0, 40, 3):
@@ -562,7 +563,6 @@ async def test_files_at_home_are_written_again_when_events_are_dropped(
     assert sum(file.rows for file in manifest.files) + manifest.dropped[0].events == len(listed)
 
 
-@pytest.mark.ci
 async def test_a_snapshot_brings_the_files_at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The receiver gets the files' bytes, because its home is another folder."""
     monkeypatch.setattr(slices, "SLICE_EVENTS", 200)

@@ -27,6 +27,8 @@ from ..payload_builder import event
 from ..store_driver import BASE, Driver, metric
 from .test_spilling import filled
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture
 async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
@@ -155,7 +157,6 @@ async def test_rot_that_is_found_while_ids_are_merged_does_not_outlive_the_log(
     assert await cluster.count("a", 1, at_ns=TIME) == sequence * BATCH
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("damage", ["rot", "missing", "bad sector"])
 async def test_a_file_of_ids_that_can_not_be_opened_stops_nothing(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, damage: str

@@ -57,6 +57,8 @@ from ..power_steps import cut_power
 from ..spilled_driver import SpilledDriver
 from ..store_driver import BASE, DAY, Driver, metric
 
+pytestmark = pytest.mark.ci
+
 SCHEMAS = [
     metric(
         5,
@@ -81,7 +83,6 @@ async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     await cluster.close()
 
 
-@pytest.mark.ci
 async def test_a_crash_while_a_snapshot_of_files_is_published(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -221,7 +222,6 @@ def cut_while_spilling(lose_all: bool, samples: int | None, monkeypatch: pytest.
     assert cut_power(work, samples=samples) > 40
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("lose_all", [False, True])
 def test_power_may_go_while_cells_spill(lose_all: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The power is cut at a few steps of spilling, merging and the checkpoint after that."""
@@ -711,7 +711,6 @@ async def test_unlisted_files_go_where_no_event_is_new(cluster: Cluster) -> None
     assert name not in disk.list()
 
 
-@pytest.mark.ci
 async def test_a_cluster_spills_and_agrees(cluster: Cluster) -> None:
     """Three copies with all cells spilling come to the state that their logs say, also after restarts."""
     cluster.config = cluster.config.__class__(
@@ -770,7 +769,6 @@ async def test_the_log_stays_until_a_checkpoint_has_the_totals_that_were_counted
     assert await alone.count("a", 1) == 120 * 12
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("end", ["stopped while it counts", "killed", "its checkpoint fails"])
 async def test_a_start_does_not_trust_the_checkpoint_that_had_rotted(
     alone: Cluster, monkeypatch: pytest.MonkeyPatch, end: str

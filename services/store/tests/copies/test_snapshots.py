@@ -41,6 +41,8 @@ from tallymark_store.wal import LogFullError, Wal, WalConfig
 from ..cluster_driver import WAIT_S, Cluster
 from ..payload_builder import event
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture
 async def cluster() -> AsyncIterator[Cluster]:
@@ -211,7 +213,6 @@ async def test_a_snapshot_survives_restarts(cluster: Cluster) -> None:
     assert not [report for report in cluster.reports if "cannot be used" in report]
 
 
-@pytest.mark.ci
 async def test_a_new_copy_gets_a_snapshot(cluster: Cluster) -> None:
     """A wiped disk begins anew as another copy, and becomes a member with the snapshot."""
     _, name, sequence = await behind(cluster)
@@ -405,7 +406,6 @@ def partition_folder(cluster: Cluster, name: str) -> MemoryDisk:
     return cluster.disks[name].at("checkpoints").at("p-0000")
 
 
-@pytest.mark.ci
 async def test_a_snapshot_without_its_files_is_not_installed(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -551,7 +551,6 @@ async def test_a_checkpoint_publishes_an_unpublished_snapshot_first(
     await settled(cluster)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("error", [KeyError("windows"), ValueError("a shape"), MemoryError()])
 async def test_a_snapshot_that_cannot_be_loaded_is_not_fetched_without_end(
     cluster: Cluster, error: Exception, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

@@ -41,6 +41,8 @@ from ..cluster_driver import Cluster
 from ..payload_builder import event
 from ..store_driver import payload_of
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture
 async def cluster() -> AsyncIterator[Cluster]:
@@ -156,7 +158,6 @@ async def test_a_store_that_stops_hands_its_leaderships_over(cluster: Cluster) -
     await cluster.check_digests()
 
 
-@pytest.mark.ci
 async def test_a_copy_that_is_moved_leaves_nothing_behind() -> None:
     """A new store gets a copy and becomes a member; the old store's copy ends empty, also after a restart."""
     cluster = Cluster(("a", "b", "c", "d"))
@@ -350,7 +351,6 @@ async def test_a_lost_log_is_never_taken_for_an_empty_one(cluster: Cluster) -> N
     await cluster.check_digests()
 
 
-@pytest.mark.ci
 async def test_checkpoints_are_taken_of_every_copy(cluster: Cluster) -> None:
     """Leaders and followers take them, and folding the records behind them after a restart gives the same state."""
     await cluster.start()
@@ -459,7 +459,6 @@ async def test_a_copy_without_a_registration_is_registered_again(cluster: Cluste
     await cluster.check_digests()
 
 
-@pytest.mark.ci
 async def test_copies_that_were_rebuilt_are_there_after_every_restart(cluster: Cluster) -> None:
     """One store after the other loses its log; records from after the loss lie in the new log, and count."""
     await cluster.start()
@@ -493,7 +492,6 @@ async def test_copies_that_were_rebuilt_are_there_after_every_restart(cluster: C
     await cluster.check_digests()
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("is_image", [False, True])
 async def test_a_disk_from_a_backup_is_another_copy(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_image: bool
