@@ -19,15 +19,19 @@ from tallymark_files.recognising import Column
 from tallymark_files.sums import TOTAL, TOTAL_CELL
 from tallymark_files.tables import KEYS, BadRow, Rows, Table
 from tallymark_files.times import is_date
+from tallymark_protocol.errors import InvalidRequestError
 
 _AWS_ACCOUNT = re.compile(r"(.*?) ?\(([0-9]{12})\) ?\([^()]+\)")  # Cost Explorer: main (111122223333)($)
 _AWS_TOTAL = re.compile(r"Total (costs?|usage) ?\([^()]+\)")
 _CURRENCY = re.compile(r" ?\([$€£¥]\)$")
 _REPEATED = re.compile(r" \([0-9]+\)$")  # as `unique_names` marks a second column of one name
 _UNNAMED = re.compile(r"column [0-9]+|Unnamed: [0-9]+")
+_DOUBTFUL: Final = frozenset(
+    {"status", "code", "version", "index", "note", "notes", "comment"}
+)  # customers have such names too
 _NO_ACCOUNTS: Final = frozenset(
     {*words.TIMES[0], *words.IDS, "ts", "at", "epoch", "start", "end", "created", "updated", "year", "month", "week", "period",
-     "status", "code", "version", "index", "average", "avg", "note", "notes", "comment"}
+     "average", "avg", *_DOUBTFUL}
 )  # fmt: skip
 
 
@@ -85,6 +89,11 @@ class AccountColumnsTable:
     other_list = ""
 
     def __init__(self, table: Table, columns: Sequence[Column]) -> None:
+        for column in columns:
+            if column.is_number and plain(column.name) in _DOUBTFUL:
+                raise InvalidRequestError(
+                    f"the column {column.name!r:.80} may be an account's or not: remove it, or give it a longer name of the account"
+                )
         self.doubt: UnclearError | None = table.doubt
         self.zone = table.zone
         self._table = table

@@ -231,6 +231,11 @@ def test_a_table_with_a_column_for_each_account_is_offered_as_such():
     assert (totals, [*refused]) == ({"team-a": 11, "team-b": 27, "lime": 4}, [4])
 
 
+def test_a_column_that_may_be_an_account_or_not_is_not_dropped_unseen():
+    with pytest.raises(InvalidRequestError, match="'Code' may be an account's or not"):
+        totals_of(f"day,acme,globex,Code\n{DAY},1,2,4\n", account="*")
+
+
 # ------------------------------------------------------------ the column of accounts
 
 
