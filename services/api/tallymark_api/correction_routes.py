@@ -10,6 +10,7 @@ from msgspec import Meta
 from tallymark import Explanation, InvalidRequestError, MetricSchema, Voided
 from tallymark_api import limits, values
 from tallymark_api.books_routes import RefusalDocuments, refusal_documents
+from tallymark_api.delegation import with_metrics
 from tallymark_api.documents import EventOut, Interval
 from tallymark_api.periods import PeriodParams, billed_period, interval
 from tallymark_api.reading import event_out
@@ -45,6 +46,10 @@ class VoidedOut(msgspec.Struct, frozen=True, kw_only=True):
     event: EventOut
     reason: str
     is_new: Annotated[bool, Meta(description="False: an earlier request had voided it.")]
+    kept_by: Annotated[
+        list[str] | msgspec.UnsetType,
+        Meta(description="Other metrics that still count their copy of the event."),
+    ] = msgspec.UNSET
 
 
 class ExplainParams(PeriodParams, frozen=True, kw_only=True):
@@ -88,14 +93,15 @@ async def void_event(around: Surroundings, call: Call) -> Answer:
     """Void an event."""
     wanted: EventToVoid = call.document
     account, schema = await _named(around, wanted)
-    found = await around.client.void(
-        account,
-        wanted.metric,
-        id=wanted.id,
-        place=_place(wanted.place),
-        reason=wanted.reason,
-        timeout=limits.CALL_SECONDS,
-    )
+    with with_metrics(around.metrics.counting_events_of(wanted.metric)):
+        found = await around.client.void(
+            account,
+            wanted.metric,
+            id=wanted.id,
+            place=_place(wanted.place),
+            reason=wanted.reason,
+            timeout=limits.CALL_SECONDS,
+        )
     return Answer(200, _voided(found, schema))
 
 
@@ -103,17 +109,18 @@ async def amend_event(around: Surroundings, call: Call) -> Answer:
     """Void an event, and store another one in its place."""
     wanted: EventToAmend = call.document
     account, schema = await _named(around, wanted)
-    found = await around.client.amend(
-        account,
-        wanted.metric,
-        id=wanted.id,
-        place=_place(wanted.place),
-        value=None if wanted.value is None else values.number_of(wanted.value, schema.places),
-        timestamp=wanted.time,
-        properties=wanted.properties,
-        reason=wanted.reason,
-        timeout=limits.CALL_SECONDS,
-    )
+    with with_metrics(around.metrics.counting_events_of(wanted.metric)):
+        found = await around.client.amend(
+            account,
+            wanted.metric,
+            id=wanted.id,
+            place=_place(wanted.place),
+            value=None if wanted.value is None else values.number_of(wanted.value, schema.places),
+            timestamp=wanted.time,
+            properties=wanted.properties,
+            reason=wanted.reason,
+            timeout=limits.CALL_SECONDS,
+        )
     return Answer(200, _voided(found, schema))
 
 
@@ -157,7 +164,10 @@ def _place(text: str | None) -> tuple[int, int] | None:
 
 def _voided(found: Voided, schema: MetricSchema) -> VoidedOut:
     return VoidedOut(
-        event=event_out(found.event, {schema.code: schema.places}), reason=found.reason, is_new=found.is_new
+        event=event_out(found.event, {schema.code: schema.places}),
+        reason=found.reason,
+        is_new=found.is_new,
+        kept_by=list(found.kept_by) or msgspec.UNSET,
     )
 
 

@@ -8,13 +8,13 @@ where a permit has overlooked a step.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from typing import Final
 
 from tallymark_protocol.access import EVERYTHING, Grants, Right
 from tallymark_protocol.chunk import Body, seal
-from tallymark_protocol.messages import Call, FrameType, Message, MetricList
+from tallymark_protocol.messages import BillingMonths, Call, FrameType, Message, MetricList, QueryRealtime
 from tallymark_runtime.access import check_call, check_events
 
 _grants: Final = ContextVar("grants", default=EVERYTHING)
@@ -38,12 +38,23 @@ def with_right_to_read() -> contextlib.AbstractContextManager[None]:
     )
 
 
+def with_metrics(codes: Iterable[str]) -> contextlib.AbstractContextManager[None]:
+    """Add metrics that count copies of the caller's events, so that a correction reaches the copies as the events did."""
+    grants = _grants.get()
+    return on_behalf_of(
+        grants if grants.metrics is None else grants._replace(metrics=grants.metrics | set(codes))
+    )
+
+
 class CallersRights:
     """The `Delegation` of the role's client."""
 
     def check_call(self, message: Message) -> None:
         """Refuse a call that the current caller may not make."""
         assert isinstance(message, Call), "clients send calls"
+        if isinstance(message, BillingMonths) and message.account_id is not None:
+            # A store may answer with other accounts too, so gateways refuse bound keys. The client drops those rows.
+            message = QueryRealtime(message.account_id, message.metric_code)
         # All routes need the metrics' definitions. The routes that list them leave out those that a key doesn't cover.
         if not isinstance(message, MetricList):
             check_call(_grants.get(), message)

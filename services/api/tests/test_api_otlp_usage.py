@@ -4,6 +4,7 @@ import http.client
 import json
 import time
 from contextlib import closing
+from functools import partial
 
 import pytest
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
@@ -152,6 +153,53 @@ def test_a_source_chooses_spans_by_attributes(meter, api):
         "POST", "/v1/metrics", {"code": "c", "source": {"type": "t", "where": {"$.a": ["b"]}}}
     )
     assert (status, "where" in answer["detail"]) == (400, True)
+
+
+def test_where_chooses_a_type_of_token(meter):
+    meter.create(SPANS, where={"$.gen_ai.token.type": ["input"]})
+    meter.spans((2, 1, call(100, 20)), (1, 0, call(100, 20)))
+    assert meter.usage()["total"] == "100"
+
+
+def test_a_child_that_does_not_count_takes_nothing_from_its_parent(meter, api):
+    """One lacks the metric's attribute, and one comes with a key for another account."""
+    meter.create(SPANS, value="$.cost")
+    meter.spans((2, 1, call(100, 20)), (1, 0, call(100, 20, cost=3)))
+    secret = api("POST", "/v1/keys", {"name": "other", "allow": ["ingest"], "accounts": ["other"]})[1][
+        "secret"
+    ]
+    bound = Meter(partial(api, headers={"Authorization": f"Bearer {secret}"}), meter.code)
+    assert bound.spans((4, 3, call(1, 1, cost=40)))[0] == 403
+    meter.spans((3, 0, call(1, 1, cost=40)))
+    assert meter.usage()["total"] == "43"
+
+
+def test_a_call_without_tokens_is_listed(meter):
+    meter.create(SPANS)
+    assert meter.spans(
+        *((n, 0, {OPERATION: name}) for n, name in enumerate(("chat", "execute_tool"), 1))
+    ) == (200, {})
+    assert [(note["points"], "include_usage" in note["detail"]) for note in meter.notes()] == [(1, True)]
+
+
+def test_json_may_have_unknown_fields_and_numbers_in_any_form(meter):
+    meter.create()
+    export = meter.export("sum", (NOW, None, {}), aggregationTemporality="1")
+    [point] = export["resourceMetrics"][0]["scopeMetrics"][0]["metrics"][0]["sum"]["dataPoints"]
+    point |= {"asInt": "5e0", "name": "x", "future": {"count": "many"}}
+    assert meter.post(export) == (200, {})
+    point["asInt"] = "5.5"
+    assert meter.post(export)[0] == 400
+    assert meter.usage()["total"] == "5"
+
+
+@pytest.mark.parametrize(("other", "status"), [(100, 200), (30, 400)])
+def test_two_processes_may_report_only_the_same_level(meter, other, status):
+    meter.create(aggregation="time_average")
+    exports = [
+        meter.export("gauge", (NOW, level, {}), resource={"host": n}) for n, level in enumerate((100, other))
+    ]
+    assert meter.post({"resourceMetrics": [one["resourceMetrics"][0] for one in exports]})[0] == status
 
 
 def test_readings_of_a_gauge_are_levels(meter):

@@ -508,6 +508,42 @@ async def test_a_key_for_one_account_creates_no_metric_by_a_file(node):
 
 
 @pytest.mark.ci
+async def test_narrow_keys_read_their_own_month_and_correct_the_copies_of_their_events(node):
+    keys = {key.name: key for key in await created(node)}
+    async with AsyncClient(node.address, key=ADMIN) as client:
+        await client.accounts.set_billing("acme", day=5, time_zone="UTC")
+        await client.metrics.create(
+            MetricSchema(code="peak", agg_type=AggType.MAX, decimals=0, source=EventSource(metric="gb"))
+        )
+        assert (
+            await client.ingest([Event("acme", "gb", value, id=str(value)) for value in (5, 900, 9_000)])
+        ).ok
+        with contextlib.closing(http.client.HTTPConnection(node.api_address, timeout=30)) as connection:
+
+            async def status(route, name, **changes):
+                return (
+                    await asyncio.to_thread(
+                        over_http, connection, route, RULES[route]._replace(**changes), keys[name]
+                    )
+                )[0]
+
+            query = "?account=acme&metric=gb&period=2025-11&billing_day=own"
+            for name, wanted in (
+                ("for acme", 200),
+                ("acme's token", 200),
+                ("for gb", 200),
+                ("for rival", 403),
+            ):
+                assert await status("GET /v1/usage", name, query=query) == wanted, name
+            event = {"account": "acme", "metric": "gb"}
+            assert await status("POST /v1/events/void", "for gb", body=event | {"id": "9000"}) == 200
+            assert (
+                await status("POST /v1/events/amend", "for gb", body=event | {"id": "900", "value": 9}) == 200
+            )
+        assert (await client.query("acme", "peak", ALL)).total == 9
+
+
+@pytest.mark.ci
 async def test_no_answer_tells_whether_a_metric_exists(node):
     """To a key that doesn't cover the metric, on any route that takes one."""
     key = next(key for key in await created(node) if key.name == "for gb")

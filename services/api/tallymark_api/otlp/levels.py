@@ -35,6 +35,13 @@ class _Readings(NamedTuple):
     kind: str  # the type of the points
     series: set[bytes]
     levels: dict[int, int]  # by time
+    origins: set[bytes]
+    values: set[int]
+
+    @property
+    def is_ambiguous(self) -> bool:
+        """Whether the readings may be of several things. Replicas of a service may report the same level."""
+        return len(self.series) > 1 or (len(self.origins) > 1 and len(self.values) > 1)
 
 
 class Levels:
@@ -58,8 +65,10 @@ class Levels:
         amount = _Amount(schema.code, values.account(event.account), tuple(properties.items()))
         level = values.value_of(event.value, schema)
         assert isinstance(level, int), "a metric over time has numbers"
-        readings = self._amounts.setdefault(amount, _Readings(kind, set(), {}))
+        readings = self._amounts.setdefault(amount, _Readings(kind, set(), {}, set(), set()))
         readings.series.add(point.series)
+        readings.origins.add(point.origin.digest)
+        readings.values.add(level)
         self.count += point.time_ns not in readings.levels
         readings.levels[point.time_ns] = level
         if self.count > limits.OTLP_LEVELS_MAX:
@@ -101,7 +110,7 @@ async def _set_each(
     for amount, readings in waiting:
         for time_ns, level in sorted(readings.levels.items()):
             try:
-                if len(readings.series) > 1:
+                if readings.is_ambiguous:
                     raise InvalidRequestError(_AMBIGUOUS)
                 await client.set_level(
                     amount.account,

@@ -50,7 +50,11 @@ class Signal(NamedTuple):
             if media == JSON:
                 msgspec.json.decode(body, type=_Nothing)  # it refuses all but objects
                 # Through its bytes, so that the bounds of protobuf on depth and texts hold.
-                body = kind(**json.loads(body, object_pairs_hook=_arguments)).SerializeToString()
+                arguments = json.loads(body, object_pairs_hook=_arguments)
+                try:
+                    body = kind(**arguments).SerializeToString()
+                except ValueError:  # perhaps for an unknown field that has the name of another message's
+                    body = kind(**_known(arguments, kind.DESCRIPTOR)).SerializeToString()
             return kind.FromString(body)
         except (message.Error, ValueError, TypeError, OverflowError, RecursionError) as error:
             raise self._malformed(str(error)) from None
@@ -96,11 +100,15 @@ class _Nothing(msgspec.Struct):
     """An object whose entries are skipped."""
 
 
-def _whole(given: Any) -> int:
-    """Return a whole number, which JSON may have as text."""
-    if isinstance(given, bool) or (isinstance(given, float) and not given.is_integer()):
-        raise ValueError(f"{given!r} is no whole number")
-    return int(given)
+def _whole(given: Any) -> Any:
+    """Return a whole number, which JSON may have as text. Anything else stays, and its message refuses it."""
+    try:
+        number = float(given) if isinstance(given, str) and not given.lstrip("-").isdecimal() else given
+        return (
+            int(number) if type(number) is str or (type(number) is float and number.is_integer()) else number
+        )
+    except ValueError:
+        return given
 
 
 def _double(given: Any) -> Any:
@@ -114,9 +122,9 @@ def _same(given: Any) -> Any:
 
 _READERS: Final[dict[Callable[[Any], Any], str]] = {
     _same: "resourceMetrics resourceSpans resource scopeMetrics scopeSpans scope name version metrics spans gauge histogram "
-    "exponentialHistogram summary dataPoints aggregationTemporality isMonotonic attributes key value stringValue boolValue "
+    "exponentialHistogram summary dataPoints isMonotonic attributes key value stringValue boolValue "
     "arrayValue kvlistValue values",
-    _whole: "intValue asInt count flags startTimeUnixNano timeUnixNano endTimeUnixNano",
+    _whole: "aggregationTemporality intValue asInt count flags startTimeUnixNano timeUnixNano endTimeUnixNano",
     _double: "doubleValue asDouble sum",
     bytes.fromhex: "traceId spanId parentSpanId",
     lambda text: base64.b64decode(text + "==", altchars=b"-_"): "bytesValue",
@@ -139,3 +147,13 @@ def _arguments(entries: list[tuple[str, Any]]) -> dict[str, Any]:
             field, read = _FIELDS[name]
             arguments[field] = read(given)
     return arguments
+
+
+def _known(arguments: Any, descriptor: Any) -> Any:
+    """Return the arguments of a message, or a list of them, without the fields that its type lacks."""
+    if isinstance(arguments, list):
+        return [_known(one, descriptor) for one in arguments]
+    if descriptor is None or not isinstance(arguments, dict):
+        return arguments
+    fields = descriptor.fields_by_name
+    return {name: _known(one, fields[name].message_type) for name, one in arguments.items() if name in fields}

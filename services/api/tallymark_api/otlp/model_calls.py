@@ -6,7 +6,9 @@ agents and tools don't count, and neither does a span whose usage is the sum of 
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Container, Sequence
+from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
 from tallymark import EventSource
@@ -31,7 +33,7 @@ _CHILDREN_MAX: Final = 200_000
 
 
 class Span(NamedTuple):
-    """A span that reports tokens."""
+    """A span of GenAI. Without tokens it has no points."""
 
     points: list[Point]  # one for each type of token, as the histogram of tokens has
     whole: Point  # without a type of token
@@ -49,7 +51,7 @@ class Span(NamedTuple):
 
 
 def span_of(span: Any, origin: Origin, wanted: Container[str]) -> Span | None:
-    """Return a span with the `wanted` attributes, among which are `ATTRIBUTES`; None if it reports no tokens."""
+    """Return a span with the `wanted` attributes, among which are `ATTRIBUTES`; None if it is no span of GenAI."""
     own = fields_of(span.attributes, wanted)
     points = [
         Point(
@@ -62,7 +64,9 @@ def span_of(span: Any, origin: Origin, wanted: Container[str]) -> Span | None:
         if (tokens := own.get(names[0], own.get(names[1]))) is not None
     ]
     if not points:
-        return None
+        if OPERATION.removeprefix("$.") not in own:
+            return None
+        return Span([], Point(own, origin, span.end_time_unix_nano, b""), span.trace_id, span.span_id, b"")
     return Span(points, points[0]._replace(fields=own), span.trace_id, span.span_id, span.parent_span_id)
 
 
@@ -70,23 +74,31 @@ class Children:
     """The usage of the latest spans, by their parents. A child ends before its parent, and may come in an earlier export."""
 
     def __init__(self) -> None:
-        self._by_parent: dict[bytes, dict[bytes, int]] = {}
+        self._by_parent: OrderedDict[bytes, dict[bytes, int | Decimal]] = OrderedDict()
         self._count = 0
 
-    def add(self, subject: Sequence[str], span: Span, usage: int) -> None:
+    def add(self, subject: Sequence[str], span: Span, usage: int | Decimal) -> None:
         """Remember a span's usage of a subject: a metric and an account."""
-        if not span.parent_id or span.parent_id == span.span_id:
-            return
-        children = self._by_parent.setdefault(_key(subject, span.trace_id, span.parent_id), {})
-        self._count += span.whole.identity not in children
-        children[span.whole.identity] = usage
-        while len(self._by_parent) > _PARENTS_MAX or self._count > _CHILDREN_MAX:
-            self._count -= len(self._by_parent.pop(next(iter(self._by_parent))))
+        if span.parent_id and span.parent_id != span.span_id:
+            self._add(_key(subject, span.trace_id, span.parent_id), {span.whole.identity: usage})
 
-    def total(self, subject: Sequence[str], span: Span) -> int | None:
-        """Return the usage of a span's children together; None if none is known."""
-        children = self._by_parent.get(_key(subject, span.trace_id, span.span_id))
-        return None if children is None else sum(children.values())
+    def merge(self, other: Children) -> None:
+        """Remember the spans of an export."""
+        for parent, children in other._by_parent.items():
+            self._add(parent, children)
+
+    def total(self, subject: Sequence[str], span: Span, earlier: Children) -> int | Decimal:
+        """Return the usage of a span's children together, here and in earlier exports."""
+        key = _key(subject, span.trace_id, span.span_id)
+        return sum((earlier._by_parent.get(key, {}) | self._by_parent.get(key, {})).values())
+
+    def _add(self, parent: bytes, children: dict[bytes, int | Decimal]) -> None:
+        known = self._by_parent.setdefault(parent, {})
+        self._count -= len(known)
+        known |= children
+        self._count += len(known)
+        while len(self._by_parent) > _PARENTS_MAX or self._count > _CHILDREN_MAX:
+            self._count -= len(self._by_parent.popitem(last=False)[1])
 
 
 def _key(subject: Sequence[str], trace_id: bytes, span_id: bytes) -> bytes:

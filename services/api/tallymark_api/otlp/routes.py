@@ -35,6 +35,9 @@ async def _read(signal: Signal, around: Surroundings, call: Call) -> Reading:
 async def _store(signal: Signal, around: Surroundings, call: Call) -> Answer:
     """Store the usage. Exporters pass over a partial success in silence, so an export of which nothing counts gets an error."""
     usage: Usage = call.document
+    around.otlp.children.merge(
+        usage.children
+    )  # the key covers them; their parent may come while they are stored
     stored, duplicates, refused = await store_events(around, call, usage.events)
     refused_levels = await usage.levels.store(around.client)
     if refused_levels and around.refused is not None:

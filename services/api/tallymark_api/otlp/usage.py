@@ -11,7 +11,7 @@ from tallymark_api import values
 from tallymark_api.documents import NewEvent
 from tallymark_api.otlp import model_calls, twins
 from tallymark_api.otlp.levels import Levels
-from tallymark_api.otlp.model_calls import SPAN_TOKENS, USAGE_PATHS, Span
+from tallymark_api.otlp.model_calls import SPAN_TOKENS, USAGE_PATHS, Children, Span
 from tallymark_api.otlp.notes import Notes
 from tallymark_api.otlp.points import Form, Point, instruments_of, spans_of
 from tallymark_api.problems import RefusedEvent
@@ -31,6 +31,7 @@ _REPEATS_CHILDREN: Final = (
     "these spans don't count, because they repeat the usage of their children: if two instrumentations report the same calls, "
     "choose one with the source's `where` and $.otel.scope.name"
 )
+_NO_TOKENS: Final = "these calls of models report no tokens: they have failed, or are streams, which need stream_options with include_usage"
 _NO_INTERVAL: Final = (
     "these points count, but cover no time. An observable counter reports its whole value like this after each start of its process: "
     "let its callback subtract the value at the start, or report a gauge to a metric with the aggregation latest"
@@ -47,8 +48,18 @@ class Usage(NamedTuple):
     events: SentEvents
     levels: Levels
     notes: Notes
+    children: Children
     warning: str  # for the answer
     anonymous: tuple[str, str] | None  # a type and its metric, whose points another process may have equalled
+
+
+class _Counted(NamedTuple):
+    """The points of a span for a metric."""
+
+    schema: MetricSchema
+    points: list[Point]
+    subject: tuple[str, str]  # the metric and the account
+    usage: int | Decimal  # only to tell whether the span repeats its children
 
 
 class _NoAccountError(InvalidRequestError):
@@ -69,6 +80,7 @@ class UsageReader:
         self._place = 0  # of the current point, among those of `_given` and `_refused`
         self._levels = Levels()
         self._notes = Notes()
+        self._children = Children()
         self._warning = ""
         self._anonymous: tuple[str, str] | None = None
 
@@ -102,48 +114,57 @@ class UsageReader:
         """Read an `ExportTraceServiceRequest`."""
         schemas, wanted = await self._metrics_of(SPAN_TOKENS)
         wanted |= model_calls.ATTRIBUTES
-        children = self._around.otlp.children
-        calls: dict[bytes, tuple[Span, list[tuple[MetricSchema, tuple[str, str], int]]]] = {}
+        calls: dict[bytes, tuple[Span, list[_Counted]]] = {}
         for message, origin in spans_of(request):
             span = model_calls.span_of(message, origin, wanted)
             if span is not None and not schemas:
                 self._notes.add(SPAN_TOKENS, None, _UNNAMED)
             elif span is not None:
                 counted = [
-                    (schema, *_usage_of(span, schema)) for schema in schemas if self._counts(span, schema)
+                    _counted(span, schema, points)
+                    for schema in schemas
+                    if (points := self._points_of(span, schema))
                 ]
-                for _, subject, usage in counted:
-                    children.add(subject, span, usage)
-                # A span counts once. Spans without ids are refused, each by itself.
-                calls[span.whole.identity if _has_ids(span) else b"%d" % len(calls)] = span, counted
+                for one in counted:
+                    self._children.add(one.subject, span, one.usage)
+                if counted:  # a span counts once; spans without ids are refused, each by itself
+                    calls[span.whole.identity if _has_ids(span) else b"%d" % len(calls)] = span, counted
             await self._turns.step()
+        earlier = self._around.otlp.children
         for span, counted in calls.values():  # only now, because a child may come after its parent
-            for schema, subject, usage in counted:
+            for schema, points, subject, usage in counted:
                 if not _has_ids(span):
                     self._refuse(SPAN_TOKENS, schema, "its span has no id")
-                elif usage and children.total(subject, span) == usage:
+                elif usage and self._children.total(subject, span, earlier) == usage:
                     self._notes.add(SPAN_TOKENS, schema.code, _REPEATS_CHILDREN)
                 else:
-                    points = span.points_for(_source(schema))
                     self._count(
                         SPAN_TOKENS, schema, points, [f"otlp {one.identity.hex()} 0" for one in points]
                     )
             await self._next_place()
         return await self._reading()
 
-    def _counts(self, span: Span, schema: MetricSchema) -> bool:
-        """Return whether a metric counts a span."""
+    def _points_of(self, span: Span, schema: MetricSchema) -> list[Point]:
+        """Return the points of a span that a metric counts."""
         source = _source(schema)
-        if not _is_chosen(span.whole, schema):
-            return False
-        if not span.is_model_call(source):
+        if not span.points:
+            if span.is_model_call(source) and _is_chosen(span.whole, schema):
+                self._notes.add(SPAN_TOKENS, schema.code, _NO_TOKENS)
+            return []
+        points = [point for point in span.points_for(source) if _is_chosen(point, schema)]
+        if points and not span.is_model_call(source):
             self._notes.add(SPAN_TOKENS, schema.code, _NO_CALL)
-            return False
-        if source.value and source.value.startswith(USAGE_PATHS) and span.whole.at(source.value) is None:
+            return []
+        if (
+            points
+            and source.value
+            and source.value.startswith(USAGE_PATHS)
+            and span.whole.at(source.value) is None
+        ):
             # A call has only the kinds of tokens that it has used.
             self._notes.add(SPAN_TOKENS, schema.code, f"these spans have nothing at {source.value}")
-            return False
-        return True
+            return []
+        return points
 
     async def _metrics_of(self, kind: str) -> tuple[list[MetricSchema], set[str]]:
         """Return the metrics that count a type, and the attributes that they read."""
@@ -191,7 +212,7 @@ class UsageReader:
         await self._hand_over()
         codes = [schema.code for schemas, _ in self._counting.values() for schema in schemas]
         events, needs = self._reader.reading(codes)
-        usage = Usage(events, self._levels, self._notes, self._warning, self._anonymous)
+        usage = Usage(events, self._levels, self._notes, self._children, self._warning, self._anonymous)
         return Reading(usage, [*needs, *self._levels.needs()])
 
 
@@ -220,12 +241,11 @@ def _has_ids(span: Span) -> bool:
     return any(span.trace_id) and any(span.span_id)
 
 
-def _usage_of(span: Span, schema: MetricSchema) -> tuple[tuple[str, str], int]:
-    """Return a span's metric and account, and its usage in a form that tells only whether it repeats other spans."""
+def _counted(span: Span, schema: MetricSchema, points: list[Point]) -> _Counted:
     source = _source(schema)
-    path = source.value if source.value and source.value.startswith(USAGE_PATHS) else "$.value"
-    found = [point.at(path) for point in (span.points if path == "$.value" else [span.whole])]
-    return (schema.code, str(span.whole.at(source.account))), sum(one for one in found if type(one) is int)
+    found = [point.at("$.value" if source.value == "$.count" else source.value or "") for point in points]
+    usage = sum(one for one in found if type(one) is int or (type(one) is Decimal and one.is_finite()))
+    return _Counted(schema, points, (schema.code, str(span.whole.at(source.account))), usage)
 
 
 def _event(point: Point, schema: MetricSchema, identifier: str) -> NewEvent | None:

@@ -31,7 +31,7 @@ const requestLine = ({ at, path, detail, account, metric, id }) => h("details", 
   h("p", {}, id && ["Its id is ", h("code", {}, id), ". "], `It came by POST ${path}.`));
 
 /** Returns the table of OpenTelemetry's points that haven't counted, or are doubtful. */
-const telemetryTable = (notes) => notes.length > 0 && h("div", { class: "question" }, h("p", {}, h("strong", {}, "Telemetry that didn't count as it came")),
+const telemetryTable = (notes) => notes.length > 0 && h("div", { class: "question" }, h("p", {}, h("strong", {}, "Uncounted or doubtful telemetry")),
   table([["type", false], ["metric", false], ["points", true], ["usage without an account", "mixed"], ["why", false], ["last", false, false, true]],
     notes.map((one) => [one.type, one.metric ?? "–", one.points, one.usage, one.detail, when(one.last_at)]), ""));
 
