@@ -48,6 +48,8 @@ def questions(first: dt.datetime, hours: int) -> Iterator[tuple[Any, ...]]:
             yield "quotient", account, code, *whole
             yield "quotient", account, code, *ragged
         yield "alerts", 10, "", 0, 0
+    if hasattr(tallymark, "Operation"):
+        yield "audit", 0, "", 0, 0
     yield "metrics", 0, "", 0, 0
 
 
@@ -96,6 +98,11 @@ async def ask(client: AsyncClient, kind: str, account: int, code: str, start: in
     if kind == "accounts":
         joins, erasures = await client.accounts.joins(), await client.accounts.erasures()
         return [[[j.account, j.into] for j in joins], [[e.account_id, e.is_finished] for e in erasures]]
+    if kind == "audit":
+        return [
+            [o.name, o.state, o.accounts, o.metrics, o.subject, o.reason]
+            async for o in client.operations.list()
+        ]
     assert kind == "metrics"
     return sorted(
         [s.code, s.agg_type.name, s.time_zone, len(s.thresholds)] for s in await client.metrics.list()

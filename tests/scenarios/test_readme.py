@@ -31,6 +31,7 @@ SECURITY_BLOCKS = blocks_of((ROOT / "docs" / "security.md").read_text(encoding="
 CREDITS_BLOCKS = blocks_of((ROOT / "docs" / "limits-and-credits.md").read_text(encoding="utf-8"))
 PLANS_BLOCKS = blocks_of((ROOT / "docs" / "plans.md").read_text(encoding="utf-8"))
 CORRECTIONS_BLOCKS = blocks_of((ROOT / "docs" / "corrections.md").read_text(encoding="utf-8"))
+AUDIT_BLOCKS = blocks_of((ROOT / "docs" / "audit-log.md").read_text(encoding="utf-8"))
 JOINS_BLOCKS = blocks_of((ROOT / "docs" / "joined-accounts.md").read_text(encoding="utf-8"))
 AMOUNTS_BLOCKS = blocks_of((ROOT / "docs" / "amounts.md").read_text(encoding="utf-8"))
 PERSONAL_BLOCKS = blocks_of((ROOT / "docs" / "personal-data.md").read_text(encoding="utf-8"))
@@ -79,6 +80,7 @@ def test_links_lead_somewhere() -> None:
         PLANS_BLOCKS,
         FILES_BLOCKS,
         CORRECTIONS_BLOCKS,
+        AUDIT_BLOCKS,
         JOINS_BLOCKS,
         PERSONAL_BLOCKS,
         AMOUNTS_BLOCKS,
@@ -92,6 +94,7 @@ def test_links_lead_somewhere() -> None:
         "plans",
         "files",
         "corrections",
+        "audit",
         "joins",
         "personal",
         "amounts",

@@ -31,6 +31,7 @@ SCREENS = [
     "files",
     "senders",
     "webhooks",
+    "operations",
     "keys",
     "cluster",
     f"accounts/{ACCOUNT}",

@@ -19,11 +19,14 @@ from tallymark import (
     DimensionFilter,
     Draw,
     Event,
+    EventSource,
     Feature,
     MetricSchema,
     Period,
     PeriodType,
+    UnavailableError,
 )
+from tallymark_ingest.operations import loads
 from tallymark_node import dev
 from tallymark_node.config import Settings
 
@@ -270,6 +273,27 @@ async def test_keys_and_webhooks_are_made_and_removed(node):
         await page.click("Yes, undo it")
         await page.text_with("It is undone")
         assert await client.webhooks.list() == []
+        assert page.errors == []
+
+
+async def test_operations_show_what_runs_and_who_has_changed_what(node, monkeypatch):
+    async def away(*_):
+        raise UnavailableError("the leader is away")
+
+    async with browser() as page, AsyncClient(node.address, key=ADMIN) as client:
+        await client.metrics.create(MetricSchema(code="audited"))
+        await client.ingest(Event("initech", "audited", id="a"))
+        await client.void("initech", "audited", id="a", reason="<b>ticket</b> 7")
+        await client.metrics.create(MetricSchema(code="later", source=EventSource(metric="audited")))
+        monkeypatch.setattr(loads, "switch", away)
+        with pytest.raises(UnavailableError):
+            await client.backfill("later", timeout=0.5)
+        await page.go(f"http://{node.api_address}/#/operations")
+        assert "metric create" in await page.text_with("waits: the leader is away")
+        monkeypatch.undo()
+        await page.click("initech")
+        assert "<b>ticket</b> 7" in await page.text_with("No operation is running.")
+        await client.backfill("later")
         assert page.errors == []
 
 

@@ -51,7 +51,7 @@ from tallymark.blocking import (
     Senders,
     Webhooks,
 )
-from tallymark.blocking.parts import Adjustments, Corrections
+from tallymark.blocking.parts import Adjustments, Corrections, Operations
 from tallymark.client import AsyncClient
 from tallymark.cluster.accounts import AsyncAccounts, NamedAccount
 from tallymark.cluster.erasures import Erasure
@@ -61,6 +61,7 @@ from tallymark.cluster.keys import AsyncKeys, Key, Keys
 from tallymark.cluster.load_repeats import LoadRepeats
 from tallymark.cluster.loads import AsyncLoads, Load, LoadVersion
 from tallymark.cluster.metrics import AsyncMetrics, Backfilled
+from tallymark.cluster.operations import AsyncOperations, Operation
 from tallymark.cluster.senders import AsyncSenders, Backlog, Sender, Unclear
 from tallymark.cluster.webhooks import AsyncWebhooks, DeadLetter, DeadLetters, Webhook
 from tallymark.history.adjustments import AsyncAdjustments
@@ -134,6 +135,7 @@ __all__ = [
     "AsyncKeys",
     "AsyncLoads",
     "AsyncMetrics",
+    "AsyncOperations",
     "AsyncReservation",
     "AsyncSenders",
     "AsyncWebhooks",
@@ -182,7 +184,9 @@ __all__ = [
     "NamedAccount",
     "NotAllowedError",
     "NotFoundError",
+    "Operation",
     "OperationType",
+    "Operations",
     "Original",
     "OutcomeUnknownError",
     "Period",

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import sys
+from operator import attrgetter
 from typing import Final
 
 _PRESENT: Final = {
     "accounts": "cluster.accounts",
     "alerts": "reading.alerts",
-    "backfilling": "history.backfilling",
+    "backfilling": "history.correcting",
     "blocking_alerts": "blocking",
     "blocking_corrections": "blocking",
     "blocking_keys": "blocking",
@@ -33,8 +34,9 @@ _PRESENT: Final = {
     "webhooks": "cluster.webhooks",
 }
 
-# Classes that lay in another module than their present neighbours: by module and name the present name in `tallymark`.
-_CLASSES: Final = {
+# Names that lay in another module than their present neighbours: by module and name the present name in `tallymark`.
+_NAMES: Final = {
+    ("backfilling", "backfill"): "AsyncClient.backfill",
     ("blocking_corrections", "CorrectionCalls"): "Client",
     ("loads", "BlockingLoads"): "BlockingLoads",
 }
@@ -47,5 +49,5 @@ def keep() -> None:
         module = sys.modules[f"tallymark.{present}"]
         sys.modules[f"tallymark.{former}"] = module
         setattr(package, former, module)
-    for (former, name), present in _CLASSES.items():
-        setattr(sys.modules[f"tallymark.{former}"], name, getattr(package, present))
+    for (former, name), present in _NAMES.items():
+        setattr(sys.modules[f"tallymark.{former}"], name, attrgetter(present)(package))

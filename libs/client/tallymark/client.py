@@ -15,6 +15,7 @@ from tallymark.cluster.features import AsyncFeatures
 from tallymark.cluster.keys import AsyncKeys
 from tallymark.cluster.loads import AsyncLoads
 from tallymark.cluster.metrics import AsyncMetrics
+from tallymark.cluster.operations import AsyncOperations
 from tallymark.cluster.senders import AsyncSenders
 from tallymark.cluster.webhooks import AsyncWebhooks
 from tallymark.connections.account_numbers import NameBook
@@ -87,7 +88,8 @@ class AsyncClient(AsyncLimitCalls, AsyncCorrectionCalls):
         self._readers = set()
         self._unanswered = UnansweredTakes(self)
         self._names = NameBook(self._call_until)
-        self.accounts = AsyncAccounts(self)
+        self.operations = AsyncOperations(self)
+        self.accounts = AsyncAccounts(self, self.operations)
         self.metrics = AsyncMetrics(self)
         self._aggregations = Aggregations(self.metrics.list)
         self.features = AsyncFeatures(self)
@@ -181,6 +183,7 @@ class AsyncClient(AsyncLimitCalls, AsyncCorrectionCalls):
         """Drop sockets, loop and identity in the child of a fork, because they belong to the parent."""
         # With the parent's generator, parent and child would draw the same numbers.
         self._rng = random.SystemRandom()
+        self._order = AsyncClient._order
         self._unresolved.rebuild()
         if self._loop is not None and not self._closed:
             self._inherited += (self._loop, self._gateways, self._sender, self._readers)

@@ -57,6 +57,8 @@ async def open_link(
     own = identity_of(loop) if identity is None else identity
     if credential := own.shown:
         hello = msgspec.structs.replace(hello, credential=credential)
+    if own.acts_for:
+        hello = msgspec.structs.replace(hello, acts_for=own.acts_for)
     link = Link(address, hello, loop, owner=owner, options=options)
     try:
         host, port = split_address(address)

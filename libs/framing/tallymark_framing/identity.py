@@ -25,6 +25,7 @@ class Identity(NamedTuple):
     files: tuple[str, str, str] | None = None
     # Returns the credential of a node as it is now; None: it stays as it is.
     renewed: Callable[[], str] | None = None
+    acts_for: bytes = b""  # as in `Hello`
 
     @property
     def shown(self) -> str:

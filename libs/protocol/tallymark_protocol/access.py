@@ -10,6 +10,7 @@ import enum
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
+from tallymark_protocol.audit import AUDIT_CODE
 from tallymark_protocol.correction_terms import subject_of
 from tallymark_protocol.errors import NotAllowedError, TallymarkError
 from tallymark_protocol.features import GRANTS_PREFIX, grants_metric
@@ -24,6 +25,8 @@ from tallymark_protocol.messages import (
     AdjustmentList,
     AdjustmentSettle,
     AlertsFetch,
+    AuditList,
+    BackfillRequest,
     BillingGet,
     BillingMonths,
     BillingSet,
@@ -39,9 +42,13 @@ from tallymark_protocol.messages import (
     CorrectionList,
     CorrectionPreview,
     CorrectionRevert,
+    CorrectRequest,
     Entitlement,
+    EraseRequest,
     ErasureGet,
     ErasureList,
+    EventFind,
+    EventVoid,
     FeatureCreate,
     FeatureDelete,
     FeatureList,
@@ -50,6 +57,7 @@ from tallymark_protocol.messages import (
     FeatureUpdate,
     GetTopology,
     JoinList,
+    JoinRequest,
     JoinSettle,
     KeyCreate,
     KeyList,
@@ -57,25 +65,32 @@ from tallymark_protocol.messages import (
     KeyRequire,
     KeyRevoke,
     KeyToken,
+    LevelSet,
     LoadApply,
     LoadCreate,
     LoadDiscard,
     LoadList,
     LoadRevert,
+    LoadsRequest,
     MetricBegins,
     MetricCreate,
     MetricDelete,
     MetricList,
     MetricUpdate,
+    OperationRequest,
+    OperationsCheck,
+    OperationSubmit,
     QueryAccounts,
     QueryAlerts,
     QueryEvents,
     QueryLatest,
     QueryRealtime,
+    QueryStatement,
     QuerySums,
     QueryTop,
     QueryTotals,
     RefusalList,
+    RevertRequest,
     SenderCreate,
     SenderCustomers,
     SenderDelete,
@@ -83,7 +98,10 @@ from tallymark_protocol.messages import (
     SenderPause,
     SenderResume,
     SenderSettle,
+    SeparateRequest,
+    SettleRequest,
     TakeWithdraw,
+    VoidRequest,
     VoidsOpen,
     WebhookCreate,
     WebhookDeadLetters,
@@ -117,9 +135,10 @@ class Grants(NamedTuple):
 EVERYTHING: Final = Grants(frozenset(Right))
 
 _LOAD_OF_OTHERS: Final = "the key is bound to accounts, and a load concerns others as well"
+_OF_AUDIT_LOG: Final = "only the cluster itself reads and stores the events of the audit log"
 _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     # One of these rights is needed.
-    AccountNumbers: frozenset({Right.INGEST, Right.READ, Right.MANAGE, Right.CREDIT}),
+    AccountNumbers: frozenset(Right),
     AccountList: frozenset({Right.READ}),
     AccountForget: frozenset({Right.MANAGE}),
     AccountErase: frozenset({Right.MANAGE}),
@@ -153,6 +172,7 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     QueryEvents: frozenset({Right.READ, Right.MANAGE}),  # whoever corrects an event has to find it
     QueryAlerts: frozenset({Right.READ}),
     QueryLatest: frozenset({Right.READ}),
+    QueryStatement: frozenset({Right.READ, Right.MANAGE}),
     AlertsFetch: frozenset({Right.READ}),
     LoadCreate: frozenset({Right.MANAGE}),
     LoadApply: frozenset({Right.MANAGE}),
@@ -167,6 +187,12 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     CorrectionList: frozenset({Right.READ, Right.MANAGE}),
     AdjustmentList: frozenset({Right.READ, Right.MANAGE}),
     MetricBegins: frozenset({Right.MANAGE}),
+    EventFind: frozenset({Right.READ, Right.MANAGE}),
+    EventVoid: frozenset({Right.MANAGE}),
+    LevelSet: frozenset({Right.INGEST}),  # and `read`
+    OperationSubmit: frozenset({Right.MANAGE}),  # and those of its request
+    OperationsCheck: frozenset({Right.READ, Right.MANAGE}),
+    AuditList: frozenset({Right.MANAGE, Right.ADMIN}),
     WebhookCreate: frozenset({Right.MANAGE}),
     WebhookList: frozenset({Right.MANAGE}),
     WebhookDelete: frozenset({Right.MANAGE}),
@@ -270,6 +296,16 @@ def check(grants: Grants, call: Call) -> None:
     if isinstance(call, AccountJoin | AccountSeparate | JoinSettle):
         for right in (Right.READ, Right.CREDIT):  # the caller reads what is left of credits, and moves it
             check_right(grants, right)
+    if isinstance(call, LevelSet):
+        check_right(grants, Right.READ)  # the answer tells the amount that the account had
+    if isinstance(call, QueryStatement):
+        check(grants, QueryTotals(call.account_id, call.metric_code, call.period, by_part=True))
+    if isinstance(call, OperationSubmit):
+        _check_request(grants, call.request)
+    if isinstance(call, EventFind | EventVoid):
+        check_subject(grants, call.event.metric_code, call.event.account_id)
+    if getattr(call, "metric_code", None) == AUDIT_CODE:
+        raise NotAllowedError(_OF_AUDIT_LOG)
     if isinstance(call, AccountNumbers) and call.registers:
         check_right(grants, Right.INGEST, Right.MANAGE, Right.CREDIT)
     if grants.is_customer and not isinstance(call, _OF_CUSTOMERS):
@@ -277,7 +313,9 @@ def check(grants: Grants, call: Call) -> None:
     if isinstance(call, CorrectionCall):
         check_subject(grants, *subject_of(call))
     if grants.accounts is not None:
-        if isinstance(call, QueryTotals | QueryRealtime | QueryEvents | QueryAlerts | QueryLatest):
+        if isinstance(call, EventFind | EventVoid):
+            check_shown(call.event.metric_code)
+        if isinstance(call, QueryTotals | QueryRealtime | QueryEvents | QueryAlerts | QueryLatest | LevelSet):
             check_shown(call.metric_code or "")
         if isinstance(call, CorrectionPreview) and call.terms.with_load:
             raise NotAllowedError(
@@ -290,6 +328,30 @@ def check(grants: Grants, call: Call) -> None:
         if isinstance(call, (*_FOR_ALL, BillingSet)):
             raise NotAllowedError("the key is bound to metrics, and this call concerns others as well")
         _check_metrics(grants, call)
+
+
+def _check_request(grants: Grants, request: OperationRequest) -> None:
+    """Refuse an operation whose main steps the grants don't cover. Each step is checked again when it is made."""
+    match request:
+        case CorrectRequest():
+            check(grants, CorrectionApply(0, request.terms, 0))
+        case RevertRequest():
+            check_subject(grants, request.metric_code, request.account_id)
+        case VoidRequest():
+            check(grants, request.call)
+        case JoinRequest() | SeparateRequest():
+            check(grants, AccountSeparate(request.account_id))
+        case BackfillRequest():
+            check(grants, MetricBegins(request.metric_code))
+            check_right(grants, Right.READ)
+        case LoadsRequest():
+            for code in request.versions:
+                check(grants, LoadApply(code, request.name))
+        case SettleRequest():
+            for code in request.ids:
+                check_subject(grants, code, request.account_id)
+        case EraseRequest():
+            check(grants, AccountErase(str(request.account_id)))
 
 
 def check_subject(grants: Grants, code: str, account: int | None) -> None:
@@ -319,6 +381,8 @@ def rights_to_store(codes: Iterable[str]) -> set[Right]:
 
 
 def _right_to_store(code: str) -> Right:
+    if code == AUDIT_CODE:
+        raise NotAllowedError(_OF_AUDIT_LOG)
     if is_part(code) or code.startswith(LEDGER_PREFIX):
         return Right.MANAGE
     return Right.CREDIT if code.startswith(GRANTS_PREFIX) else Right.INGEST
@@ -439,7 +503,13 @@ def _check_accounts(grants: Grants, call: Call) -> None:
                 raise NotAllowedError("the key is bound to other accounts")
         case QueryTotals() | QueryRealtime() | QueryEvents() | Entitlement():
             check_accounts(grants, [call.account_id])
-        case FeatureMonths() | RefusalList() | BillingGet() | BillingSet():
+        case FeatureMonths() | RefusalList() | BillingGet() | BillingSet() | LevelSet():
+            check_accounts(grants, [call.account_id])
+        case OperationsCheck():
+            if call.account_id is None:
+                raise NotAllowedError("the key is bound to accounts, and this call concerns others as well")
+            check_accounts(grants, [call.account_id])
+        case AuditList() if call.account_id is not None:
             check_accounts(grants, [call.account_id])
         case QueryAlerts() | QueryLatest():
             if call.account_id is None:
@@ -474,6 +544,10 @@ def _check_metrics(grants: Grants, call: Call) -> None:
             if call.metric_code is None:
                 raise NotAllowedError("the key is bound to metrics: name one of them")
             check_metrics(grants, [call.metric_code])
+        case LevelSet():
+            check_metrics(grants, [call.metric_code])
+        case OperationsCheck():
+            check_metrics(grants, call.metric_codes)
         case AlertsFetch():
             if not call.metric_codes:
                 raise NotAllowedError("the key is bound to metrics: name them")

@@ -125,5 +125,10 @@ COORDINATOR_LEASE_SECONDS_MAX = 86_400
 
 ERASURES_MAX = 50_000  # of a cluster; each erasure takes about 100 bytes of the coordinator
 
+OPERATIONS_MAX = 256  # of a cluster that run, or wait for their turn; erasures don't count
+OPERATION_BYTES_MAX = 512 * 1024  # of one request
+OPERATIONS_BYTES_MAX = 4 * 1024 * 1024  # of the requests of all unfinished operations
+AUDIT_PAGE_MAX = 1_000  # entries
+
 LATEST_EVENTS_MAX = 200  # in a list of the newest events
 LATEST_REACH = 2**18  # offsets of each partition among which such a list is chosen

@@ -111,7 +111,7 @@ def test_a_version_that_was_not_offered_is_refused_by_the_client():
 def test_a_hello_with_more_fields_than_we_know_is_read():
     """A server reads a newer client's hello, which has more fields."""
     server = Connection(Role.SERVER)
-    server.receive_data(raw(FrameType.HELLO, encode([1, 9, "next", ["x"], "new", 7])))
+    server.receive_data(raw(FrameType.HELLO, encode([1, 9, "next", ["x"], "new", b"", 7])))
     assert server.hello.version_max == 9
     server.accept(WELCOME)
     assert server.is_open

@@ -83,6 +83,7 @@ _CORRECTING_MAX: Final = 64  # events of a chunk that are looked at one by one
 # The beginnings of metrics whose events need another right than `ingest`.
 _PREFIXES: Final = (GRANTS_PREFIX.encode(), PART_PREFIX.encode(), LEDGER_PREFIX.encode())
 
+ADMIN_KEY_NAME: Final = "(admin key)"  # of a key from the settings, which has no record
 STALE_S: Final = 30.0  # without news of the coordinator, after which keys aren't trusted any more
 PROBE_S: Final = 5.0  # between two questions to the coordinator, which prove that the watch would have news
 CLUSTER_SECRET_BYTES_MIN: Final = 24
@@ -259,6 +260,13 @@ class Access:
     def has_admin_key(self) -> bool:
         """Whether there is a key that may do everything without being stored."""
         return bool(self._admins)
+
+    def key_name(self, digest: bytes) -> str:
+        """Return the name of a key for the audit log; "" for none."""
+        if digest and _is_among(digest, self._admins):
+            return ADMIN_KEY_NAME
+        record = self.catalog.by_digest.get(digest)
+        return "" if record is None else record.name
 
     # ------------------------------------------------------------ callers
 

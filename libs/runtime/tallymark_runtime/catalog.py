@@ -256,6 +256,10 @@ class NodeCatalog(Catalog):
         prefix = NODES + role.encode() + b"/"
         return [self._nodes[key].address for key in sorted(self._nodes) if key.startswith(prefix)]
 
+    def all_know_operations(self) -> bool:
+        """Return whether no node runs a release without operations and without the audit log."""
+        return all(node.knows_operations for node in self._nodes.values())
+
     def insides(self) -> dict[str, str]:
         """Return by address where other nodes reach the nodes that applications reach elsewhere."""
         return {node.address: node.inside for node in self._nodes.values() if node.inside}
@@ -325,6 +329,7 @@ async def register(
             knows_joins=True,
             knows_amounts=True,
             knows_moves=True,
+            knows_operations=True,
         )
         value = msgspec.msgpack.encode(node)
         await coordinator.put(node_key(role, node_id), value, lease=lease)

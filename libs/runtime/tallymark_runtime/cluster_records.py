@@ -13,7 +13,7 @@
     zone_data              the version of the time zone data that metrics follow; see `zone_data`
 
 `assignments` has the records of copies and of the nodes that shall hold them, `placement` a new cluster's first ones, and
-`moving` the record of a move to more partitions.
+`moving` the record of a move to more partitions, and `operation_records` those of operations and of the audit log.
 """
 
 from __future__ import annotations
@@ -85,6 +85,7 @@ class Node(msgspec.Struct, frozen=True):
     knows_joins: bool = False  # whether its release adds the usage of joined accounts
     knows_amounts: bool = False  # whether its release knows minima, averages and amounts over time
     knows_moves: bool = False  # whether its release stops for a move to more partitions
+    knows_operations: bool = False  # whether its release runs operations, and voids events at the leader
 
 
 class Units(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ store has served since CLOSED.
 from __future__ import annotations
 
 import enum
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
@@ -25,13 +25,10 @@ from tallymark_runtime.coordinator import (
     Get,
     KeyValue,
     Operation,
-    Put,
-    RangeResult,
-    Size,
     Target,
     TxnResult,
-    WatchEvent,
 )
+from tallymark_runtime.coordinator.forwarding import ForwardingCoordinator
 from tallymark_runtime.placement import PLACEMENT
 
 MOVE: Final = b"move"
@@ -127,14 +124,14 @@ def _is_taken_along(operation: Operation) -> bool:
     return isinstance(operation, Delete) or not operation.lease
 
 
-class FencedCoordinator:
+class FencedCoordinator(ForwardingCoordinator):
     """The port, but from the stage CLOSED on a change that the new cluster would lack raises BackpressureError.
 
     The condition is a part of the change's transaction, so it also holds for a node that hasn't heard of the switch.
     """
 
-    def __init__(self, inner: Coordinator) -> None:
-        self._inner = inner
+    def _intercepts(self, operation: Operation) -> bool:
+        return _is_taken_along(operation)
 
     async def txn(
         self, compares: Sequence[Compare], success: Sequence[Operation], failure: Sequence[Operation] = ()
@@ -152,49 +149,3 @@ class FencedCoordinator:
         if any(item.version >= Stage.CLOSED for item in switches):
             raise _refusal()
         return msgspec.structs.replace(result, results=results)
-
-    async def put(self, key: bytes, value: bytes, *, lease: int = 0) -> int:
-        """Set a key."""
-        change = Put(key, value, lease)
-        if not _is_taken_along(change):
-            return await self._inner.put(key, value, lease=lease)
-        return (await self.txn([], [change])).revision
-
-    async def delete(self, key: bytes) -> bool:
-        """Delete a key."""
-        change = Delete(key)
-        if not _is_taken_along(change):
-            return await self._inner.delete(key)
-        return bool((await self.txn([], [change])).results[0])
-
-    async def get(self, key: bytes) -> KeyValue | None:
-        """Read one key."""
-        return await self._inner.get(key)
-
-    async def range(self, prefix: bytes) -> RangeResult:
-        """Read a prefix."""
-        return await self._inner.range(prefix)
-
-    def watch(self, prefix: bytes, from_revision: int = 0) -> AsyncIterator[list[WatchEvent]]:
-        """Iterate over changes."""
-        return self._inner.watch(prefix, from_revision)
-
-    async def lease_grant(self, ttl_s: float) -> int:
-        """Make a lease."""
-        return await self._inner.lease_grant(ttl_s)
-
-    async def lease_keepalive(self, lease: int) -> float:
-        """Renew a lease."""
-        return await self._inner.lease_keepalive(lease)
-
-    async def lease_revoke(self, lease: int) -> None:
-        """End a lease."""
-        await self._inner.lease_revoke(lease)
-
-    async def size(self) -> Size:
-        """Return the size of the data."""
-        return await self._inner.size()
-
-    async def close(self) -> None:
-        """Close the inner coordinator."""
-        await self._inner.close()

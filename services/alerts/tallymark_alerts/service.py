@@ -30,6 +30,7 @@ from tallymark_protocol.messages import PROTOCOL_VERSION, AlertsBatch, AlertsFet
 from tallymark_protocol.partitioning import Move, Partitioning
 from tallymark_runtime.access import OPEN, Guard
 from tallymark_runtime.asking import less_margin
+from tallymark_runtime.audited_changes import AuditedCoordinator
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.instruments import count_in
@@ -84,6 +85,7 @@ class AlertsService(HandlerBase):
         self._config = config
         self._clock = clock
         self._access = guard.access
+        self._audited = AuditedCoordinator(coordinator, guard.access, clock, rng)
         partitioning = Partitioning(config.partition_count, config.moves)
         self._stores = AskedStores(coordinator, config.node_id, rng, self._on_news, partitioning)
         windows: dict[int, Window] = {}
@@ -114,7 +116,7 @@ class AlertsService(HandlerBase):
                 lease_ttl_s=config.lease_ttl_s,
                 retry_first_s=config.webhook_retry_s,
             ),
-            coordinator,
+            self._audited,
             clock,
             rng,
             self.source,
@@ -125,7 +127,7 @@ class AlertsService(HandlerBase):
                 allow_private=config.webhook_allow_private,
                 interval_s=config.sender_interval_s,
             ),
-            coordinator,
+            self._audited,
             clock,
             rng,
             self.webhooks.owners.falls_here,
@@ -208,9 +210,11 @@ class AlertsService(HandlerBase):
             return batch
         await self._erasures.check(call)
         if isinstance(call, WEBHOOK_CALLS):
-            return await self.webhooks.answer(call)
+            with self._audited.auditing(connection, call):
+                return await self.webhooks.answer(call)
         if isinstance(call, SENDER_CALLS):
-            return await self.senders.answer(call)
+            with self._audited.auditing(connection, call):
+                return await self.senders.answer(call)
         return await super().on_call(connection, call)
 
     async def _fetch(self, call: AlertsFetch) -> AlertsBatch:

@@ -10,7 +10,6 @@ from msgspec import Meta
 from tallymark import Explanation, InvalidRequestError, MetricSchema, Voided
 from tallymark_api import limits, values
 from tallymark_api.books_routes import RefusalDocuments, refusal_documents
-from tallymark_api.delegation import with_metrics
 from tallymark_api.documents import EventOut, Interval
 from tallymark_api.periods import PeriodParams, billed_period, interval
 from tallymark_api.reading import event_out
@@ -93,15 +92,14 @@ async def void_event(around: Surroundings, call: Call) -> Answer:
     """Void an event."""
     wanted: EventToVoid = call.document
     account, schema = await _named(around, wanted)
-    with with_metrics(around.metrics.counting_events_of(wanted.metric)):
-        found = await around.client.void(
-            account,
-            wanted.metric,
-            id=wanted.id,
-            place=_place(wanted.place),
-            reason=wanted.reason,
-            timeout=limits.CALL_SECONDS,
-        )
+    found = await around.client.void(
+        account,
+        wanted.metric,
+        id=wanted.id,
+        place=_place(wanted.place),
+        reason=wanted.reason,
+        timeout=limits.CALL_SECONDS,
+    )
     return Answer(200, _voided(found, schema))
 
 
@@ -109,18 +107,17 @@ async def amend_event(around: Surroundings, call: Call) -> Answer:
     """Void an event, and store another one in its place."""
     wanted: EventToAmend = call.document
     account, schema = await _named(around, wanted)
-    with with_metrics(around.metrics.counting_events_of(wanted.metric)):
-        found = await around.client.amend(
-            account,
-            wanted.metric,
-            id=wanted.id,
-            place=_place(wanted.place),
-            value=None if wanted.value is None else values.number_of(wanted.value, schema.places),
-            timestamp=wanted.time,
-            properties=wanted.properties,
-            reason=wanted.reason,
-            timeout=limits.CALL_SECONDS,
-        )
+    found = await around.client.amend(
+        account,
+        wanted.metric,
+        id=wanted.id,
+        place=_place(wanted.place),
+        value=None if wanted.value is None else values.number_of(wanted.value, schema.places),
+        timestamp=wanted.time,
+        properties=wanted.properties,
+        reason=wanted.reason,
+        timeout=limits.CALL_SECONDS,
+    )
     return Answer(200, _voided(found, schema))
 
 

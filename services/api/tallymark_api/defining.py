@@ -21,7 +21,6 @@ from tallymark import (
 from tallymark_api import limits, values
 from tallymark_api.change_routes import ACCOUNTS_MAX, Search, name_test
 from tallymark_api.cursors import decoded, encoded
-from tallymark_api.delegation import with_right_to_read
 from tallymark_api.documents import (
     Accounts,
     Dimension,
@@ -44,6 +43,7 @@ from tallymark_api.routes import (
     nothing,
 )
 from tallymark_protocol.access import Right, check_source
+from tallymark_runtime.delegation import with_right_to_read
 
 _PERIODS: Final[dict[PeriodName, PeriodType]] = {
     "30-days": PeriodType.FIXED_30_DAYS,

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Hashable, Iterator
+from decimal import Decimal
 from typing import Final
 from urllib.parse import unquote
 
@@ -17,7 +18,6 @@ from aiohttp import web
 from tallymark_api import limits
 from tallymark_api.checked_route import CheckedRoute
 from tallymark_api.counters import ApiCounters
-from tallymark_api.delegation import on_behalf_of
 from tallymark_api.http_connection import HttpConnection, invite_body
 from tallymark_api.kept_answers import KeptAnswers
 from tallymark_api.long_answers import LongAnswers, Pieces
@@ -29,6 +29,7 @@ from tallymark_protocol.access import EVERYTHING, Grants
 from tallymark_protocol.errors import NotAllowedError, TallymarkError
 from tallymark_protocol.keys import KEY_PREFIX, TOKEN_PREFIX
 from tallymark_runtime.access import ANYBODY, Guard
+from tallymark_runtime.delegation import on_behalf_of
 from tallymark_runtime.moving import Moving
 
 _CREDENTIALS: Final = (KEY_PREFIX, TOKEN_PREFIX)  # whoever shows one of these is held to it
@@ -83,7 +84,11 @@ class Executor:
         if len(key) > limits.KEY_BYTES_MAX:
             text = f"the Idempotency-Key has over {limits.KEY_BYTES_MAX} characters"
             raise problem(400, "invalid_argument", text)
+        connection = request.protocol
+        assert isinstance(connection, HttpConnection), "the service makes all connections"
         if route.body is None:
+            if route.finishes:
+                connection.unfinished = None
             call = Call(path, params, filters, b"", None, request.headers, grants, digest, repeat_key=key)
             return await self._answer_once(around, request, route, call), call.caller
         try:
@@ -91,8 +96,6 @@ class Executor:
                 body = await self._body(request, route.bytes_max, count)
                 grants, digest = self._caller(request)  # the key may have been revoked while the body came
                 document = checked.document(body, request.headers)
-                connection = request.protocol
-                assert isinstance(connection, HttpConnection), "the service makes all connections"
                 call = Call(
                     path,
                     params,
@@ -147,6 +150,9 @@ class Executor:
                 is_long = route.is_long(call)
                 if is_long:
                     await ends.enter_async_context(self._long_answers.turn(call.caller))
+                if call.key_digest and around.key_clients is not None and route.is_audited:
+                    client = await ends.enter_async_context(around.key_clients.of(call.key_digest))
+                    around = around._replace(client=client)
                 with on_behalf_of(call.grants):
                     answer = _in_pieces(await route.handler(around, call))
                 if not is_long and route.method == "GET" and answer.document is not None:
@@ -233,9 +239,14 @@ def _identity(request: web.BaseRequest, call: Call) -> bytes:
         request.rel_url.raw_path_qs.encode(),
         request.headers.get("Authorization", "").encode("utf-8", "surrogateescape"),
         call.repeat_key.encode("utf-8", "surrogateescape"),
-        call.body if call.document is None else _encoder.encode(call.document),
+        call.body if call.document is None else _encoder.encode(_with_text_keys(call.document)),
     )
     return b"".join(len(part).to_bytes(8, "little") + part for part in parts)
+
+
+def _with_text_keys(document: object) -> object:
+    """Return a document whose entries can be sorted, also where numbers are their keys."""
+    return msgspec.to_builtins(document, str_keys=True, builtin_types=(Decimal,))
 
 
 def _in_pieces(answer: Answer) -> Answer:

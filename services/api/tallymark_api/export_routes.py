@@ -46,7 +46,7 @@ async def export(around: Surroundings, call: Call) -> Answer:
     if params.feature is not None:
         if params.metric is not None:
             raise InvalidRequestError("a feature has other columns than a metric: ask for two files")
-        columns = invoice_lines.FEATURE_COLUMNS
+        columns, codes = invoice_lines.FEATURE_COLUMNS, [grants_metric(params.feature)]
         sources = [partial(invoice_lines.feature_lines, client, params.feature, period)]
     else:
         schemas = (
@@ -54,9 +54,10 @@ async def export(around: Surroundings, call: Call) -> Answer:
             if params.metric is None
             else [await client.metrics.get(params.metric, timeout=limits.CALL_SECONDS)]
         )
+        codes = [schema.code for schema in schemas]
         sources = [partial(invoice_lines.metric_lines, client, schema, period, (), 0) for schema in schemas]
     files: list[bytes] = []
-    await invoice_lines.write_lines(client, sources, partial(_writer, columns, files))
+    await invoice_lines.write_lines(client, codes, sources, partial(_writer, columns, files))
     return Answer(200, files[0], _CSV)
 
 

@@ -37,33 +37,38 @@ class Written(NamedTuple):
     ends: set[str]  # of all periods
 
 
-async def write_lines(client: AsyncClient, sources: Sequence[Callable[[], Lines]], writer: Writer) -> Written:
-    """Write the rows of some metrics or features. Nothing is written unless all are there."""
+async def write_lines(
+    client: AsyncClient, codes: Sequence[str], sources: Sequence[Callable[[], Lines]], writer: Writer
+) -> Written:
+    """Write the rows of some metrics, or of the features with these grants. Nothing is written unless all are there."""
     for _ in range(_ATTEMPTS_MAX - 1):
         try:
-            return await _write(client, sources, writer)
+            return await _write(client, codes, sources, writer)
         except UnavailableError as error:
-            # A load was applied meanwhile, and some accounts would have it.
+            # A load or an operation has come in between, and only some accounts would have it.
             if error.code != ErrorCode.CHANGED:
                 raise
-    return await _write(client, sources, writer)
+    return await _write(client, codes, sources, writer)
 
 
-async def _write(client: AsyncClient, sources: Sequence[Callable[[], Lines]], writer: Writer) -> Written:
+async def _write(
+    client: AsyncClient, codes: Sequence[str], sources: Sequence[Callable[[], Lines]], writer: Writer
+) -> Written:
     text_of = lru_cache(maxsize=4_096)(rfc3339)
     lines = running = 0
     ends: set[int] = set()
     now_ns = client._server_ns()
     with writer() as write:
         rows: list[list[str]] = []
-        for source in sources:
-            async for names, period, cells in source():
-                rows.append([*names, text_of(period.start_ns), text_of(period.end_ns), *cells])
-                ends.add(period.end_ns)
-                lines, running = lines + 1, running + (period.end_ns > now_ns)
-                if len(rows) == _ROWS:
-                    write(rows)
-                    rows = []
+        async with client.operations._reading(codes, None):
+            for source in sources:
+                async for names, period, cells in source():
+                    rows.append([*names, text_of(period.start_ns), text_of(period.end_ns), *cells])
+                    ends.add(period.end_ns)
+                    lines, running = lines + 1, running + (period.end_ns > now_ns)
+                    if len(rows) == _ROWS:
+                        write(rows)
+                        rows = []
         if rows:
             write(rows)
     return Written(lines, running, {*map(text_of, ends)})

@@ -50,3 +50,4 @@ KEPT_SECONDS: Final = 86_400  # for which answers to requests with such a key ar
 KEPT_BYTES_MAX: Final = 32 * 1024  # of an answer, compressed; of a longer one the status is kept
 KEPT_SLOTS: Final = 512  # that have the answers
 KEPT_SLOT_BYTES: Final = 64 * 1024  # of the answers in a slot; the oldest ones go
+KEY_CLIENTS_MAX = 16  # idle clients that act for a key, each with connections of its own

@@ -13,6 +13,7 @@ from tallymark_api.routes import Answer, Call, Permit, Route, Surroundings, metr
 from tallymark_protocol.access import Right
 from tallymark_protocol.instants import rfc3339, to_ns
 from tallymark_protocol.loads import MARK_DIGITS
+from tallymark_protocol.messages import LoadsRequest
 
 
 class NewLoad(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -30,6 +31,16 @@ class VersionToApply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     version: Annotated[
         str, Meta(description="Its code, as answers name it. Empty: the newest complete version.")
     ] = ""
+
+
+class LoadsToApply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The loads that one file has made."""
+
+    name: str
+    versions: Annotated[
+        dict[str, Annotated[str, Meta(min_length=1)]],
+        Meta(min_length=1, description="By metric the code of a version, as `POST /v1/files` returns them."),
+    ]
 
 
 class RepeatsParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -135,6 +146,16 @@ async def apply_load(around: Surroundings, call: Call) -> Answer:
     return Answer(200, load_out(await loads.apply(code, name, version, timeout=limits.CALL_SECONDS)))
 
 
+async def apply_loads(around: Surroundings, call: Call) -> Answer:
+    """Have the loads of several metrics count."""
+    wanted: LoadsToApply = call.document
+    await around.client.operations._run(LoadsRequest(wanted.name, wanted.versions), limits.CALL_SECONDS)
+    return Answer(
+        200,
+        LoadsOut([load_out(await around.client.loads.get(code, wanted.name)) for code in wanted.versions]),
+    )
+
+
 async def repeats(around: Surroundings, call: Call) -> Answer:
     """Return the events of a load that would count twice."""
     code = call.path["code"]
@@ -208,6 +229,17 @@ ROUTES = [
             "Every total has it from then on, in place of its earlier version. 404: a later version took the place of the version that "
             "the document names."
         ),
+    ),
+    Route(
+        "POST",
+        "/v1/loads/apply",
+        "Apply a file's loads to several metrics",
+        apply_loads,
+        {200: LoadsOut},
+        _MANAGING._replace(metrics=lambda call: call.document.versions),
+        body=LoadsToApply,
+        finishes=True,
+        description="One operation applies them all, and an export has all of them or none.",
     ),
     Route(
         "GET",

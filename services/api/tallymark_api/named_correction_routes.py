@@ -8,7 +8,8 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from tallymark import Adjustment, CorrectionEffect, InvalidRequestError, TotalChange
+from tallymark import Adjustment, CorrectionEffect, InvalidRequestError, Period, TotalChange
+from tallymark.history.named_corrections import terms_of
 from tallymark_api import limits, values
 from tallymark_api.documents import EventOut, Interval
 from tallymark_api.periods import PeriodParams, billed_period, interval
@@ -16,6 +17,7 @@ from tallymark_api.reading import event_out
 from tallymark_api.routes import Answer, Call, Permit, Repeats, Route, Surroundings, metric_in_path
 from tallymark_protocol.access import Right, check_subject
 from tallymark_protocol.errors import ErrorCode, NotFoundError
+from tallymark_protocol.messages import CorrectionTerms
 
 _TIMEOUT: Final = limits.CALL_SECONDS
 
@@ -65,6 +67,7 @@ class ChangeOut(msgspec.Struct, frozen=True, kw_only=True):
 class EffectOut(msgspec.Struct, frozen=True, kw_only=True):
     """What a correction would change, or has changed."""
 
+    period: Annotated[Interval, Meta(description="Send it with `until`: a period such as `last` moves on.")]
     events: int
     out_already: Annotated[
         int, Meta(description="Of these, the events that another correction has taken out.")
@@ -142,41 +145,38 @@ def _account(named: EventChoice | OfAccount | Settling) -> int | str | None:
     return None if named.account is None else values.account(named.account)
 
 
-async def _preview(around: Surroundings, code: str, choice: EventChoice) -> CorrectionEffect:
+async def _terms(around: Surroundings, code: str, choice: EventChoice) -> CorrectionTerms:
     if not choice.has_period:
         raise InvalidRequestError("name a period, or from and to")
-    schema = await around.metrics.lookup(code)
+    schema, account = await around.metrics.lookup(code), _account(choice)
     if schema is None:
         raise NotFoundError(f"there is no metric {code!r:.80}", code=ErrorCode.UNKNOWN_METRIC)
-    return await around.client.corrections.preview(
-        code,
-        await billed_period(around.client, choice, code, _account(choice)),
-        account=_account(choice),
-        where=choice.where,
-        id_prefix=choice.id_prefix,
-        load=choice.load,
-        repeats=choice.repeats,
-        value=None if choice.value is None else values.number_of(choice.value, schema.places),
-        factor=choice.factor,
-        properties=choice.properties,
-        timeout=_TIMEOUT,
-    )
+    period = await billed_period(around.client, choice, code, account)
+    chosen = await around.client.corrections._choice(code, period, account, choice.load, _TIMEOUT)
+    value = None if choice.value is None else values.number_of(choice.value, schema.places)
+    chosen = msgspec.structs.replace(chosen, id_prefix=choice.id_prefix, repeats=choice.repeats)
+    return terms_of(code, chosen, choice.where, value, choice.factor, choice.properties)
 
 
 async def preview(around: Surroundings, call: Call) -> Answer:
     """Say what a correction would change."""
-    return Answer(200, await _effect(around, call, await _preview(around, call.path["code"], call.document)))
+    terms = await _terms(around, call.path["code"], call.document)
+    return Answer(200, await _effect(around, call, await around.client.corrections._preview(terms, _TIMEOUT)))
 
 
 async def apply(around: Surroundings, call: Call) -> Answer:
     """Put a correction in force."""
     new: NewCorrection = call.document
-    terms = (await _preview(around, call.path["code"], new)).terms
+    terms, corrections = await _terms(around, call.path["code"], new), around.client.corrections
     if new.until is not None:
         if not new.until.keys() <= set(await around.client._partitions(None, _TIMEOUT)):
             raise InvalidRequestError("`until` is that of the same choice's preview")
         terms = msgspec.structs.replace(terms, until=new.until)
-    effect = await around.client.corrections.apply(
+    elif not await corrections._find(terms.metric_code, terms.choice.account_id, new.name, _TIMEOUT):
+        terms = (
+            await corrections._preview(terms, _TIMEOUT)
+        ).terms  # a repeat would preview the amended events
+    effect = await corrections.apply(
         terms, new.name, reason=new.reason, author=new.author, with_load=new.with_load, timeout=_TIMEOUT
     )
     return Answer(200, await _effect(around, call, effect))
@@ -258,6 +258,7 @@ async def _effect(around: Surroundings, call: Call, effect: CorrectionEffect) ->
     decimals = {code: None if schema is None else schema.places}
     changes = [change for change in effect.changes if covered is None or change.metric_code in covered]
     return EffectOut(
+        period=interval(Period(effect.terms.choice.start_ns, effect.terms.choice.end_ns)),
         events=effect.events,
         out_already=effect.out_already,
         changes=[ChangeOut(**fields) for fields in await _changes(around, changes)],
@@ -320,7 +321,7 @@ ROUTES = [
         _BY_DOCUMENT._replace(accounts=_corrected_accounts),
         body=NewCorrection,
         finishes=True,
-        description="Voids or amends the chosen events. The same request again finishes a correction that was cut off.",
+        description="Voids or amends the chosen events. This is an operation: it goes on after a timeout, and the same request again waits for it.",
     ),
     Route(
         "GET",

@@ -9,8 +9,8 @@ from msgspec import Meta
 
 from tallymark import Alert, StoredEvent
 from tallymark.history.corrections import voided_among
-from tallymark.history.second_metrics import copies_among
 from tallymark_api import limits, values
+from tallymark_api.copied_events import copies_among
 from tallymark_api.cursors import positions_of, text_of_positions
 from tallymark_api.documents import AlertOut, Alerts, EventOut, Events
 from tallymark_api.long_answers import with_rows

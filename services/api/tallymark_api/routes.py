@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from tallymark import AsyncClient
     from tallymark_api.file_messages import Way
     from tallymark_api.file_readers import FileReaders
+    from tallymark_api.key_clients import KeyClients
     from tallymark_api.metric_book import MetricBook
 
 
@@ -40,6 +41,7 @@ class Surroundings(NamedTuple):
     customers: AbstractAsyncContextManager[None] = (
         nullcontext()
     )  # held while customers of accounts are stored
+    key_clients: KeyClients | None = None
 
 
 class Call(NamedTuple):
@@ -190,6 +192,16 @@ class Route(NamedTuple):
     def repeated(self) -> Repeats:
         """What becomes of a repeated request."""
         return self.repeats or (Repeats.HARMLESS if self.method == "GET" else Repeats.KEPT)
+
+    @property
+    def is_audited(self) -> bool:
+        """Whether the cluster has to know the caller's key: for an entry of the audit log, or to choose the entries that it may see."""
+        rights = {*self.permit.rights}
+        return (
+            Right.INGEST not in rights
+            and bool(rights - {Right.READ})
+            and (self.method != "GET" or Right.ADMIN in rights)
+        )
 
     def is_long(self, call: Call) -> bool:
         """Return whether the answer may have many rows: then the request waits until its turn comes."""

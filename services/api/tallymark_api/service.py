@@ -41,6 +41,7 @@ from tallymark_api import (
     limits,
     load_routes,
     named_correction_routes,
+    operation_routes,
     pages,
     reading,
     screen_files,
@@ -51,13 +52,13 @@ from tallymark_api import (
 )
 from tallymark_api.checked_route import CheckedRoute
 from tallymark_api.counters import ApiCounters
-from tallymark_api.delegation import CallersRights
 from tallymark_api.executing import Executor
 from tallymark_api.file_messages import Way
 from tallymark_api.file_readers import FileReaders
 from tallymark_api.http_connection import HttpConnection, waits_with_body
 from tallymark_api.instance import ApiConfig
 from tallymark_api.kept_answers import KeptAnswers
+from tallymark_api.key_clients import KeyClients
 from tallymark_api.lago import events as lago_events
 from tallymark_api.lago import metrics as lago_metrics
 from tallymark_api.lago import usage as lago_usage
@@ -80,6 +81,7 @@ from tallymark_runtime.access import Guard
 from tallymark_runtime.catalog import NodeCatalog
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.coordinator import Coordinator
+from tallymark_runtime.delegation import CallersRights
 from tallymark_runtime.moving import STAYING, Moving
 
 _log = logging.getLogger(__name__)
@@ -100,6 +102,7 @@ ROUTES: Final[list[Route]] = [
     *correction_routes.ROUTES,
     *named_correction_routes.ROUTES,
     *join_routes.ROUTES,
+    *operation_routes.ROUTES,
     *entitling.ROUTES,
     *books_routes.ROUTES,
     *taking.ROUTES,
@@ -192,6 +195,8 @@ class ApiService:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self._readers.close()
         if self._around is not None:
+            assert self._around.key_clients is not None, "`_connect` has made them"
+            await self._around.key_clients.close()
             await self._around.client.close()
         await self._metrics.close()
         await self._nodes.close()
@@ -202,13 +207,23 @@ class ApiService:
             self._gateways_changed.clear()
             await self._gateways_changed.wait()
         identity = identity_of(asyncio.get_running_loop())
-        client = AsyncClient(
-            addresses,
-            timeout=limits.CALL_SECONDS,
-            _identity=identity,
-            _inside=self._nodes.inside,
-            _delegation=CallersRights(),
-        )
+
+        def new_client(key_digest: bytes = b"") -> AsyncClient:
+            return AsyncClient(
+                addresses,
+                timeout=limits.CALL_SECONDS,
+                _identity=identity._replace(acts_for=key_digest),
+                _inside=self._nodes.inside,
+                _delegation=CallersRights(),
+            )
+
+        def key_client(key_digest: bytes) -> AsyncClient:
+            own = new_client(key_digest)
+            own._addresses = client._gateways._addresses()  # the first gateways may be gone
+            own._names = client._names  # a name that one key's request forgets is gone for all
+            return own
+
+        client = new_client()
         while True:
             try:
                 await client.connect()
@@ -228,6 +243,7 @@ class ApiService:
             way,
             RefusedRequests(),
             asyncio.Lock(),
+            KeyClients(key_client),
         )
         self._connected.set()
 

@@ -86,6 +86,7 @@ REQUESTS = [
     ("POST /v1/joins/separate", "", {"account": "acme"}),
     ("POST /v1/files", "/v1/files?metric=gb&load=aws&replace=true", b"customer,at,gb\nacme,2026-11-01,5\n"),
     ("POST /v1/metrics/{code}/loads", "/v1/metrics/gb/loads", {"name": "gcp", "replace": True}),
+    ("POST /v1/loads/apply", "", {"name": "aws", "versions": {"gb": "<version>"}}),
     ("POST /v1/metrics/{code}/loads/{name}/apply", "/v1/metrics/gb/loads/aws/apply", {}),
     ("POST /v1/metrics/{code}/loads/{name}/revert", "/v1/metrics/gb/loads/aws/revert", None),
     ("DELETE /v1/metrics/{code}/loads/{name}", "/v1/metrics/gb/loads/gcp", None),
@@ -170,6 +171,7 @@ def test_a_repeated_request_has_the_effect_of_one(api):
         method, _, own = route.partition(" ")
         path = (path or own).replace("<id>", known.get("id", ""))
         body = document if isinstance(document, bytes) else None if document is None else json.dumps(document)
+        body = body.replace("<version>", known.get("version", "")) if isinstance(body, str) else body
         answer = api(method, path, body=body, headers={"Idempotency-Key": f"request {number}"})[:2]
         return lasting(list(answer)) if route in BY_IDS else answer  # Lago's answers say when they are made
 
@@ -181,6 +183,7 @@ def test_a_repeated_request_has_the_effect_of_one(api):
         if "settle" not in route or "senders" not in route:  # there is no unclear report to settle
             assert answer[0] < 300, (route, answer)
         known |= {"id": answer[1]["id"]} if answer[1] and "id" in answer[1] else {}
+        known |= {"version": answer[1]["versions"]["gb"]} if route == "POST /v1/files" else {}
         after = state()
         assert send(number) == answer, route
         assert state() == after, route

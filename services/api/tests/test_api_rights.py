@@ -128,6 +128,10 @@ RULES = {
     "POST /v1/metrics/{code}/loads/{name}/apply": Rule(
         "m", "m", "/v1/metrics/gb/loads/x/apply", {}, lambda c: c.loads.apply("gb", "x", "")
     ),
+    "POST /v1/loads/apply": Rule("m", "m", "", {"name": "x", "versions": {"gb": "x"}}),
+    "GET /v1/operations": Rule(
+        "ma", "amM", "?account=acme", None, lambda c: anext(c.operations.list(account="acme"), None)
+    ),
     "GET /v1/metrics/{code}/loads/{name}/repeats": Rule(
         "rm", "m", "/v1/metrics/gb/loads/x/repeats", None, lambda c: c.loads.repeats("gb", "x")
     ),

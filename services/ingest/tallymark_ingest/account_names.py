@@ -6,12 +6,13 @@ A partition that doesn't answer holds up its own names only: the answer says whi
 from __future__ import annotations
 
 import asyncio
+import builtins
 import heapq
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
 from tallymark_protocol import limits
-from tallymark_protocol.account_names import encode_name, home_of, partition_of_text
+from tallymark_protocol.account_names import NAMED_MIN, encode_name, home_of, partition_of_text
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -20,6 +21,7 @@ from tallymark_protocol.errors import (
     sentence,
     to_wire,
 )
+from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import (
     AccountForget,
     AccountInfo,
@@ -134,6 +136,22 @@ class AccountNames:
     def _home(self, name: str) -> int:
         """Return a name's home; for a number in text the partition of the number."""
         return partition_of_text(name, self._partition_count)
+
+    async def names_of(self, numbers: Iterable[int]) -> dict[int, str]:
+        """Return the names of accounts, where they have any. Only the stores keep them. Raises TallymarkError."""
+        homes: dict[int, builtins.list[int]] = {}
+        for number in sorted(set(numbers)):
+            if number >= NAMED_MIN:
+                homes.setdefault(partition_of(number, self._partition_count), []).append(number)
+        step = limits.ACCOUNT_NAMES_CALL_MAX
+        pages = await asyncio.gather(
+            *(
+                self.ask_leader(home, StoreNameList(home, numbers=own[first : first + step]), AccountsResult)
+                for home, own in homes.items()
+                for first in range(0, len(own), step)
+            )
+        )
+        return {info.account_id: info.account for page in pages for info in page.accounts}
 
     async def ask_leader(self, partition: int, question: Call, kind: type[Any]) -> Any:
         """Ask a partition's leader about accounts, once. Raises TallymarkError, which is retriable if the leader has left."""

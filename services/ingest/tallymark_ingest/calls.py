@@ -7,30 +7,41 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from tallymark import AsyncClient
 from tallymark_framing.identity import identity_of
 from tallymark_ingest.account_names import ACCOUNT_CALLS, AccountNames
+from tallymark_ingest.audit_log import AuditLog
 from tallymark_ingest.books_calls import BooksCalls
 from tallymark_ingest.cluster_admin import ClusterAdmin
 from tallymark_ingest.correction_calls import pass_on
 from tallymark_ingest.erasure_admin import ErasureAdmin
 from tallymark_ingest.feature_admin import FEATURE_CALLS, FeatureAdmin
+from tallymark_ingest.file_values import check_decimals, may_change_units
 from tallymark_ingest.gateway import Gateway
 from tallymark_ingest.join_admin import JoinAdmin
 from tallymark_ingest.key_admin import KEY_CALLS, KeyAdmin
-from tallymark_ingest.load_admin import LOAD_CALLS, LoadAdmin
+from tallymark_ingest.load_admin import LOAD_CALLS, LoadAdmin, LoadCall
 from tallymark_ingest.metrics_admin import MetricsAdmin
+from tallymark_ingest.operations.calls import OperationCalls
+from tallymark_ingest.operations.early_backfills import answer_early, is_of_early_backfill
+from tallymark_ingest.operations.runner import Runner
+from tallymark_ingest.passed_changes import entry_for
+from tallymark_ingest.single_changes import SingleChanges
 from tallymark_ingest.withdrawing import withdraw
 from tallymark_protocol.access import EVERYTHING, Grants, covers_feature, hide_others
 from tallymark_protocol.errors import (
-    InvalidRequestError,
     TallymarkError,
     UnavailableError,
 )
 from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import (
+    AuditList,
     BeginsResult,
+    BillingSet,
     BooksCall,
     Call,
     ClusterDrain,
@@ -40,15 +51,22 @@ from tallymark_protocol.messages import (
     ClusterReplace,
     ClusterStatus,
     CorrectionCall,
+    CorrectionList,
+    CorrectionsPage,
     Entitlement,
     EntitlementResult,
     ErasureCall,
+    EventFind,
+    EventVoid,
     FeaturesResult,
     JoinCall,
     KeyToken,
     LeftResult,
+    LevelSet,
     LoadApply,
+    LoadCreate,
     LoadRevert,
+    LoadsResult,
     Message,
     MetricBegins,
     MetricCreate,
@@ -56,11 +74,14 @@ from tallymark_protocol.messages import (
     MetricList,
     MetricsResult,
     MetricUpdate,
+    OperationsCheck,
+    OperationSubmit,
     QueryAccounts,
     QueryAlerts,
     QueryEvents,
     QueryLatest,
     QueryRealtime,
+    QueryStatement,
     QuerySums,
     QueryTop,
     QueryTotals,
@@ -73,11 +94,14 @@ from tallymark_protocol.messages import (
     TakeWithdraw,
     VoidsOpen,
 )
+from tallymark_protocol.model import Event, MetricSchema
 from tallymark_protocol.partitioning import Partitioning
 from tallymark_runtime.access import ANYBODY, Guard
 from tallymark_runtime.asking import less_margin
+from tallymark_runtime.audited_changes import Actor, AuditedCoordinator, actor_of, new_name
 from tallymark_runtime.clock import Clock
-from tallymark_runtime.coordinator.port import Coordinator
+from tallymark_runtime.coordinator.port import Coordinator, Put
+from tallymark_runtime.delegation import on_behalf_of
 from tallymark_runtime.store_connections import CATCH_UP_S, StoreConnections
 from tallymark_runtime.transport import (
     ServerConnection,
@@ -93,10 +117,15 @@ ASK_S: Final = 2.0  # how long a leader may take to answer a question
 
 
 class GatewayCalls:
-    """Answers calls. The arguments are those of `GatewayServer`, with its connections to stores and its core.
+    """Answers calls.
+
+    The arguments are those of `GatewayServer`, with its connections to stores, its core, a function that stores events, and one that
+    makes a client for the steps of operations.
 
     Attributes:
         cluster: administration of the cluster's stores.
+        runner: runs operations.
+        audit_log: stores and lists its entries.
     """
 
     def __init__(
@@ -108,7 +137,12 @@ class GatewayCalls:
         guard: Guard,
         stores: StoreConnections,
         core: Gateway,
+        store_events: Callable[[Sequence[Event]], Awaitable[None]],
+        new_client: Callable[[], AsyncClient],
     ) -> None:
+        coordinator = self._audited = AuditedCoordinator(coordinator, guard.access, clock, rng)
+        self._clock = clock
+        self._rng = rng
         self._partition_count = config.partition_count
         self._partitioning = Partitioning(config.partition_count, config.moves)
         self._stores = stores
@@ -124,6 +158,7 @@ class GatewayCalls:
             rng,
             config.partition_count,
             self._ask_leader,
+            self._accounts,
             lambda: [*config.query, *map(stores.nodes.inside, stores.nodes.addresses("query"))],
         )
         self._erasures = ErasureAdmin(
@@ -144,12 +179,38 @@ class GatewayCalls:
             has_admin_key=lambda: guard.access is not None and guard.access.has_admin_key,
         )
         self.cluster = ClusterAdmin(coordinator, clock, rng, software=config.node_id)
+        self.runner = Runner(coordinator, clock, rng, self._partitioning, new_client, self._trim_audit_log)
+        self.audit_log: AuditLog = AuditLog(
+            coordinator,
+            clock,
+            rng,
+            config.partition_count,
+            self.runner.catalog,
+            self._accounts,
+            store_events,
+            stores.nodes.all_know_operations,
+        )
+        self._operations = OperationCalls(
+            coordinator, clock, self.runner, self._loads, self._accounts.names_of
+        )
+        self._single_changes = SingleChanges(
+            clock,
+            rng,
+            config.partition_count,
+            self._ask_leader,
+            self._loads,
+            self.audit_log,
+            self._commit_metrics,
+        )
 
     async def answer(self, connection: ServerConnection, call: Call) -> Message | None:
         """Answer a call; return None if a gateway has no answer to it."""
         covered = self._grants(connection).metrics
         try:
-            return await self._answer(connection, call)
+            if isinstance(call, LevelSet):  # first, because levels come as often as events
+                return await self._single_changes.set_level(call, self._core.metrics_revision)
+            with self._audited.auditing(connection, call):
+                return await self._answer(connection, call)
         except TallymarkError as error:
             hide_others(error, covered)
             raise
@@ -157,7 +218,17 @@ class GatewayCalls:
     async def _answer(self, connection: ServerConnection, call: Call) -> Message | None:
         if isinstance(call, ACCOUNT_CALLS):
             return await self._accounts.answer(call)
+        if isinstance(call, EventFind | EventVoid):
+            return await self._single_changes.void(call, self.actor_of(connection))
+        if isinstance(call, OperationSubmit):
+            return await self._operations.submit(call, self.actor_of(connection))
+        if isinstance(call, OperationsCheck):
+            return await self._operations.check(call)
+        if isinstance(call, AuditList):
+            return await self.audit_log.page(call, self.actor_of(connection), self._operations.running)
         if isinstance(call, MetricCreate | MetricUpdate | MetricDelete | MetricList):
+            if isinstance(call, MetricUpdate) and call.schema.decimals:
+                await self._check_decimals(connection, call.schema)
             known = self._admin.sources_revision
             try:
                 result = await self._admin.answer(call, self._grants(connection).metrics)
@@ -182,27 +253,27 @@ class GatewayCalls:
         if isinstance(call, JoinCall):
             return await self._joins.answer(call, self._grants(connection))
         if isinstance(call, ErasureCall):
-            return await self._erasures.answer(call)
+            return await self._erasures.answer(
+                call, partial(self._erasure_operation, self.actor_of(connection))
+            )
         if isinstance(call, MetricBegins):
             return await self._begins(call)
         if isinstance(call, LOAD_CALLS):
-            loads = await self._loads.answer(call)
-            if isinstance(call, LoadApply | LoadRevert | VoidsOpen):
-                await self._commit_metrics(self._loads.revision)
-            return loads
+            return await self._answer_load_call(connection, call)
         if isinstance(call, TakeWithdraw):
             return await withdraw(
                 call, self._partition_count, self._ask_leader, self._loads, self._commit_metrics
             )
         if isinstance(call, CorrectionCall):
-            covered = self._grants(connection).metrics
-            return await pass_on(call, self._partitioning, self._ask_leader, self._loads, covered)
+            return await self._pass_correction_on(connection, call)
         if isinstance(call, Entitlement):
             partition = partition_of(call.account_id, self._partition_count)
             question = StoreEntitlement(partition, call.account_id, call.feature)
             return await self._ask_leader(partition, question, EntitlementResult)
         if isinstance(call, BooksCall):
             found = await self._books.answer(call)
+            if isinstance(call, BillingSet):
+                await self._audit(connection, call, found)
             is_hidden = isinstance(found, RefusalsResult) and not covers_feature(
                 self._grants(connection), found.feature
             )
@@ -230,10 +301,55 @@ class GatewayCalls:
             | QueryAccounts
             | QueryEvents
             | QueryAlerts
+            | QueryStatement
             | QueryLatest,
         ):
             raise UnavailableError("queries go to a query node, and none has registered with the cluster yet")
         return None
+
+    async def _answer_load_call(self, connection: ServerConnection, call: LoadCall) -> LoadsResult:
+        loads = None
+        if isinstance(call, LoadCreate | LoadApply) and is_of_early_backfill(call):
+            loads = await answer_early(
+                call, self.actor_of(connection), self._loads, self._operations, self._rng
+            )
+        loads = loads or await self._loads.answer(call)
+        if isinstance(call, LoadApply | LoadRevert | VoidsOpen):
+            await self._commit_metrics(self._loads.revision)
+        return loads
+
+    def _trim_audit_log(self) -> None:
+        self.audit_log.trim()
+
+    def actor_of(self, connection: ServerConnection) -> Actor:
+        """Return whom a connection's calls are made for. Raises as `Access.grants`."""
+        return actor_of(self._access, connection)
+
+    async def _check_decimals(self, connection: ServerConnection, schema: MetricSchema) -> None:
+        for record in await self._admin.list():
+            if record.schema.code == schema.code and may_change_units(record.schema, schema):
+                with on_behalf_of(self.actor_of(connection).grants):
+                    await check_decimals(await self.runner.connected(), schema)
+
+    def _erasure_operation(self, actor: Actor, account: int) -> list[Put]:
+        if not self._stores.nodes.all_know_operations():
+            return []
+        return self._operations.erasure(new_name("erase", self._rng), account, actor)
+
+    async def _pass_correction_on(self, connection: ServerConnection, call: CorrectionCall) -> Message:
+        covered = self._grants(connection).metrics
+        found = await pass_on(call, self._partitioning, self._ask_leader, self._loads, covered)
+        if isinstance(call, CorrectionList) and isinstance(found, CorrectionsPage):
+            is_step = self.actor_of(connection).is_operation
+            return found if is_step else await self._operations.with_unfinished(call.metric_code, found)
+        await self._audit(connection, call, found)
+        return found
+
+    async def _audit(self, connection: ServerConnection, call: Call, answer: Message) -> None:
+        """Store the entry for a change that a leader has made, if it needs one."""
+        entry = entry_for(call, answer, self.actor_of(connection), self._clock.now_ns())
+        if entry is not None:
+            await self.audit_log.add([entry])
 
     async def _tell_stores(self, question: StoreSources) -> None:
         """Wait until every store knows the sources of metrics, or the features, by which it counts the next events.
@@ -256,10 +372,6 @@ class GatewayCalls:
         if not call.code:
             await self._commit_metrics(max(self._admin.revision, call.revision))
             return BeginsResult({})
-        if not call.knows_source_offsets:
-            raise InvalidRequestError(
-                "this client's release counts events twice that come while it copies earlier ones: update it"
-            )
         source = await self._admin.source_of_metric(call.code)
         revision = max(self._admin.revision, call.revision)
         known = await self._commit_metrics(revision, call.code, source.revision)

@@ -69,6 +69,11 @@ async def pass_on(
     effect: CorrectionEffect = await ask_leader(
         call.partition, StoreCorrections(call, second), CorrectionEffect
     )
+    return covered_effect(effect, covered)
+
+
+def covered_effect(effect: CorrectionEffect, covered: frozenset[str] | None) -> CorrectionEffect:
+    """Return an effect without the metrics that a key doesn't cover; None: it covers all."""
     if covered is None:
         return effect
     changes = [change for change in effect.changes if change.metric_code in covered]

@@ -1,7 +1,7 @@
 """Erasures at a gateway: it writes the request down, clears the keys, and asks every store what is left.
 
 The request's record is the point of no return: stores and alerts instances finish the erasure without the gateway
-(`tallymark_runtime.erasures`). An erasure counts as finished only when every store that is up, or has a copy, has said so.
+(`tallymark_runtime.erasures`), and an operation waits for them. An erasure counts as finished only when every store that is up, or has a copy, has said so.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from tallymark_protocol.errors import (
 from tallymark_protocol.messages import (
     AccountErase,
     AccountsResult,
+    EraseRequest,
     ErasureCall,
     ErasureGet,
     ErasureInfo,
@@ -55,8 +56,12 @@ from tallymark_runtime.erasures import (
 )
 from tallymark_runtime.join_records import JOINS, join_records
 from tallymark_runtime.objects import open_target, without_secrets
+from tallymark_runtime.operation_records import RECORDS, OperationRecord, put_record, without_erased
 
 AskStore = Callable[[str, StoreLeft], Awaitable[LeftResult]]  # asks the store at an address once
+OperationFor = Callable[
+    [int], list[Put]
+]  # returns the changes that submit the operation of an account's erasure
 _OLDER: Final = "can't erase accounts"
 
 
@@ -89,11 +94,11 @@ class ErasureAdmin:
         self._ask_store = ask_store
         self._list_url = list_url
 
-    async def answer(self, call: ErasureCall) -> ErasuresResult:
+    async def answer(self, call: ErasureCall, operation_for: OperationFor) -> ErasuresResult:
         """Answer a call. Raises TallymarkError."""
         match call:
             case AccountErase():
-                return ErasuresResult([await self._erase(call.account)])
+                return ErasuresResult([await self._erase(call.account, operation_for)])
             case ErasureGet():
                 number = plain_number(call.account)
                 return ErasuresResult(
@@ -128,7 +133,7 @@ class ErasureAdmin:
 
     # ------------------------------------------------------------ beginning
 
-    async def _erase(self, account: str) -> ErasureInfo:
+    async def _erase(self, account: str, operation_for: OperationFor) -> ErasureInfo:
         await check_nodes(self._coordinator, lambda node: node.knows_erasures, _OLDER, ALL_ROLES)
         number, known = await self._find(account), await self._all()
         if number not in known and len(known) >= limits.ERASURES_MAX:
@@ -138,9 +143,11 @@ class ErasureAdmin:
         if number not in known:
             await self._check_joined_are_erased(number, known)
         await self._write_list([*known, number])  # first, so that the list lacks no erasure
-        await self._clear_keys(number)  # before the request: nothing but a repeated call clears keys later
+        await self._clear_keys(number)  # before the request, so that no key outlasts a gateway's death
         key, erasure = erasure_key(number), Erasure(self._clock.now_ns())
-        await self._coordinator.txn([absent(key)], [Put(key, msgspec.msgpack.encode(erasure))])
+        await self._coordinator.txn(
+            [absent(key)], [Put(key, msgspec.msgpack.encode(erasure)), *operation_for(number)]
+        )
         partition = partition_of_text(str(number), self._partition_count)
         await self._ask_leader(partition, StoreErase(number), LeftResult)
         await self._clear_keys(number)  # a key may have been created meanwhile
@@ -193,12 +200,30 @@ class ErasureAdmin:
             left.append("the leader of the account's partition has yet to confirm the erasure")
         if await self._keys_of(number):
             left.append("keys are bound to the account: erase it again")
+        left += await self._clear_audit_log(number)
         if not erasure.is_cleared and any([(await self._coordinator.range(one)).items for one in OF_ALERTS]):
             left.append("webhooks and senders: an alerts instance has yet to clear them")
         if not left:
             # An embedded coordinator keeps its last state but one in a second file. This change replaces that state, too.
             erasure = await advance(self._coordinator, number, finished_ns=self._clock.now_ns())
         return _info(number, erasure, left)
+
+    async def _clear_audit_log(self, number: int) -> list[str]:
+        """Take the texts out of the coordinator's entries of an account, and return what is left. Its other entries are events."""
+        left = []
+        for item in (await self._coordinator.range(RECORDS)).items:
+            record = decode_value(OperationRecord, item)
+            if number not in record.entry.accounts or isinstance(record.request, EraseRequest):
+                continue
+            cleared = without_erased(record, [number])
+            if record.request is not None:
+                left.append(f"the operation {record.entry.name} has yet to end")
+            elif (
+                cleared != record
+                and not (await self._coordinator.txn([unchanged(item)], [put_record(cleared)])).succeeded
+            ):
+                left.append("the audit log is being changed")
+        return left
 
     async def _left_in_stores(self, number: int) -> list[str]:
         """Ask every store: one without a copy of the account's partition may have had a copy before."""

@@ -2,7 +2,7 @@
 
 A change concerns no period of which a statement may exist. So a gateway first takes the key `joining`, and then asks the accounts'
 leaders for the time of their logs; a query node answers no question for a statement while that key exists. The key also has changes
-take turns. The caller moves the credits afterwards, and says so with `JoinSettle`.
+take turns. An operation, or a released SDK, moves the credits afterwards, and says so with `JoinSettle`.
 """
 
 from __future__ import annotations
@@ -15,12 +15,11 @@ from typing import Final
 
 import msgspec
 
-from tallymark_ingest.account_names import Ask
+from tallymark_ingest.account_names import AccountNames, Ask
 from tallymark_ingest.node_releases import ALL_ROLES, check_nodes
 from tallymark_protocol import joins
 from tallymark_protocol.access import EVERYTHING, Grants, covers_feature
 from tallymark_protocol.account_months import base_of
-from tallymark_protocol.account_names import NAMED_MIN
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -34,7 +33,6 @@ from tallymark_protocol.joins import Bounds, JoinRecord
 from tallymark_protocol.messages import (
     AccountJoin,
     AccountSeparate,
-    AccountsResult,
     BillingGet,
     BillingResult,
     Consistency,
@@ -46,7 +44,6 @@ from tallymark_protocol.messages import (
     JoinTerm,
     QueryJoins,
     StoreBooks,
-    StoreNameList,
     StoreTotals,
     TotalsResult,
 )
@@ -75,6 +72,7 @@ class JoinAdmin:
         rng: for the jitter of connecting.
         partition_count: of the cluster.
         ask_leader: asks a partition's leader once.
+        accounts: knows the names of accounts.
         query_nodes: returns the addresses at which nodes reach the query nodes.
     """
 
@@ -85,6 +83,7 @@ class JoinAdmin:
         rng: random.Random,
         partition_count: int,
         ask_leader: Ask,
+        accounts: AccountNames,
         query_nodes: Callable[[], list[str]],
     ) -> None:
         self._coordinator = coordinator
@@ -92,6 +91,7 @@ class JoinAdmin:
         self._rng = rng
         self._partition_count = partition_count
         self._ask_leader = ask_leader
+        self._accounts = accounts
         self._query_nodes = query_nodes
 
     async def answer(self, call: JoinCall, grants: Grants = EVERYTHING) -> JoinsResult:
@@ -279,17 +279,7 @@ class JoinAdmin:
             if uid is not None
         ]
         numbers = {one for record in records for one in (record.account_id, record.into_id)}
-        homes: dict[int, list[int]] = {}
-        for number in sorted(numbers | {into for _, into, _ in terms}):
-            if number >= NAMED_MIN:
-                homes.setdefault(partition_of(number, self._partition_count), []).append(number)
-        pages = await asyncio.gather(
-            *(
-                self._ask_leader(home, StoreNameList(home, numbers=numbers), AccountsResult)
-                for home, numbers in homes.items()
-            )
-        )
-        names = {info.account_id: info.account for page in pages for info in page.accounts}
+        names = await self._accounts.names_of(numbers | {into for _, into, _ in terms})
         return JoinsResult(
             [
                 JoinInfo(

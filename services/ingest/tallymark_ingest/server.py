@@ -16,14 +16,20 @@ from typing import Final
 
 import msgspec
 
+from tallymark import AsyncClient
+from tallymark_framing.identity import identity_of
 from tallymark_framing.link import Link
 from tallymark_framing.write_turns import turn_of
 from tallymark_ingest.append_sender import NEVER, Append
+from tallymark_ingest.audited_chunks import CODES_END, OWN_CODE, AuditedChunks
 from tallymark_ingest.calls import GatewayCalls
 from tallymark_ingest.gateway import Gateway, GatewayConfig
+from tallymark_ingest.operations.run import STEP_S
+from tallymark_ingest.own_chunks import Answer, OwnChunks
 from tallymark_ingest.unimeter.calls import UnimeterCalls, UnimeterConfig
 from tallymark_ingest.unimeter.layout import FIRST_BYTES as UNIMETER
 from tallymark_protocol import limits
+from tallymark_protocol.audit import OPERATION
 from tallymark_protocol.codec import decode_appended
 from tallymark_protocol.errors import (
     BackpressureError,
@@ -53,6 +59,7 @@ from tallymark_runtime import http_guide
 from tallymark_runtime.access import OPEN, Guard
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.coordinator.port import Coordinator
+from tallymark_runtime.delegation import CallersRights
 from tallymark_runtime.http_guide import HttpGuide
 from tallymark_runtime.moving import STAYING, Moving
 from tallymark_runtime.peer import PeerOptions
@@ -125,7 +132,12 @@ class GatewayServer(HandlerBase):
             on_connected=self._on_connected,
             on_disconnected=self._on_disconnected,
         )
-        self._calls = GatewayCalls(config, coordinator, clock, rng, guard, self._stores, self.core)
+        self._identity = identity_of(asyncio.get_running_loop())._replace(acts_for=OPERATION)
+        own = OwnChunks(rng, self._now_ns, self._ingest_own)
+        self._calls = GatewayCalls(
+            config, coordinator, clock, rng, guard, self._stores, self.core, own.store, self._new_client
+        )
+        self._audited = AuditedChunks(self._calls.audit_log, coordinator, clock)
         self.cluster = self._calls.cluster
         self._unimeter = UnimeterCalls(
             config.unimeter, guard.access, lambda: self.address, self._stores.nodes.inside
@@ -156,10 +168,15 @@ class GatewayServer(HandlerBase):
         with contextlib.suppress(UnavailableError):  # the gateway learns of the cluster later
             await self._stores.start()
         self.address = await self._server.start(self._config.listen)
+        with contextlib.suppress(UnavailableError):
+            await self._calls.runner.start()
 
     async def close(self, *, deadline_s: float = 10.0) -> None:
         """Take nothing new, answer everything under way (up to the deadline), then stop. Call it once."""
+        await self._calls.runner.close()
+        await self._calls.audit_log.close()
         await self._server.close(deadline_s=deadline_s)
+        await self._audited.close()
         await self._unimeter.close()
         self._is_closed = True
         if self._timer is not None:
@@ -188,13 +205,15 @@ class GatewayServer(HandlerBase):
         now = self._clock.monotonic_ns()
         ingest = self.core.ingest
         for frame in frames:
-            if frame.type in _APPENDS:
-                ingest(connection, frame.request_id, frame.body, frame.timeout_ms, now, kind=frame.type)
-            else:
+            if frame.type not in _APPENDS:
                 connection.respond_error(
                     frame.request_id,
                     InvalidRequestError("a gateway takes no appends: send them to the leader"),
                 )
+            elif frame.body.find(OWN_CODE, 0, CODES_END) < 0 or frame.type == FrameType.LOOK_UP:
+                ingest(connection, frame.request_id, frame.body, frame.timeout_ms, now, kind=frame.type)
+            else:
+                self._ingest_audited(connection, frame, now)
         if not self._is_scheduled:
             if self.core.rounds:  # there is company to wait for
                 self._is_scheduled = True
@@ -202,6 +221,34 @@ class GatewayServer(HandlerBase):
             else:
                 self._turn_ns = now
                 self._run()
+
+    def _ingest_audited(self, connection: ServerConnection, frame: Frame, now_ns: int) -> None:
+        """Take a chunk that may have grants, or other changes that the audit log lists."""
+        try:
+            receiver = self._audited.receiver_for(connection, frame.body, self._calls.actor_of(connection))
+        except TallymarkError as error:
+            connection.respond_error(frame.request_id, error)
+        else:
+            self.core.ingest(
+                receiver, frame.request_id, frame.body, frame.timeout_ms, now_ns, kind=frame.type
+            )
+
+    def _ingest_own(self, answer: Answer, chunk: bytes, timeout_ms: int) -> None:
+        if self._moving.is_closed:
+            raise self._moving.refusal()
+        self.core.ingest(answer, 0, chunk, timeout_ms, self._clock.monotonic_ns())
+        self._schedule()
+
+    def _new_client(self) -> AsyncClient:
+        """Return a client for the steps of operations, which begins with this gateway."""
+        return AsyncClient(
+            self._config.advertise or self.address,
+            timeout=STEP_S,
+            _identity=self._identity,
+            _inside=self._stores.nodes.inside,
+            _delegation=CallersRights(),
+            _rng=self._rng,
+        )
 
     async def on_call(self, connection: ServerConnection, call: Call) -> Message:
         """Answer all calls but those with events."""

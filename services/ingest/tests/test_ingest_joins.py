@@ -5,6 +5,7 @@ import random
 import msgspec
 import pytest
 
+from tallymark_ingest.account_names import AccountNames
 from tallymark_ingest.join_admin import JoinAdmin
 from tallymark_protocol.access import Grants, Right
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
@@ -26,7 +27,9 @@ def admin_of(coordinator, ask=None):
     async def no_billing(*_):
         return BillingResult()
 
-    return JoinAdmin(coordinator, ManualClock(), random.Random(1), 2, ask or no_billing, list)
+    return JoinAdmin(
+        coordinator, ManualClock(), random.Random(1), 2, ask or no_billing, AccountNames(2, no_billing), list
+    )
 
 
 @pytest.mark.parametrize("role", ["ingest", "store", "query", "alerts"])

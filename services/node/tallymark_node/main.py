@@ -31,6 +31,7 @@ from tallymark_node.cli.levels import level
 from tallymark_node.cli.loads import loads
 from tallymark_node.cli.metrics import metrics
 from tallymark_node.cli.move import move
+from tallymark_node.cli.operations import operations
 from tallymark_node.cli.recount import recount
 from tallymark_node.cli.senders import senders
 from tallymark_node.cli.serve import bench, demo, dev, run
@@ -73,6 +74,7 @@ for command in (
     voided,
     amend,
     corrections,
+    operations,
     statement,
     export,
     compare,

@@ -18,7 +18,7 @@ from tallymark_runtime.telemetry import Family
 _HEAD: Final = """\
 # Telemetry
 
-All instruments of `/metrics`, with their labels. [Operations](operations.md#telemetry) says which to watch.
+All instruments of `/metrics`, with their labels. [Running Tallymark](operations.md#telemetry) says which to watch.
 `make docs` writes this page from the code.
 
 name | kind | meaning

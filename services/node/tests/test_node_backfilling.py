@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -14,13 +15,11 @@ from tallymark import (
     EventSource,
     InvalidRequestError,
     MetricSchema,
-    NotFoundError,
     Period,
     PeriodType,
-    UnavailableError,
-    backfilling,
 )
-from tallymark_protocol.messages import BeginsResult, EventsPage, MetricBegins
+from tallymark_ingest.operations import backfill as backfilling
+from tallymark_protocol.messages import EventsPage, LoadApply, LoadCreate, LoadsResult
 
 ALL_TIME = Period(0, 2**63 - 1)
 PAGE = 10
@@ -31,16 +30,22 @@ def small_pages(monkeypatch):
     monkeypatch.setattr(backfilling, "_PAGE", PAGE)
 
 
-class BusyClient(AsyncClient):
-    """A client that does something after each page of events, as others would at the same time."""
+@pytest.fixture
+def steps(monkeypatch):
+    """Return a function that takes a coroutine function, which runs after each page of events that an operation reads."""
+    hooks, query = SimpleNamespace(between=None), AsyncClient._query
 
-    between = None
-
-    async def _query(self, message, kind, timeout):
-        found = await super()._query(message, kind, timeout)
-        if kind is EventsPage and self.between is not None:
-            await self.between()
+    async def query_and_wait(self, message, kind, timeout):
+        found = await query(self, message, kind, timeout)
+        if kind is EventsPage and self._delegation is not None and hooks.between is not None:
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(hooks.between(), hooks.loop))
         return found
+
+    def after_each_page(function):
+        hooks.between, hooks.loop = function, asyncio.get_running_loop()
+
+    monkeypatch.setattr(AsyncClient, "_query", query_and_wait)
+    return after_each_page
 
 
 async def _metrics(client, code, agg_type=AggType.SUM):
@@ -61,11 +66,11 @@ async def _totals(client, code):
 
 
 @pytest.mark.parametrize("number", range(4, 8))
-def test_events_that_come_meanwhile_count_once(server, number):
+def test_events_that_come_meanwhile_count_once(server, steps, number):
     """They count by themselves, however many pages they fill."""
 
     async def run():
-        async with BusyClient(server) as client:
+        async with AsyncClient(server) as client:
             code = f"busy.{number}"
             second = await _metrics(client, code, AggType.SUM if number % 2 else AggType.COUNT)
             rng, answers = random.Random(number), 0
@@ -78,9 +83,9 @@ def test_events_that_come_meanwhile_count_once(server, number):
 
             await client.metrics.create(second)
             await send()
-            client.between = send
+            steps(send)
             found = await client.backfill(second.code)
-            client.between = None
+            steps(None)
             assert found.events == 4 * PAGE - 1
             one, other = await _totals(client, code)
             assert (one.count, one.sum) == (other.count, other.sum)
@@ -113,28 +118,23 @@ def test_a_source_that_was_changed_back_has_gaps(server):
     asyncio.run(run())
 
 
-def test_a_source_that_is_changed_meanwhile_is_noticed(server):
-    """Also where it is changed back: events may have come in between. The next call counts these."""
+def test_a_source_that_is_changed_meanwhile_is_noticed(server, steps):
+    """Also where it is changed back: events may have come in between. The copying begins again."""
 
     async def run():
-        async with BusyClient(server) as client:
+        async with AsyncClient(server) as client:
             second = await _metrics(client, "changed")
             other = msgspec.structs.replace(second, code="changed.other", source=None)
             await client.metrics.create(other)
             await client.metrics.create(second)
 
             async def change():
-                client.between = None
+                steps(None)
                 await client.metrics.update(_with_source(second, "changed.other"))
                 await client.ingest(Event("acme", "changed", 100))
                 await client.metrics.update(second)
 
-            client.between = change
-            with pytest.raises(
-                UnavailableError, match="was changed while it got its earlier events: call again"
-            ):
-                await client.backfill(second.code)
-            assert (await _totals(client, "changed"))[1].count == 0
+            steps(change)
             assert (await client.backfill(second.code)).events == 4 * PAGE
             one, both = await _totals(client, "changed")
             assert (one.count, one.sum) == (both.count, both.sum)
@@ -142,22 +142,20 @@ def test_a_source_that_is_changed_meanwhile_is_noticed(server):
     asyncio.run(run())
 
 
-def test_releases_that_count_events_twice_are_refused(server):
-    """Early clients copy events that count by themselves, and early gateways don't say which these are."""
-
-    class OldGateway(AsyncClient):
-        async def _call(self, message, kind, timeout):
-            found = await super()._call(message, kind, timeout)
-            return BeginsResult(found.offsets) if kind is BeginsResult else found
+def test_the_copies_of_an_early_sdk_never_count(server):
+    """That SDK also copies events that count by themselves. Its last call has the server make the backfill."""
 
     async def run():
-        async with OldGateway(server) as client:
-            second = await _metrics(client, "released")
+        async with AsyncClient(server) as client:
+            second, name = await _metrics(client, "released"), "backfill from released"
             await client.metrics.create(second)
-            with pytest.raises(InvalidRequestError, match="update it"):
-                await client._call(MetricBegins(second.code), BeginsResult, None)
-            with pytest.raises(UnavailableError, match="older release"):
-                await client.backfill(second.code)
+            (load,) = (await client._call(LoadCreate(second.code, name, True), LoadsResult, None)).loads
+            assert (await client.ingest(Event("acme", load.staged_code, 1_000))).ok
+            with pytest.raises(InvalidRequestError, match="can't be applied yet"):
+                await client.loads.apply(second.code, name, load.staged_code)
+            for _ in range(2):
+                await client._call(LoadApply(second.code, name), LoadsResult, None)
+                await _check_equal(client, "released")
 
     asyncio.run(run())
 
@@ -167,66 +165,34 @@ async def _check_equal(client, code):
     assert (one.count, one.sum) == (other.count, other.sum) != (0, 0)
 
 
-def test_a_call_that_was_given_up_leaves_nothing_that_counts(server):
-    """Its half can't be applied, and the next call begins anew."""
+def test_a_call_that_was_given_up_is_finished_by_the_server(server, steps):
+    """Its half can't be applied meanwhile. A second call waits for its turn, and counts no event twice."""
 
     async def run():
-        async with BusyClient(server) as client:
+        async with AsyncClient(server) as client:
             second = await _metrics(client, "half")
             await client.metrics.create(second)
-            calls = []
+            begun, goes_on = asyncio.Event(), asyncio.Event()
 
-            async def give_up():
-                calls.append(len(calls))
-                if len(calls) == 3:
-                    raise asyncio.CancelledError
+            async def pause():
+                begun.set()
+                await goes_on.wait()
 
-            client.between = give_up
-            with pytest.raises(asyncio.CancelledError):
-                await client.backfill(second.code)
-            client.between = None
+            steps(pause)
+            first = asyncio.create_task(client.backfill(second.code))
+            await begun.wait()
+            first.cancel()
             with pytest.raises(InvalidRequestError, match="can't be applied yet"):
                 await client.loads.apply(second.code, "backfill from half")
             assert (await _totals(client, "half"))[1].count == 0
-            assert (await client.backfill(second.code)).events == 4 * PAGE - 1
+            again = asyncio.create_task(client.backfill(second.code))
+            running = []
+            while len(running) < 2:
+                running = [one async for one in client.operations.list(running=True)]
+            assert running[0].waits_for == f"the operation {running[1].name} comes first"
+            steps(None)
+            goes_on.set()
+            assert (await again).events == 4 * PAGE - 1
             await _check_equal(client, "half")
-
-    asyncio.run(run())
-
-
-@pytest.mark.parametrize("is_first_done_first", [True, False])
-def test_two_calls_at_once_count_each_event_once(server, is_first_done_first):
-    """Whichever begins first, and whichever is done first: at any moment there is a whole load, or none."""
-
-    async def run():
-        async with BusyClient(server) as one, BusyClient(server) as other:
-            code = f"two.{is_first_done_first}"
-            second = await _metrics(one, code)
-            await one.metrics.create(second)
-            clients = {"one": one, "other": other}
-            half = {name: asyncio.Event() for name in clients}
-            goes_on = {name: asyncio.Event() for name in clients}
-
-            async def backfill(name):
-                async def pause():
-                    half[name].set()
-                    await goes_on[name].wait()
-
-                clients[name].between = pause
-                return await clients[name].backfill(second.code)
-
-            tasks = {}
-            for name in clients:
-                tasks[name] = asyncio.create_task(backfill(name))
-                await half[name].wait()
-            order = ["one", "other"] if is_first_done_first else ["other", "one"]
-            for name in order:
-                goes_on[name].set()
-                if name == "one" and not is_first_done_first:
-                    with pytest.raises(NotFoundError):
-                        await tasks[name]
-                else:
-                    assert (await tasks[name]).events == 4 * PAGE - 1
-                await _check_equal(one, code)
 
     asyncio.run(run())

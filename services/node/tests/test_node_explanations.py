@@ -17,6 +17,7 @@ from tallymark import (
     last_month,
 )
 from tallymark_protocol.aggregations import aggregation_of
+from tallymark_query.service import QueryService
 
 ALL_TIME = Period(0, 2**63 - 1)
 
@@ -73,17 +74,13 @@ def test_an_explanation_is_of_one_moment(server, agg_type):
     asyncio.run(run())
 
 
-def test_a_statement_is_made_from_one_answer(server):
+def test_a_statement_is_made_from_one_answer(server, monkeypatch):
     """Its total, lines and the proof that the period is sealed belong together."""
-    asked = []
-
-    class Counting(AsyncClient):
-        async def _query(self, message, kind, timeout):
-            asked.append(message)
-            return await super()._query(message, kind, timeout)
+    asked, totals = [], QueryService._totals
+    monkeypatch.setattr(QueryService, "_totals", lambda self, call: asked.append(call) or totals(self, call))
 
     async def run():
-        async with Counting(server) as client:
+        async with AsyncClient(server) as client:
             schema = MetricSchema(
                 code="stated",
                 agg_type=AggType.MAX,

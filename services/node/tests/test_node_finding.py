@@ -5,7 +5,7 @@ from uuid import UUID
 import pytest
 
 from tallymark import AggType, AsyncClient, Event, InvalidRequestError, MetricSchema, NotFoundError
-from tallymark.history.finding import find
+from tallymark.history.corrections import find
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_protocol.messages import QueryEvents
@@ -102,3 +102,14 @@ async def test_wrong_places_and_ids_are_refused(client):
     for event_ids, why in (([b"\x09a"], "id"), ([b""], "can't have 0 bytes"), ([b"\x01a"] * 5, "at most 4")):
         with pytest.raises(InvalidRequestError, match=why):
             await anext(client._events(QueryEvents(1, 0, 2**62, "jobs", event_ids=event_ids), None))
+
+
+async def test_the_very_same_id_comes_before_one_that_is_shown_alike(client):
+    await client.ingest(
+        [Event(1, "jobs", value, id=one) for value, one in enumerate((7, b"\x0a", "7", 8, "0a"))]
+    )
+    found = [
+        await find(client, 1, "jobs", id=one, place=None, timeout=None)
+        for one in ("7", 7, b"\x0a", "8", "0a")
+    ]
+    assert [event.value for event in found] == [2, 0, 1, 3, 4]

@@ -538,25 +538,27 @@ def test_an_adjustment_goes_to_the_account_that_got_the_invoice(client, tally, c
 
 @pytest.mark.parametrize("then", ["join", "separate"])
 @pytest.mark.parametrize("stored", range(5))
-async def test_credits_arrive_once_wherever_a_call_dies(server, client, code, old, new, stored, then):
-    """The join dies before or after each of its events; a separation finishes the join's moves first."""
+async def test_credits_arrive_once_wherever_a_step_fails(
+    server, client, code, old, new, stored, then, monkeypatch
+):
+    """The join is held up before or after each of its events, and its caller gives up. A separation waits for its end."""
     sell(client, code)
     for name, amount in (("a", 100), ("b", 11)):
         client.grant(old, code, amount, id=name)
-    async with AsyncClient([server]) as dying:
-        ingest, sent = dying.ingest, []
+    ingest, sent = AsyncClient.ingest, []
 
-        async def ingest_some(event, **options):
-            if len(sent) < stored:
-                sent.append(await ingest(event, **options))
-            if len(sent) == stored:
-                raise UnavailableError("the caller dies")
-            return sent[-1]
+    async def ingest_some(self, event, **options):
+        if len(sent) < stored:
+            sent.append(await ingest(self, event, **options))
+        if len(sent) == stored:
+            raise UnavailableError("the leader is away")
+        return sent[-1]
 
-        dying.ingest = ingest_some
-        with pytest.raises(UnavailableError, match="the caller dies"):
-            await dying.accounts.join(old, into=new)
+    monkeypatch.setattr(AsyncClient, "ingest", ingest_some)
+    with pytest.raises(UnavailableError, match="goes on by itself"):
+        client.accounts.join(old, into=new, timeout=0.4)
     assert [one.credits for one in client.accounts.joins() if one.account == old] == [None]
+    monkeypatch.undo()
     async with AsyncClient([server]) as one, AsyncClient([server]) as other:
         more = {"into": new} if then == "join" else {}
         done = await asyncio.gather(*(getattr(each.accounts, then)(old, **more) for each in (one, other)))

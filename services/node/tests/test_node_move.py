@@ -36,6 +36,7 @@ from tallymark import (
     UnavailableError,
     UniqueType,
 )
+from tallymark_ingest.operations import loads
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
@@ -48,7 +49,7 @@ from tallymark_protocol.chunk import encode_events
 from tallymark_protocol.codec import decode_receipt
 from tallymark_protocol.errors import Reason
 from tallymark_protocol.identifiers import partition_of
-from tallymark_protocol.messages import FrameType
+from tallymark_protocol.messages import CorrectionApply, CorrectionEffect, FrameType
 from tallymark_runtime.clock import RealClock
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.moving import Stage, Switch
@@ -331,8 +332,8 @@ async def test_events_of_both_sides_of_a_move_are_counted_again_in_their_order(t
     await command("statement", "verify", statement, "--archive", site.data / "store" / "archive")
 
 
-async def test_a_preview_for_all_accounts_from_before_the_move_is_refused(tmp_path: Path) -> None:
-    """Its caller would correct only the heirs' accounts. A preview for one account still holds."""
+async def test_a_preview_for_all_accounts_from_before_the_move_holds(tmp_path: Path) -> None:
+    """The operation corrects all successors of its partitions. A released SDK would correct only the heirs, and is refused."""
     accounts = apart(8)
     async with Site(tmp_path) as site:
         await site.client.metrics.create(SCHEMAS[0])
@@ -341,7 +342,11 @@ async def test_a_preview_for_all_accounts_from_before_the_move_is_refused(tmp_pa
         of_one = await site.client.corrections.preview("seconds", JANUARY, account=accounts[7])
         await site.move(8)
         with pytest.raises(InvalidRequestError, match="has moved to more partitions"):
-            await site.client.corrections.apply(of_all, "all")
+            await site.client._call(
+                CorrectionApply(0, msgspec.structs.replace(of_all.terms, name="all"), 1),
+                CorrectionEffect,
+                None,
+            )
         url = f"http://{site.node.api_address}/v1/metrics/seconds/corrections"
         one = {
             "name": "one",
@@ -356,6 +361,39 @@ async def test_a_preview_for_all_accounts_from_before_the_move_is_refused(tmp_pa
         assert (await site.client.corrections.apply(of_one, "one")).events == 1
         totals = [(await site.client.query(account, "seconds", JANUARY)).total for account in accounts]
         assert totals == [7] * 7 + [0]
+        await site.client.ingest([Event(account, "seconds", 1, FIRST) for account in accounts])
+        assert (await site.client.corrections.apply(of_all, "all")).events == 8
+        assert [(await site.client.query(account, "seconds", JANUARY)).total for account in accounts] == [
+            1
+        ] * 8
+
+
+async def test_an_unfinished_operation_goes_on_after_the_move(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    accounts, switch = apart(8), loads.switch
+
+    async def switch_in_the_new_cluster(run, call):
+        if run.partitioning.partition_count == 2:
+            raise UnavailableError("the leader is away")
+        await switch(run, call)
+
+    monkeypatch.setattr(loads, "switch", switch_in_the_new_cluster)
+    async with Site(tmp_path) as site:
+        await site.client.metrics.create(SCHEMAS[0])
+        right = (await site.client.loads.create("seconds", "right")).code
+        await site.client.ingest(
+            [
+                Event(one, code, value, FIRST)
+                for one in accounts
+                for code, value in (("seconds", 7), (right, 5))
+            ]
+        )
+        preview = await site.client.corrections.preview("seconds", JANUARY, load="")
+        with pytest.raises(UnavailableError, match="goes on by itself"):
+            await site.client.corrections.apply(preview, "replaced", with_load="right", timeout=0.5)
+        await site.move(8)
+        assert [row.value.total async for row in site.client.list_billed("seconds", JANUARY)] == [5] * 8
 
 
 async def test_a_repeated_chunk_with_new_usage_under_a_voided_id_counts_once(tmp_path: Path) -> None:

@@ -310,8 +310,8 @@ def test_allowances_follow_and_no_alert_is_repeated(client, make):
     assert len(client.list_alerts("acme", metric_code=code)) == 1
 
 
-def test_refused_amended_events_are_reported_to_each_repeat(client, make, month, monkeypatch):
-    """The first answer may be lost, and a repeat that succeeds would hide missing usage. The revert brings the usage back."""
+def test_a_correction_whose_amended_events_are_refused_is_reverted(client, make, month, monkeypatch):
+    """The first answer may be lost, and a repeat that succeeds would hide that."""
     code = make()
     client.ingest([Event("acme", code, value, month.start_ns, id=str(value)) for value in (1, 2)])
     terms = client.corrections.preview(code, month, factor=10).terms
@@ -319,12 +319,13 @@ def test_refused_amended_events_are_reported_to_each_repeat(client, make, month,
     monkeypatch.setattr(
         work, "amended", lambda *args: msgspec.structs.replace(amended(*args), timestamp=2**62)
     )
-    for _ in range(2):
-        with pytest.raises(
-            InvalidRequestError, match=r"2 amended events were refused.*revert the correction 'tenfold'"
-        ):
-            client.corrections.apply(terms, "tenfold")
-    client.corrections.revert(code, "tenfold")
+    with pytest.raises(
+        InvalidRequestError,
+        match=r"2 amended events were refused \(.*\)\. The correction 'tenfold' is reverted",
+    ):
+        client.corrections.apply(terms, "tenfold")
+    with pytest.raises(AlreadyExistsError, match="reverted"):
+        client.corrections.apply(terms, "tenfold")
     assert total(client, code) == 3
 
 

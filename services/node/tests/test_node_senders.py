@@ -24,7 +24,6 @@ from tallymark import (
     PeriodType,
     last_month,
 )
-from tallymark.history.single_corrections import correct
 from tallymark_alerts.senders import spans
 from tallymark_alerts.senders.spans import DELAY_NS
 from tallymark_protocol import limits
@@ -455,7 +454,11 @@ def test_a_correction_moves_usage_below_an_equal_sum(client, stripe):
     sender = _report(client, stripe, "shifted")
     wait_for(lambda: stripe[0].totals["cus_shifted", NOW_NS - 4 * HOUR] == 5)
     (event,) = client.list_events("cus_shifted", 0, NOW_NS, metric_code="shifted")
-    client._wait(correct(client._async, event, Amendment(time_ns=NOW_NS - 3 * HOUR), "", None))
+    terms = client.corrections.preview("shifted", event, value=5).terms
+    client.corrections.apply(
+        msgspec.structs.replace(terms, amendment=Amendment(time_ns=NOW_NS - 3 * HOUR), may_adjust=False),
+        "later",
+    )
     wait_for(lambda: [stripe[0].totals["cus_shifted", NOW_NS - hours * HOUR] for hours in (4, 3)] == [0, 5])
     client.senders.delete(sender.id)
 

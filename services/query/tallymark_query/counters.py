@@ -12,6 +12,7 @@ from tallymark_protocol.messages import (
     QueryEvents,
     QueryLatest,
     QueryRealtime,
+    QueryStatement,
     QuerySums,
     QueryTop,
     QueryTotals,
@@ -28,6 +29,7 @@ KINDS: dict[type[Call], str] = {
     QueryAccounts: "accounts",
     QueryEvents: "events",
     QueryLatest: "events",
+    QueryStatement: "statement",
     QueryAlerts: "alerts",
 }
 

@@ -41,10 +41,12 @@ from tallymark_protocol.messages import (
     QueryLatest,
     QueryRealtime,
     QueryResult,
+    QueryStatement,
     QuerySums,
     QueryTop,
     QueryTotals,
     RealtimeResult,
+    StatementResult,
     StoreAlerts,
     StoreTotals,
     TotalsResult,
@@ -52,7 +54,7 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.partitioning import Move, Partitioning
 from tallymark_protocol.schema import MetricRecord
-from tallymark_query import plan
+from tallymark_query import plan, statements
 from tallymark_query.counters import QueryCounters
 from tallymark_query.joined_reads import JoinedReads
 from tallymark_runtime.access import OPEN, Guard
@@ -224,6 +226,12 @@ class QueryService(HandlerBase):
                 return await self._realtime(call)
             case QueryTotals():
                 return await self._totals(call)
+            case QueryStatement():
+                record = await self._metric(call.metric_code)
+                totals = await self._totals(statements.question_for(call, record.schema))
+                return StatementResult(
+                    statements.document_of(call.account_id, record, totals, self._clock.now_ns())
+                )
             case QueryTop():
                 return await self._top(call)
             case QuerySums():

@@ -22,6 +22,7 @@ from tallymark_store.calls.erasures import ErasureCalls
 from tallymark_store.calls.names import NameCalls
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.calls.reads import ReadCalls
+from tallymark_store.calls.single_changes.calls import SingleChanges
 from tallymark_store.calls.status import StatusCalls
 from tallymark_store.calls.threshold_watch import ThresholdWatch
 from tallymark_store.calls.withdrawals import WithdrawalCalls
@@ -161,6 +162,7 @@ def compose(
             knows_joins=True,
             knows_amounts=True,
             knows_moves=True,
+            knows_operations=True,
         ),
         sources=definitions.sources,
         moving=ports.moving,
@@ -256,6 +258,7 @@ def compose(
         offload=offload,
         aside=read_threads or ports.aside or offload,
     )
+    read_calls = ReadCalls(store, reads, definitions.metrics, clock, lease)
     return StoreParts(
         store=store,
         news=news,
@@ -282,7 +285,7 @@ def compose(
         threshold_watch=ThresholdWatch(store, reads),
         calls=Calls(
             store,
-            ReadCalls(store, reads, definitions.metrics, clock, lease),
+            read_calls,
             NameCalls(
                 store,
                 lease,
@@ -297,6 +300,7 @@ def compose(
             WithdrawalCalls(store, ports.rng),
             CorrectionCalls(Tools(store, reads, offload, ports.rng), lease),
             ErasureCalls(store, *erasures, purger, partition_count=partition_count),
+            SingleChanges(store, read_calls, ports.rng),
         ),
     )
 

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from tallymark_runtime.operation_records import RECORDS, OperationRecord
 from tallymark_store.config import StoreConfig
 from tallymark_store.engine.store import Store
 from tallymark_store.replication.effects import Role as ReplicaRole
@@ -54,6 +55,7 @@ class Cluster:
         self._s = simulation
         self._rng = rng
         self._prefix = prefix
+        self._unfinished = -1, False  # by the coordinator's revision
         self.etcd = Etcd(simulation.world, simulation.network, self._new_rng(), simulation.trace)
         config = StoreConfig(
             node_id="",
@@ -163,7 +165,22 @@ class Cluster:
             core = gateway.server.core
             if core.open_requests or any(core._live) or gateway.server._server.calls:
                 return False
-        return self._is_committed()
+        return self._is_committed() and not self.has_operations()
+
+    def has_operations(self) -> bool:
+        """Return whether an operation is unfinished."""
+        revision = self.etcd.state.revision
+        if self._unfinished[0] != revision:
+            records = (
+                msgspec.msgpack.decode(item.value, type=OperationRecord)
+                for item in self.etcd.state.range(RECORDS).items
+            )
+            self._unfinished = revision, any(record.request is not None for record in records)
+        return self._unfinished[1]
+
+    def is_restored(self) -> bool:
+        """Return whether a cluster that has started from a backup serves, and has finished the backup's operations."""
+        return self.is_serving() and not self.has_operations()
 
     def _is_committed(self) -> bool:
         """Return whether all copies of each partition are equal, one of them leads, and no store has anything to append."""

@@ -156,7 +156,7 @@ class CorrectionSimulation(CallSimulation):
             self.cluster = cluster = restored_cluster(self, self.operator.target, cluster.partition_count)
             self._configure(cluster)
             cluster.start()
-            self._go(cluster.is_serving, "started")
+            self._go(cluster.is_restored, "restored")
             self._do(cluster, self._check_restored(cluster.auditor.client))
 
     # ------------------------------------------------------------ calls
@@ -312,7 +312,7 @@ class CorrectionSimulation(CallSimulation):
     # ------------------------------------------------------------ checks
 
     async def _check_restored(self, client: AsyncClient) -> None:
-        """A backup has the corrections of its moment. The calls that were under way then are repeated."""
+        """A backup has the corrections of its moment. Nobody repeats the calls that were under way then."""
         steps: dict[str, list[tuple[Fix, bool]]] = {}
         for code in METRICS:
             known = {one.name: one for one in await client.corrections.list(code, timeout=TIMEOUT_S)}
@@ -321,9 +321,6 @@ class CorrectionSimulation(CallSimulation):
                 for fix, is_revert in self.steps[code]
                 if fix.name in known and (known[fix.name].reverted_at or not is_revert)
             ]
-            for fix, is_revert in steps[code]:
-                if is_revert or not known[fix.name].reverted_at:
-                    await self._make(client, fix, is_revert, TIMEOUT_S)
         await self._check(client, steps)
 
     async def _check(self, client: AsyncClient, steps: dict[str, list[tuple[Fix, bool]]]) -> None:

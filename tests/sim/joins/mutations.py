@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
-from tallymark.cluster import join_credits
 from tallymark_ingest import join_admin
+from tallymark_ingest.operations import join_credits
 from tallymark_protocol.joins import Joins
 from tallymark_query import joined_reads
 

@@ -221,7 +221,7 @@ class JoinSimulation(CallSimulation):
             self.cluster = cluster = restored_cluster(self, self.operator.target, cluster.partition_count)
             _let_archive(cluster)
             cluster.start()
-            self._go(cluster.is_serving, "started")
+            self._go(cluster.is_restored, "restored")
             self._do(cluster, self._check_restored(cluster.auditor.client, self.operator))
 
     # ------------------------------------------------------------ calls
@@ -344,12 +344,7 @@ class JoinSimulation(CallSimulation):
             await self._state(client, key, _TIMEOUT_S)
 
     async def _check_restored(self, client: AsyncClient, operator: Operator) -> None:
-        """A backup has the joins of its moment. Changes whose credits were on their way are repeated."""
-        for join in await client.accounts.joins(timeout=_TIMEOUT_S):
-            if join.is_joined:
-                await client.accounts.join(join.account_id, into=join.into_id, timeout=_TIMEOUT_S)
-            else:
-                await client.accounts.separate(join.account_id, timeout=_TIMEOUT_S)
+        """A backup has the joins of its moment. Nobody repeats the changes whose credits were on their way."""
         into = await self._joins(client)
         for family in self.families:
             own = {one: stays for one, stays in into.items() if one in family.accounts}

@@ -52,7 +52,7 @@ class Correction(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     reason: str
     author: str
-    # "incomplete": the call that applied or reverted it was cut off; call again.
+    # "incomplete": its operation is running, or an older SDK was cut off: then call again.
     state: Literal["in_force", "reverted", "incomplete"]
     events: int  # that it has covered; of the account, if the list is of one
     created_at: dt.datetime

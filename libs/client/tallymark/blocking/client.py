@@ -19,19 +19,9 @@ from tallymark.answers.entitlements import Entitlement, Taken
 from tallymark.answers.failures import IngestError
 from tallymark.answers.receipt import Receipt
 from tallymark.answers.results import PeriodLike
+from tallymark.blocking import parts
 from tallymark.blocking.alerts import BlockingAlerts
 from tallymark.blocking.deriving import BlockingCalls, blocking, iterating, like
-from tallymark.blocking.parts import (
-    Accounts,
-    Adjustments,
-    BlockingKeys,
-    BlockingLoads,
-    Corrections,
-    Features,
-    Metrics,
-    Senders,
-    Webhooks,
-)
 from tallymark.blocking.thread import LoopThread
 from tallymark.client import CLOSE_SECONDS, TIMEOUT_SECONDS, AsyncClient
 from tallymark.connections.account_numbers import Account
@@ -79,16 +69,17 @@ class Client(BlockingCalls):
             LoopThread
         ] = []  # the parent's threads, referred to so that the child doesn't finalise them
         _clients.add(self)
-        self.accounts = Accounts(self, self._async.accounts)
-        self.metrics = Metrics(self, self._async.metrics)
-        self.features = Features(self, self._async.features)
-        self.loads = BlockingLoads(self, self._async.loads)
-        self.corrections = Corrections(self, self._async.corrections)
-        self.adjustments = Adjustments(self, self._async.adjustments)
+        self.accounts = parts.Accounts(self, self._async.accounts)
+        self.metrics = parts.Metrics(self, self._async.metrics)
+        self.features = parts.Features(self, self._async.features)
+        self.loads = parts.BlockingLoads(self, self._async.loads)
+        self.corrections = parts.Corrections(self, self._async.corrections)
+        self.adjustments = parts.Adjustments(self, self._async.adjustments)
+        self.operations = parts.Operations(self, self._async.operations)
         self.alerts = BlockingAlerts(self, self._async.alerts)
-        self.webhooks = Webhooks(self, self._async.webhooks)
-        self.senders = Senders(self, self._async.senders)
-        self.keys = BlockingKeys(self, self._async.keys)
+        self.webhooks = parts.Webhooks(self, self._async.webhooks)
+        self.senders = parts.Senders(self, self._async.senders)
+        self.keys = parts.BlockingKeys(self, self._async.keys)
 
     # ------------------------------------------------------------ life
 

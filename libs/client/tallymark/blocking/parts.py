@@ -11,6 +11,7 @@ from tallymark.cluster.features import AsyncFeatures
 from tallymark.cluster.keys import AsyncKeys
 from tallymark.cluster.loads import AsyncLoads
 from tallymark.cluster.metrics import AsyncMetrics
+from tallymark.cluster.operations import AsyncOperations
 from tallymark.cluster.senders import AsyncSenders
 from tallymark.cluster.webhooks import AsyncWebhooks
 from tallymark.history.adjustments import AsyncAdjustments
@@ -104,6 +105,12 @@ class Adjustments(Part):
 
     list = blocking(AsyncAdjustments.list)
     settle = blocking(AsyncAdjustments.settle)
+
+
+class Operations(Part):
+    """The audit log of a cluster: `client.operations` of a `Client`."""
+
+    list = iterating(AsyncOperations.list)
 
 
 class Webhooks(Part):

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import datetime as dt
 from collections.abc import AsyncIterator, Sequence
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from tallymark.answers.books import Billing, billing_of
 from tallymark.cluster.erasures import AsyncErasureCalls
 from tallymark.cluster.joins import AsyncJoinCalls
-from tallymark.connections.account_numbers import Account, explained
+from tallymark.cluster.operations import AsyncOperations
+from tallymark.connections.account_numbers import Account
 from tallymark.connections.calling import AsyncCalls
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
 from tallymark_protocol.instants import Instant, instant_of_argument
@@ -22,7 +23,6 @@ from tallymark_protocol.messages import (
     BillingGet,
     BillingResult,
     BillingSet,
-    Message,
 )
 from tallymark_protocol.period_names import check_billing_day, local_period
 
@@ -42,10 +42,10 @@ class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
     Every call takes `timeout`, in seconds, and raises `UnavailableError` if the service couldn't answer within it.
     """
 
-    def __init__(self, client: AsyncCalls) -> None:
+    def __init__(self, client: AsyncCalls, operations: AsyncOperations) -> None:
+        self._operations = operations
         self._client = client
         self._call = client._call
-        self._numbers = client._names.numbers  # of the names that the client knows
 
     async def set_billing(
         self,
@@ -106,8 +106,8 @@ class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
         self, *, prefix: str = "", after: str = "", limit: int = _PAGE, timeout: float | None = None
     ) -> Sequence[NamedAccount]:
         """Return up to `limit` accounts whose names begin with `prefix` and come behind `after`."""
-        found = await self._asked(AccountList(prefix, after, limit), timeout)
-        return [NamedAccount(account=info.account, account_id=info.account_id) for info in found]
+        found = await self._client._call_new(AccountList(prefix, after, limit), AccountsResult, timeout)
+        return [NamedAccount(account=info.account, account_id=info.account_id) for info in found.accounts]
 
     async def forget(self, name: str, *, timeout: float | None = None) -> NamedAccount:
         """Forget a name, and return the account that had it. Its usage stays under its number.
@@ -119,16 +119,9 @@ class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
             NotFoundError: no account has this name.
         """
         try:
-            found = await self._asked(AccountForget(name), timeout)
+            found = (await self._client._call_new(AccountForget(name), AccountsResult, timeout)).accounts
         finally:
-            self._numbers.pop(name, None)  # the client's next event of the name registers it again
+            self._client._names.numbers.pop(name, None)  # the next event registers the name again
         if not found:
             raise NotFoundError(f"no account has the name {name!r:.80}")
         return NamedAccount(account=found[0].account, account_id=found[0].account_id)
-
-    async def _asked(self, question: Message, timeout: float | None) -> Any:
-        try:
-            result: AccountsResult = await self._call(question, AccountsResult, timeout)
-        except InvalidRequestError as error:
-            raise explained(error) from error
-        return result.accounts

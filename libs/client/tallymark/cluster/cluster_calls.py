@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tallymark.cluster.loads import AsyncLoads
 from tallymark.cluster.metrics import AsyncMetrics
+from tallymark.cluster.operations import AsyncOperations
 from tallymark.reading.querying import AsyncQueryCalls
 
 
@@ -12,3 +13,4 @@ class AsyncClusterCalls(AsyncQueryCalls):
 
     metrics: AsyncMetrics
     loads: AsyncLoads
+    operations: AsyncOperations

@@ -12,7 +12,7 @@ import msgspec
 from tallymark.connections.account_numbers import Account
 from tallymark.connections.calling import AsyncCalls
 from tallymark_protocol.account_names import account_of
-from tallymark_protocol.errors import ErrorCode, InvalidRequestError, erased_account
+from tallymark_protocol.errors import InvalidRequestError, erased_account
 from tallymark_protocol.identifiers import check_account_id
 from tallymark_protocol.messages import AccountErase, ErasureGet, ErasureList, ErasuresResult, Message
 
@@ -84,15 +84,7 @@ class AsyncErasureCalls:
         return found
 
     async def _erasures(self, question: Message, timeout: float | None) -> list[Erasure]:
-        try:
-            result: ErasuresResult = await self._client._call(question, ErasuresResult, timeout)
-        except InvalidRequestError as error:
-            if error.code != ErrorCode.MALFORMED:
-                raise
-            raise InvalidRequestError(
-                "the server is too old to erase accounts: update the server",
-                code=ErrorCode.UNSUPPORTED_VERSION,
-            ) from error
+        result: ErasuresResult = await self._client._call_new(question, ErasuresResult, timeout)
         return [
             Erasure(
                 account_id=one.account_id,

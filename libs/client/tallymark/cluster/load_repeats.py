@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from typing import Final
 
@@ -10,6 +9,7 @@ import msgspec
 
 from tallymark.answers.results import StoredEvent
 from tallymark.cluster.erasures import unless_erased
+from tallymark.connections.calling import some_at_once
 from tallymark.reading.querying import AsyncQueryCalls
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.periods import ALL_TIME
@@ -41,12 +41,11 @@ async def repeats(
         others: the codes of the metric's other loads that count.
         timeout: seconds for each request.
     """
-    slots = asyncio.Semaphore(_AT_ONCE)
     found: list[list[StoredEvent]] = []
     in_loads: list[int] = []
 
-    async def look(account: int) -> None:
-        async with slots:
+    async def check(account: int) -> None:
+        with unless_erased():
             cursor = ""
             while True:
                 page = await client.page_of_events(
@@ -71,17 +70,8 @@ async def repeats(
                 if not cursor:
                     return
 
-    async def look_unless_erased(account: int) -> None:
-        with unless_erased():
-            await look(account)
-
     accounts = [row.account_id async for row in client.list_totals(code, ALL_TIME, timeout=timeout)]
-    try:
-        async with asyncio.TaskGroup() as group:  # the first call that fails ends the others
-            for account in accounts:
-                group.create_task(look_unless_erased(account))
-    except ExceptionGroup as raised:
-        raise raised.exceptions[0] from None
+    await some_at_once(map(check, accounts), _AT_ONCE)
     events = [event for some in found for event in some]
     return LoadRepeats(events=len(events), first=events[:_SHOWN], in_loads=sum(in_loads))
 

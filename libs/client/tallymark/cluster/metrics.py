@@ -9,7 +9,6 @@ import msgspec
 
 from tallymark.answers.failures import unknown_metric
 from tallymark.cluster.changing import Ask, change, delete
-from tallymark.cluster.file_values import check_decimals
 from tallymark.connections.gateways import details_repeated
 from tallymark.reading.querying import AsyncQueryCalls
 from tallymark_protocol import schema as rules
@@ -75,8 +74,6 @@ class AsyncMetrics:
 
         async def attempt(ask: Ask) -> MetricSchema:
             info = await _info(ask, schema.code)
-            if info is not None:
-                await check_decimals(self._client, info.schema, schema, timeout)
             return _single(await ask(MetricUpdate(schema, _found(info)), MetricsResult), schema)
 
         return await change(self._client, attempt, timeout)
@@ -101,7 +98,6 @@ class AsyncMetrics:
             _check_schema(schema)
             if schema == info.schema:
                 return schema
-            await check_decimals(self._client, info.schema, schema, timeout)
             return _single(await ask(MetricUpdate(schema, _found(info)), MetricsResult), schema)
 
         return await change(self._client, attempt, timeout)
@@ -132,10 +128,6 @@ class AsyncMetrics:
         wanted = list(codes)
         result = await self._call(MetricList(wanted, aggregations=len(AggType)), MetricsResult, timeout)
         return {info.schema.code: info.zone for info in result.metrics if info.zone is not None}
-
-    async def _check_types(self, types: Iterable[str]) -> None:
-        """Refuse CloudEvents that would count in part, as the key doesn't cover all metrics that count them. Raises NotAllowedError."""
-        await self._call(MetricList(types=list(types)), MetricsResult, None)
 
     async def delete(self, code: str, *, timeout: float | None = None) -> None:
         """Delete a metric: events for it are refused from then on. Stored events stay, under the deleted metric.

@@ -151,7 +151,12 @@ class NameBook:
         try:
             result: AccountNumbersResult = await self._call(question, AccountNumbersResult, deadline, earlier)
         except InvalidRequestError as error:
-            raise explained(error) from error
+            if error.code != ErrorCode.MALFORMED:
+                raise
+            text = (
+                "the server is too old for accounts by name: update the server, or give the accounts' numbers"
+            )
+            raise InvalidRequestError(text, code=ErrorCode.UNSUPPORTED_VERSION) from error
         return result
 
     def _remember(self, name: str, number: int) -> None:
@@ -160,16 +165,6 @@ class NameBook:
         if not self.numbers:
             self._kept_until = asyncio.get_running_loop().time() + KEPT_SECONDS
         self.numbers[name] = number
-
-
-def explained(error: InvalidRequestError) -> InvalidRequestError:
-    """Return the error for a call about names that a server refused: an older server can't read the call."""
-    if error.code != ErrorCode.MALFORMED:
-        return error
-    return InvalidRequestError(
-        "the server is too old for accounts by name: update the server, or give the accounts' numbers",
-        code=ErrorCode.UNSUPPORTED_VERSION,
-    )
 
 
 def _cause(result: AccountNumbersResult, earlier: TallymarkError | None) -> TallymarkError:

@@ -8,16 +8,23 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Collection, Iterable, Sequence
 from numbers import Real
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
 from tallymark.connections.account_numbers import Account, NameBook
-from tallymark.connections.gateways import Gateways, backoff_seconds
-from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError, UnavailableError
+from tallymark.connections.gateways import Gateways, Role, backoff_seconds
+from tallymark_protocol.errors import (
+    ErrorCode,
+    InvalidRequestError,
+    NotFoundError,
+    TallymarkError,
+    UnavailableError,
+)
 from tallymark_protocol.identifiers import check_account_id, partition_of
-from tallymark_protocol.messages import Message
+from tallymark_protocol.messages import AccountNumbers, AccountNumbersResult, CallOrder, Message
 
+T = TypeVar("T")
 TIMEOUT_SECONDS_MAX: Final = 86_400.0
 _NUMBERS: Final = (float, int, Real)  # the abstract class is slow to ask
 
@@ -44,6 +51,7 @@ class AsyncCalls:
     _closed: bool
     _forked: bool
     _readers: set[Follower]  # of the open subscriptions
+    _order = CallOrder()  # of the last void or level
 
     def _open(self) -> None:
         """Start connecting, on the running loop."""
@@ -111,6 +119,17 @@ class AsyncCalls:
             return check_account_id(account)
         return await self.account_number(account, timeout=timeout)
 
+    async def _registered_number(self, account: Account, timeout: float | None) -> int:
+        """Return an account's number. Raises NotFoundError for a name that no account has: it may be misspelt."""
+        number = await self.account_number(account, timeout=timeout)
+        is_name = isinstance(account, str) and not account.isdecimal()
+        if (
+            is_name
+            and (await self._call(AccountNumbers([str(account)]), AccountNumbersResult, timeout)).unregistered
+        ):
+            raise NotFoundError(f"no account has the name {account!r:.80}")
+        return number
+
     async def _partitions(self, account: int | None, timeout: float | None) -> Sequence[int]:
         """Return the partition of an account; for None, all partitions."""
         await self._gateways.wait_up(self._deadline(timeout))
@@ -140,6 +159,22 @@ class AsyncCalls:
     async def _call(self, message: Message, kind: type[Any], timeout: float | None) -> Any:
         return await self._gateways.call(message, kind, self._deadline(timeout))
 
+    async def _call_new(
+        self, message: Message, kind: type[Any], timeout: float | None, role: Role = "ingest"
+    ) -> Any:
+        """Make a call that servers of older releases don't know."""
+        try:
+            return await self._gateways.call(message, kind, self._deadline(timeout), role=role)
+        except InvalidRequestError as error:
+            if error.code != ErrorCode.MALFORMED:
+                raise
+            text = f"the server is too old for this call ({message.__struct_config__.tag}): update the server"
+            raise InvalidRequestError(text, code=ErrorCode.UNSUPPORTED_VERSION) from error
+
+    def _next_order(self) -> CallOrder:
+        self._order = CallOrder(self._order.client or self._rng.getrandbits(63), self._order.sequence + 1)
+        return self._order
+
     async def _call_alerts(self, message: Message, kind: type[Any], timeout: float | None) -> Any:
         return await self._gateways.call(message, kind, self._deadline(timeout), role="alerts")
 
@@ -147,6 +182,24 @@ class AsyncCalls:
         self, message: Message, kind: type[Any], deadline: float, earlier: TallymarkError | None
     ) -> Any:
         return await self._gateways.call(message, kind, deadline, earlier=earlier)
+
+
+async def some_at_once(calls: Iterable[Awaitable[T]], most: int = 4) -> list[T]:
+    """Return the answers to calls, of which a few are under way at a time. No call is begun after one has failed."""
+    waiting, answers = iter(enumerate(calls)), {}
+    errors: list[Exception] = []
+
+    async def work() -> None:
+        while not errors and (found := next(waiting, None)) is not None:
+            try:
+                answers[found[0]] = await found[1]
+            except Exception as error:
+                errors.append(error)
+
+    await asyncio.gather(*(work() for _ in range(most)))
+    if errors:
+        raise errors[0]
+    return [answers[number] for number in sorted(answers)]
 
 
 def closed() -> UnavailableError:

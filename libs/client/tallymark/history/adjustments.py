@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Final
 
 import msgspec
 
 from tallymark.answers.corrections import Adjustment, adjustment_of
+from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.connections.account_numbers import Account
-from tallymark.connections.calling import AsyncCalls
-from tallymark.history.named_corrections import some_at_once
+from tallymark.connections.calling import some_at_once
+from tallymark.history.named_corrections import checked
 from tallymark_protocol.correction_terms import check_settlement
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
-from tallymark_protocol.messages import AdjustmentList, AdjustmentSettle, AdjustmentsPage, Settlement
+from tallymark_protocol.messages import AdjustmentList, AdjustmentsPage, Settlement, SettleRequest
 
-_SETTLED_AT_ONCE: Final = 1_000
+SETTLED_MAX: Final = 10_000  # adjustments in one operation
 
 
 class AsyncAdjustments:
@@ -26,7 +26,7 @@ class AsyncAdjustments:
     never changes, and is settled once. Every call can be repeated, and takes `timeout`, in seconds for each step.
     """
 
-    def __init__(self, client: AsyncCalls) -> None:
+    def __init__(self, client: AsyncClusterCalls) -> None:
         self._client = client
 
     async def list(
@@ -101,25 +101,12 @@ class AsyncAdjustments:
                     f"{metric_code!r} has no open adjustment{whose}: the document settles nothing"
                 )
         number = None if account is None else await self._client._number_of(account, timeout)
-        partitions = {
-            str(partition): partition for partition in await self._client._partitions(None, timeout)
-        }
-        by_partition: defaultdict[int, list[str]] = defaultdict(list)
-        for name in dict.fromkeys([ids] if isinstance(ids, str) else ids):
-            partition = (
-                partitions.get(str(name).partition("-")[0])
-                if isinstance(name, str) and name.isascii()
-                else None
-            )
-            if partition is None:
-                raise NotFoundError(f"{metric_code!r} has no adjustment {name!r:.80}")
-            by_partition[partition].append(name)
-        found: list[Adjustment] = []
-        for partition, names in sorted(by_partition.items()):
-            for first in range(0, len(names), _SETTLED_AT_ONCE):
-                call = AdjustmentSettle(
-                    partition, metric_code, number, names[first : first + _SETTLED_AT_ONCE], settlement
-                )
-                page: AdjustmentsPage = await self._client._call(call, AdjustmentsPage, timeout)
-                found += map(adjustment_of, page.adjustments)
-        return found
+        names = [ids] if isinstance(ids, str) else [*map(str, ids)]
+        for first in range(0, len(names), SETTLED_MAX):
+            request = SettleRequest({metric_code: names[first : first + SETTLED_MAX]}, number, settlement)
+            await self._client.operations._run(checked(request, "a settlement"), timeout)
+        known, wanted = (
+            await self.list(metric_code, account=account, settled=True, timeout=timeout),
+            set(names),
+        )
+        return [one for one in known if one.id in wanted]

@@ -5,17 +5,19 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any
 
-from tallymark.answers.results import (
-    AccountTotal,
-    PeriodLike,
-)
+from tallymark.answers.results import AccountTotal, PeriodLike
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.cluster.metrics import Backfilled
 from tallymark.connections.account_numbers import Account
-from tallymark.history import backfilling, corrections, explanations, invoices, levels, statements
+from tallymark.history import corrections, explanations, invoices, statements
 from tallymark.history.corrections import Voided
 from tallymark.history.explanations import Explanation
+from tallymark.history.named_corrections import checked
 from tallymark.history.statements import Statement
+from tallymark_protocol.codec import decode
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.instants import instant_of_argument
+from tallymark_protocol.messages import BackfillRequest, BackfillResult, LevelResult, LevelSet
 from tallymark_protocol.model import EventId
 from tallymark_protocol.zones import TIME_END_NS
 
@@ -45,16 +47,21 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
             level: a whole number, as an event's value: 120.5 is 120_500 for a metric with three decimals.
             timestamp: from when on; None: now.
             properties: each combination of dimension values has a level of its own.
-            timeout: seconds for each step.
+            timeout: seconds, retries included.
 
         Raises:
             NotFoundError: no metric has this code.
             InvalidRequestError: the metric has no levels, a property is no declared dimension value, or the time lies in a sealed period.
             UnavailableError, OutcomeUnknownError: call again.
         """
-        return await levels.set_level(
-            self, account_id, metric_code, level, timestamp, properties or {}, timeout
-        )
+        if isinstance(level, bool) or not isinstance(level, int):
+            raise InvalidRequestError(
+                f"a level is a whole number, not {level!r:.40}: use `scale(level, decimals)`"
+            )
+        number = await self.account_number(account_id, timeout=timeout, registers=True)
+        time_ns = self._server_ns() if timestamp is None else instant_of_argument(timestamp)
+        call = LevelSet(number, metric_code, level, time_ns, dict(properties or {}), self._next_order())
+        return int((await self._call_new(checked(call, "a level"), LevelResult, timeout)).change)
 
     async def void(
         self,
@@ -76,7 +83,7 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
             id: the event's id; or
             place: its partition and offset, as in `StoredEvent`.
             reason: why, for those who read the account's history.
-            timeout: seconds for each step.
+            timeout: seconds, retries included; a recount goes on after that.
 
         Raises:
             NotFoundError: the account has no such event, or its raw data was dropped.
@@ -104,17 +111,9 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         What isn't given is as the voided event has it, also among the properties; None takes a property away. Arguments and errors
         are otherwise those of `void`. An event that was voided can't be amended: send a new one.
         """
+        named = {"id": id, "place": place, "reason": reason, "timeout": timeout}
         return await corrections.amend(
-            self,
-            account_id,
-            metric_code,
-            id=id,
-            place=place,
-            value=value,
-            time=timestamp,
-            properties=properties,
-            reason=reason,
-            timeout=timeout,
+            self, account_id, metric_code, value=value, time=timestamp, properties=properties, **named
         )
 
     def list_voided(
@@ -129,7 +128,7 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         """Return an account's voided events timed in `[start, end)`, with the reasons."""
         return corrections.all_voided(self, account_id, metric_code, start, end, timeout=timeout)
 
-    def list_billed(
+    async def list_billed(
         self,
         metric_code: str,
         period: PeriodLike | str,
@@ -140,10 +139,13 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         """Iterate over what `list_totals` has, but by each account's own month, which a total has as `period`.
 
         An account with a billing day has the totals of its months that the period stands for, as in `entitlement`: for "2026-11",
-        those whose last instant lies in November. Successive months have neither gap nor overlap. Raises as `list_totals`.
+        those whose last instant lies in November. Successive months have neither gap nor overlap. It waits for operations on the
+        metric, and raises as `list_totals`.
         """
         keys = [group_by] if isinstance(group_by, str) else list(group_by)
-        return invoices.list_billed(self, metric_code, period, keys, timeout)
+        async with self.operations._reading([metric_code], timeout):
+            async for item in invoices.list_billed(self, metric_code, period, keys, timeout):
+                yield item
 
     async def explain(
         self,
@@ -162,13 +164,16 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
     async def backfill(self, metric_code: str, *, timeout: float | None = None) -> Backfilled:
         """Have a metric count the earlier events of the metric that its `source` names, as far back as there are raw events.
 
-        They become a load of the metric, which is applied once it is whole. After a failure, call again: the load is made anew.
+        They become a load of the metric, which is applied once it is whole. This is an operation: it goes on after a timeout.
 
         Raises:
             InvalidRequestError: the metric's source names no other metric.
             (Otherwise as `query` does, also where raw events were dropped.)
         """
-        return await backfilling.backfill(self, metric_code, timeout=timeout)
+        found = decode(
+            BackfillResult, (await self.operations._run(BackfillRequest(metric_code), timeout)).result
+        )
+        return Backfilled(load=found.load, events=found.events, accounts=found.accounts)
 
     async def statement(
         self,

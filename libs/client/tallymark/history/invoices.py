@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
+from itertools import chain, islice
 from typing import Final
 
 import msgspec
@@ -28,21 +29,17 @@ async def list_billed(
     """Iterate over the totals; see `AsyncClient.list_billed`."""
     spec = months_of_argument(period)
     bounds = (await client.query(None, metric_code, spec, timeout=timeout)).period
-    months = await _own_months(client, metric_code, spec, timeout)
+    months = await own_months(client, metric_code, spec, timeout)
     loads, joins = await _counting(client, metric_code, timeout) if months else (0, 0)
     billed = {month.account_id for month in months}
     async for item in client.list_totals(metric_code, bounds, group_by=keys, timeout=timeout):
         if item.account_id not in billed:
             yield msgspec.structs.replace(item, period=bounds)
     months = [month for month in months if month.start_ns < month.end_ns]
-    for first in range(0, len(months), _ASKED_AT_ONCE):
-        asked = (
-            _totals_in(client, metric_code, month, keys, timeout)
-            for month in months[first : first + _ASKED_AT_ONCE]
-        )
-        for items in await asyncio.gather(*asked):
-            for item in items:
-                yield item
+    asked = (_totals_in(client, metric_code, month, keys, timeout) for month in months)
+    while pages := await asyncio.gather(*islice(asked, _ASKED_AT_ONCE)):
+        for item in chain.from_iterable(pages):
+            yield item
     if billed:
         loads_now, joins_now = await _counting(client, metric_code, timeout)
         if loads and loads_now != loads:
@@ -51,25 +48,7 @@ async def list_billed(
             raise joins_changed()
 
 
-async def billed_range(
-    client: AsyncQueryCalls, account: int | str, metric_code: str, spec: PeriodSpec, timeout: float | None
-) -> PeriodLike:
-    """Return the time for which `list_billed` has an account's totals.
-
-    Raises:
-        InvalidRequestError: no month of the account ends in the period.
-    """
-    number = await client._number_of(account, timeout)
-    months = await _own_months(client, metric_code, spec, timeout, number)
-    own = [month for month in months if month.account_id == number]
-    if not own:
-        return spec
-    if own[0].start_ns == own[-1].end_ns:
-        raise InvalidRequestError("no month of the account ends in this period")
-    return Period(own[0].start_ns, own[-1].end_ns)
-
-
-async def _own_months(
+async def own_months(
     client: AsyncQueryCalls,
     metric_code: str,
     spec: PeriodSpec,

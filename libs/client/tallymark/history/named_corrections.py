@@ -2,32 +2,28 @@
 
 from __future__ import annotations
 
-import asyncio
 import operator
 from collections import defaultdict
-from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from decimal import Decimal
 from fractions import Fraction
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
-from tallymark.answers.books import is_unknown_call
 from tallymark.answers.corrections import Correction, CorrectionEffect, correction_of, effect_of
 from tallymark.answers.results import PeriodLike, StoredEvent
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.connections.account_numbers import Account
+from tallymark.connections.calling import some_at_once
 from tallymark.history.period_bounds import bounds_of
 from tallymark_protocol import limits, messages
-from tallymark_protocol.correction_terms import check_same, check_terms, reverted_error
+from tallymark_protocol.codec import decode, encode
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
-from tallymark_protocol.loads import LoadState
 from tallymark_protocol.messages import Amendment, CorrectionTerms, EventChoice, Filter
 from tallymark_protocol.zones import TIME_END_NS
 
 T = TypeVar("T")
-
-_PARTITIONS_AT_ONCE: Final = 4
 
 
 class AsyncCorrections:
@@ -36,7 +32,7 @@ class AsyncCorrections:
     `preview` says what would change, and `apply` changes exactly the events that were stored by then. An event is out of the totals while
     at least one correction in force covers it. A sealed total stays: `client.adjustments` has its change.
 
-    Every call can be repeated. `timeout` is for each of a call's steps, in seconds: the work may take longer.
+    Every call can be repeated. `apply` and `revert` are operations: `timeout` only ends the waiting, once the work makes no progress.
     """
 
     def __init__(self, client: AsyncClusterCalls) -> None:
@@ -78,23 +74,21 @@ class AsyncCorrections:
             InvalidRequestError: the events can't be amended so, there are too many, or raw events of their periods are gone.
             NotFoundError: there is no such metric, or no such load.
         """
-        if isinstance(period, StoredEvent):
-            choice = choice_of(period)
-        else:
-            number = None if account is None else await self._client._number_of(account, timeout)
-            bounds = await bounds_of(self._client, metric_code, period, number, timeout)
-            choice = EventChoice(max(bounds.start_ns, 0), min(bounds.end_ns, TIME_END_NS), number)
+        choice = await self._choice(metric_code, period, account, load, timeout)
+        choice = msgspec.structs.replace(choice, id_prefix=id_prefix, repeats=bool(repeats))
+        return await self._preview(terms_of(metric_code, choice, where, value, factor, properties), timeout)
+
+    async def _choice(
+        self, code: str, period: Any, account: Account | None, load: str | None, timeout: float | None
+    ) -> EventChoice:
         if load:
-            await self._client.loads.get(metric_code, load, timeout=timeout)
-        filters = [Filter(key, _values(values)) for key, values in sorted((where or {}).items(), key=str)]
-        choice = msgspec.structs.replace(
-            choice, where=filters, id_prefix=id_prefix, load=load, repeats=bool(repeats)
-        )
-        amendment = Amendment(whole_value(value), _fraction(factor), None, dict(properties or {}))
-        is_void = value is None and factor is None and properties is None
-        return await self._preview(
-            CorrectionTerms(metric_code, choice, None if is_void else amendment), timeout
-        )
+            await self._client.loads.get(code, load, timeout=timeout)
+        if isinstance(period, StoredEvent):
+            at_ns = period.timestamp_ns
+            return EventChoice(at_ns, at_ns + 1, period.account_id, offset=period.offset, load=load)
+        number = None if account is None else await self._client._number_of(account, timeout)
+        bounds = await bounds_of(self._client, code, period, number, timeout)
+        return EventChoice(max(bounds.start_ns, 0), min(bounds.end_ns, TIME_END_NS), number, load=load)
 
     async def _preview(self, terms: CorrectionTerms, timeout: float | None) -> CorrectionEffect:
         partitions = await self._client._partitions(terms.choice.account_id, timeout)
@@ -123,34 +117,25 @@ class AsyncCorrections:
 
         Args:
             preview: as `preview` has returned it, or its `terms`.
-            name: among the metric's corrections. A call with the name of the same correction finishes it.
+            name: among the metric's corrections. A call with the name of the same correction changes nothing.
             reason: why, for those who read the history.
             author: who is responsible.
-            with_load: a staged load of the metric, whose events take the place of the voided ones. It is applied right afterwards.
-            timeout: seconds for each step.
+            with_load: a staged load of the metric, whose events take the place of the voided ones. It is applied in the same operation.
+            timeout: seconds without progress.
 
         Raises:
             AlreadyExistsError: another correction has the name, or this one was reverted.
             InvalidRequestError: the preview has found no event; or as `preview`.
         """
         terms = preview.terms if isinstance(preview, CorrectionEffect) else preview
-        terms = _checked(
-            msgspec.structs.replace(terms, name=name, reason=reason, author=author, with_load=with_load),
-            is_preview=False,
+        terms = msgspec.structs.replace(terms, name=name, reason=reason, author=author, with_load=with_load)
+        load = checked(terms, "a correction").metric_code, with_load
+        version = self._client.loads._begun.get(load, "")
+        effect = await self._run(
+            messages.CorrectRequest(terms, version), terms.metric_code, name, terms.choice.account_id, timeout
         )
-        for known in await self._find(terms.metric_code, terms.choice.account_id, name, timeout):
-            if known.reverted_at is not None:
-                raise reverted_error(name)
-            check_same(known.terms, terms)
-            terms = known.terms  # so it covers no event that came after its first preview
-        if not terms.until:
-            raise InvalidRequestError("the correction covers no event")
-        if with_load:
-            await self._client.loads.get(terms.metric_code, with_load, timeout=timeout)
-        answers = await self._ask(messages.CorrectionApply, terms, sorted(terms.until), timeout)
-        if with_load:
-            await self._client.loads.apply(terms.metric_code, with_load, timeout=timeout)
-        return effect_of(terms, answers)
+        self._client.loads._forget(*load, version)
+        return effect
 
     async def revert(
         self, metric_code: str, name: str, *, account: Account | None = None, timeout: float | None = None
@@ -163,22 +148,23 @@ class AsyncCorrections:
             NotFoundError: the metric has no such correction.
             InvalidRequestError: raw events of the periods concerned are gone, or the correction isn't of that `account` alone.
         """
-        known = await self.get(metric_code, name, account=account, timeout=timeout)
-        terms = known.terms
-        if account is not None and terms.choice.account_id is None:
-            raise InvalidRequestError(
-                f"the correction {name!r} is of all accounts, and can only be reverted for all: name no account"
-            )
-        if terms.with_load and known.erased_accounts and known.reverted_at is None:
-            raise InvalidRequestError(
-                f"the correction {name!r} has replaced events of an erased account, which would lose both these events and the "
-                "load's: correct the load instead"
-            )
-        answers = await self._ask(messages.CorrectionRevert, terms, sorted(terms.until), timeout)
-        for load in await self._client.loads.list(metric_code, timeout=timeout) if terms.with_load else ():
-            if load.name == terms.with_load and load.state is LoadState.APPLIED:
-                await self._client.loads.revert(metric_code, load.name, timeout=timeout)
-        return effect_of(terms, answers)
+        number = None if account is None else await self._client._number_of(account, timeout)
+        request = checked(messages.RevertRequest(metric_code, name, number), "a correction")
+        return await self._run(request, metric_code, name, number, timeout)
+
+    async def _run(
+        self,
+        request: messages.OperationRequest,
+        code: str,
+        name: str,
+        account: int | None,
+        timeout: float | None,
+    ) -> CorrectionEffect:
+        found = decode(
+            messages.CorrectionResult, (await self._client.operations._run(request, timeout)).result
+        )
+        terms = found.terms or (await self.get(code, name, account=account, timeout=timeout)).terms
+        return effect_of(terms, found.effects)
 
     async def get(
         self, metric_code: str, name: str, *, account: Account | None = None, timeout: float | None = None
@@ -199,22 +185,6 @@ class AsyncCorrections:
         """Return a metric's corrections, the oldest first; with `account`, only those of its events."""
         number = None if account is None else await self._client._number_of(account, timeout)
         return await self._find(metric_code, number, "", timeout)
-
-    async def _steps(self, code: str, timeout: float | None) -> int:
-        """Return a number that grows whenever a correction changes a metric's totals."""
-        calls = [
-            messages.CorrectionList(partition, code, cursor=-1)
-            for partition in await self._client._partitions(None, timeout)
-        ]
-        try:
-            pages = await some_at_once(
-                self._client._call(call, messages.CorrectionsPage, timeout) for call in calls
-            )
-        except InvalidRequestError as error:
-            if is_unknown_call(error):
-                return 0
-            raise
-        return sum(page.steps for page in pages)
 
     async def _find(
         self, code: str, account: int | None, name: str, timeout: float | None
@@ -246,9 +216,9 @@ class AsyncCorrections:
         terms: CorrectionTerms,
         partitions: Iterable[int],
         timeout: float | None,
+        on_answer: Callable[[messages.CorrectionEffect], None] = lambda _: None,
     ) -> Sequence[messages.CorrectionEffect]:
         """Have the leaders of partitions do some work, and wait for its end."""
-        terms = _checked(terms, is_preview=kind is messages.CorrectionPreview)
 
         async def ask(partition: int) -> messages.CorrectionEffect:
             call = kind(partition, terms, self._client._rng.getrandbits(63))
@@ -256,45 +226,32 @@ class AsyncCorrections:
                 effect: messages.CorrectionEffect = await self._client._call(
                     call, messages.CorrectionEffect, timeout
                 )
+                on_answer(effect)
                 if effect.is_done:
                     return effect
 
         return await some_at_once(map(ask, partitions))
 
 
-def choice_of(event: StoredEvent) -> EventChoice:
-    """Return the choice of a single event."""
-    return EventChoice(event.timestamp_ns, event.timestamp_ns + 1, event.account_id, offset=event.offset)
+def terms_of(
+    code: str, choice: EventChoice, where: Any, value: Any, factor: Any, properties: Any
+) -> CorrectionTerms:
+    """Return the terms for the arguments of a preview. Raises InvalidRequestError."""
+    filters = [Filter(key, _values(values)) for key, values in sorted((where or {}).items(), key=str)]
+    amendment = Amendment(whole_value(value), _fraction(factor), None, dict(properties or {}))
+    is_void = value is None and factor is None and properties is None
+    choice = msgspec.structs.replace(choice, where=filters)
+    return checked(CorrectionTerms(code, choice, None if is_void else amendment), "a correction")
 
 
-async def some_at_once(calls: Iterable[Awaitable[T]]) -> list[T]:
-    """Return the answers to calls, of which a few are under way at a time. No call is begun after one has failed."""
-    waiting, answers = iter(enumerate(calls)), {}
-    errors: list[Exception] = []
-
-    async def work() -> None:
-        while not errors and (found := next(waiting, None)) is not None:
-            try:
-                answers[found[0]] = await found[1]
-            except Exception as error:
-                errors.append(error)
-
-    await asyncio.gather(*(work() for _ in range(_PARTITIONS_AT_ONCE)))
-    if errors:
-        raise errors[0]
-    return [answers[number] for number in sorted(answers)]
-
-
-def _checked(terms: CorrectionTerms, *, is_preview: bool) -> CorrectionTerms:
-    """Return terms that were made of a caller's arguments. Raises InvalidRequestError."""
+def checked(message: T, what: str) -> T:
+    """Return a message that was made of a caller's arguments. Raises InvalidRequestError."""
     try:
-        terms = msgspec.msgpack.decode(msgspec.msgpack.encode(terms), type=CorrectionTerms)
+        return msgspec.msgpack.decode(encode(message), type=type(message))
     except (msgspec.MsgspecError, TypeError, ValueError, OverflowError) as error:
         raise InvalidRequestError(
-            f"the texts of a correction are strings, and its numbers have 64 bits: {error}"
+            f"the texts of {what} are strings, and its numbers have 64 bits: {error}"
         ) from None
-    check_terms(terms, is_preview=is_preview)
-    return terms
 
 
 def _values(values: Any) -> list[Any]:

@@ -21,6 +21,7 @@ from tallymark.answers.entitlements import (
 )
 from tallymark.answers.failures import IngestError
 from tallymark.answers.results import PeriodLike, months_of_argument
+from tallymark.cluster.operations import AsyncOperations
 from tallymark.connections.account_numbers import Account
 from tallymark.events.sender import Flight, hold_chunks
 from tallymark.limits.joined_months import joined_months
@@ -70,6 +71,7 @@ class AsyncLimitCalls(AsyncQueryCalls):
 
     _unanswered: UnansweredTakes
     _aggregations: Aggregations
+    operations: AsyncOperations
 
     async def grant(
         self,
@@ -398,8 +400,9 @@ class AsyncLimitCalls(AsyncQueryCalls):
         rows = self._month_rows(
             lambda partition, cursor: FeatureMonthsList(partition, feature, spec, cursor), timeout
         )
-        async for row in joined_months(self, rows, timeout):
-            yield feature_usage_of(row, feature)
+        async with self.operations._reading([grants_metric(feature)], timeout):
+            async for row in joined_months(self, rows, timeout):
+                yield feature_usage_of(row, feature)
 
     async def refusals(self, account: Account, feature: str, *, timeout: float | None = None) -> Refusals:
         """Return an account's last takes and reservations for which too little was left, and the count of all.

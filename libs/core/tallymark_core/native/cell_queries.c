@@ -34,10 +34,14 @@ bool tm_running_amount(const tm_fold *fold, const tm_schemas *schemas, int64_t m
     tm_interval period = find_interval(calendar, schemas->bounds, time);
     bool is_damaged = false;
     wide amount = 0;
+    int64_t count = 0;
     for (int64_t at = fold->counters->changes_from; carries_over && at < period.start;) {
         tm_interval earlier = find_interval(calendar, schemas->bounds, at);
         const tm_cell *cell = period_cell(fold, metric, account, earlier.start, &is_damaged);
-        if (cell) amount += to_wide((tm_total){cell->lo, cell->hi});
+        if (cell) {
+            amount += to_wide((tm_total){cell->lo, cell->hi});
+            count += cell->count;
+        }
         at = earlier.end;
     }
     const tm_cell *cell = period_cell(fold, metric, account, period.start, &is_damaged), none = {0};
@@ -45,6 +49,7 @@ bool tm_running_amount(const tm_fold *fold, const tm_schemas *schemas, int64_t m
     *found++ = period.end;
     *found++ = (int64_t)amount;
     *found++ = (int64_t)(amount >> 64);
+    *found++ = count;
     memcpy(found, content_of(cell ? cell : &none), sizeof none - offsetof(tm_cell, count));
     return !is_damaged;
 }

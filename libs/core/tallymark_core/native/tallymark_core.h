@@ -1123,8 +1123,9 @@ typedef struct {
  * Return false if no cell is in memory; then only the period is written. */
 TM_DIRECT bool tm_running_total(
     const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account, int64_t time, int64_t *found);
-/* Write the billing period as `tm_running_total` does, then two words with the account's amount at its start, and then the words of
- * the cell, or zeros. The amount is 0 unless it `carries_over`. Cells may lie in files; return false if one of these is damaged. */
+/* Write the billing period as `tm_running_total` does, then two words with the account's amount at its start, the number of the
+ * changes in that amount, and then the words of the cell, or zeros. Amount and number are 0 unless the amount `carries_over`. Cells
+ * may lie in files; return false if one of these is damaged. */
 TM_DIRECT bool tm_running_amount(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account,
     int64_t time, bool carries_over, int64_t *found);
 /* Find an account's day cells in the days that begin in [first, end). Days that overflowed are listed instead of their cells.

@@ -24,6 +24,7 @@ Each topic has a module; this package has the names of all.
 # ruff: noqa: F403
 from tallymark_protocol.messages.accounts import *
 from tallymark_protocol.messages.alerts import *
+from tallymark_protocol.messages.audit import *
 from tallymark_protocol.messages.base import *
 from tallymark_protocol.messages.books import *
 from tallymark_protocol.messages.calls import *
@@ -36,5 +37,7 @@ from tallymark_protocol.messages.handshake import *
 from tallymark_protocol.messages.joins import *
 from tallymark_protocol.messages.keys import *
 from tallymark_protocol.messages.metrics import *
+from tallymark_protocol.messages.operations import *
 from tallymark_protocol.messages.senders import *
+from tallymark_protocol.messages.single_changes import *
 from tallymark_protocol.messages.totals import *

@@ -13,7 +13,9 @@ from tallymark_protocol.messages import (
     joins,
     keys,
     metrics,
+    operations,
     senders,
+    single_changes,
     totals,
 )
 
@@ -24,6 +26,7 @@ Call = (
     | events.TakeWithdraw
     | events.QueryEvents
     | events.QueryLatest
+    | totals.QueryStatement
     | totals.StoreTotals
     | totals.StoreRealtime
     | totals.QueryTotals
@@ -80,6 +83,10 @@ Call = (
     | books.BooksCall
     | corrections.StoreCorrections
     | corrections.CorrectionCall
+    | single_changes.SingleChangeCall
+    | single_changes.StoreVoid
+    | single_changes.StoreLevel
+    | operations.OperationCall
     | keys.KeyCreate
     | keys.KeyList
     | keys.KeyRevoke

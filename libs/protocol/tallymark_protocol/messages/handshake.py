@@ -13,6 +13,7 @@ class Hello(Message, frozen=True):
     software: str = ""  # name and version, for logs only
     features: list[str] = []
     credential: str = ""  # a key, a customer token, or from nodes the cluster's secret
+    acts_for: bytes = b""  # of a node: the digest of the key for which it calls, or `audit.OPERATION`
 
 
 class Topology(Message, frozen=True):

@@ -163,7 +163,7 @@ class MetricBegins(Message, frozen=True, tag="metric_begins"):
 
     code: str
     revision: int = 0  # of the coordinator
-    # Whether the caller goes by `source_offsets`. Early clients don't, and count events twice that come while they copy earlier ones.
+    # Whether the caller goes by `source_offsets`. Early clients don't; a gateway makes their backfills itself.
     knows_source_offsets: bool = False
 
 

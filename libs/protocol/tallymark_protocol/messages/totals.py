@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from tallymark_protocol.aggregations import Aggregation
 from tallymark_protocol.messages.base import Consistency, Message
 from tallymark_protocol.periods import Period, PeriodSpec
@@ -165,6 +167,20 @@ class QueryTotals(Message, frozen=True, tag="query_totals"):
     zone: str = ""  # whose clocks cut a series; "": the metric's
     # Whether the events count that were sent to the account, whatever is joined. None: the caller's release knows no joins.
     alone: bool | None = None
+
+
+class QueryStatement(Message, frozen=True, tag="query_statement"):
+    """One account's totals in a sealed period. The answer is a StatementResult."""
+
+    account_id: int
+    metric_code: str
+    period: PeriodSpec | Period
+
+
+class StatementResult(Message, frozen=True):
+    """A statement without the account's name, and without its digest."""
+
+    document: dict[str, Any]
 
 
 class QueryRealtime(Message, frozen=True, tag="query_realtime"):

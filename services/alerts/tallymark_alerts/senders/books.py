@@ -7,8 +7,8 @@ name the account that stays.
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from fractions import Fraction
 from typing import Final
 
@@ -22,6 +22,8 @@ from tallymark import (
     TotalChange,
     Totals,
 )
+from tallymark.answers.books import is_unknown_call
+from tallymark.connections.calling import some_at_once
 from tallymark_alerts.senders.ledger import (
     NO_MARKS,
     STEP,
@@ -35,14 +37,31 @@ from tallymark_alerts.senders.ledger import (
 )
 from tallymark_alerts.senders.ports import Part, Used, Written
 from tallymark_alerts.senders.records import Sender
-from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
 from tallymark_protocol.instants import SECOND_NS, Period, to_ns
-from tallymark_protocol.messages import BeginsResult, MetricBegins
+from tallymark_protocol.messages import (
+    BeginsResult,
+    CorrectionList,
+    CorrectionsPage,
+    MetricBegins,
+    OperationsCheck,
+    OperationsRevision,
+)
 from tallymark_protocol.sent_usage import ledger_code, reported_metric
 
 TIMEOUT_S: Final = 30.0  # of a call
 # By which a store's clock may be behind: no settlement is timed before the sender's start.
 _CLOCKS_NS: Final = 5 * SECOND_NS
+
+
+@contextmanager
+def _unless_too_old() -> Iterator[None]:
+    """End a block whose call the server doesn't know: its release has no corrections, or no operations."""
+    try:
+        yield
+    except InvalidRequestError as error:
+        if not is_unknown_call(error):
+            raise
 
 
 class ClusterBooks:
@@ -55,6 +74,9 @@ class ClusterBooks:
         self._client = client
         self._joins: dict[int, Join] = {}  # by joined account
         self._joins_version = 0
+        self._operations_revision: int | None = (
+            None  # at the start of the round; None: operations don't matter
+        )
 
     async def totals(self, span: Period) -> dict[int, Used]:
         """Return every account that has usage, or entries in the ledger, in a span of time."""
@@ -138,7 +160,31 @@ class ClusterBooks:
 
     async def take_corrections(self) -> int:
         """Take in corrections, at the start of a round. Return a number that grows whenever one changes the usage."""
-        return await self._client.corrections._steps(self._sender.metric_code, TIMEOUT_S)
+        code, client = self._sender.metric_code, self._client
+        with _unless_too_old():
+            begun = await client._call(OperationsCheck([code], waits=False), OperationsRevision, TIMEOUT_S)
+            self._operations_revision = begun.revision
+        with _unless_too_old():
+            calls = [
+                CorrectionList(partition, code, cursor=-1)
+                for partition in await client._partitions(None, TIMEOUT_S)
+            ]
+            pages = await some_at_once(client._call(call, CorrectionsPage, TIMEOUT_S) for call in calls)
+            return sum(page.steps for page in pages)
+        return 0
+
+    async def _is_disturbed(self, account_id: int) -> bool:
+        """Return whether this round may have read an account's usage between two steps of an operation."""
+        if self._operations_revision is None:
+            return False
+        asked = OperationsCheck([self._sender.metric_code], account_id, self._operations_revision)
+        try:
+            await self._client._call(asked, OperationsRevision, TIMEOUT_S)
+        except UnavailableError as error:
+            if error.code != ErrorCode.CHANGED:
+                raise
+            return True
+        return False
 
     async def follow(self, revision: int) -> None:
         """Wait until all totals go by the metrics as of a revision of the coordinator."""
@@ -152,9 +198,12 @@ class ClusterBooks:
         return filed_in([_entry_in(event) async for event in events])
 
     async def write(self, steps: Sequence[tuple[Plan, Step]]) -> list[Written]:
-        """Store steps in the ledger, on a majority's disks."""
+        """Store steps in the ledger, on a majority's disks. Plans conflict with an operation on their account."""
         if not steps:
             return []
+        for account_id in {plan.account_id: None for plan, step in steps if step is Step.PLANNED}:
+            if await self._is_disturbed(account_id):
+                return [Written.CONFLICT] * len(steps)
         return await self._store([event_of(self._sender_id, plan, step) for plan, step in steps])
 
     async def end(self, plan: Plan, *, is_taken: bool) -> Written:
@@ -236,16 +285,15 @@ class AdjustmentBooks(ClusterBooks):
         sender, code = self._sender, reported_metric(self._sender.metric_code)
         if sender.paused or self._client._server_ns() < sender.start_ns + _CLOCKS_NS:
             return 0
-        for one in await self._client.adjustments.list(code, timeout=TIMEOUT_S):
-            if not sender.account_ids or one.change.account_id in sender.account_ids:
-                with suppress(AlreadyExistsError):  # a credit note has come first
-                    await self._client.adjustments.settle(
-                        code,
-                        one.id,
-                        invoice=self._sender_id,
-                        account=one.change.account_id,
-                        timeout=TIMEOUT_S,
-                    )
+        found = await self._client.adjustments.list(code, timeout=TIMEOUT_S)
+        ids = [
+            one.id for one in found if not sender.account_ids or one.change.account_id in sender.account_ids
+        ]
+        if ids:
+            with suppress(
+                AlreadyExistsError
+            ):  # a credit note has come first; the next round settles the others
+                await self._client.adjustments.settle(code, ids, invoice=self._sender_id, timeout=TIMEOUT_S)
         return 0
 
     async def _settled(self, account_id: int | None, span: Period) -> list[tuple[int, TotalChange]]:

@@ -389,7 +389,7 @@ class Rounds:
         is_well = True
         for plan, one in zip(plans, written, strict=True):
             if one is not Written.STORED:
-                # Another instance has planned the hour at the same time, and reports the account.
+                # Another instance has planned the hour at the same time, or an operation has changed the account.
                 is_well = False
             elif not is_well:
                 steps.append((plan, Step.WITHDRAWN))

@@ -21,7 +21,6 @@ from tallymark import (
 )
 from tallymark_api import limits
 from tallymark_api.defining import created, delete_metric
-from tallymark_api.delegation import with_right_to_read
 from tallymark_api.openmeter.history import with_events
 from tallymark_api.openmeter.meters import DECIMALS
 from tallymark_api.routes import (
@@ -37,6 +36,7 @@ from tallymark_api.routes import (
 from tallymark_protocol.access import Right
 from tallymark_protocol.aggregations import aggregation_of
 from tallymark_protocol.identifiers import OWN_PREFIX
+from tallymark_runtime.delegation import with_right_to_read
 
 _RECURRING: Final = frozenset({AggType.SUM, AggType.COUNT_UNIQUE, AggType.TIME_AVERAGE})  # in Lago as well
 _CUSTOM: Final = "custom_agg"  # stands for the aggregations that Lago lacks

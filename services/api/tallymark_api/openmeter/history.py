@@ -14,11 +14,11 @@ import msgspec
 
 from tallymark import EventSource, InvalidRequestError, MetricSchema, Period
 from tallymark_api import limits
-from tallymark_api.delegation import with_right_to_read
 from tallymark_api.routes import Surroundings
 from tallymark_protocol.limits import SOURCE_METRICS_MAX
 from tallymark_protocol.loads import LoadState
 from tallymark_protocol.periods import ALL_TIME
+from tallymark_runtime.delegation import with_right_to_read
 
 _SETTLED_NS: Final = 10 * 10**9  # the events of the last seconds are still coming in
 

@@ -23,11 +23,11 @@ from tallymark import (
 )
 from tallymark_api import limits
 from tallymark_api.defining import created, delete_metric
-from tallymark_api.delegation import with_right_to_read
 from tallymark_api.openmeter.history import fill, source_of, with_history
 from tallymark_api.routes import Answer, Call, Permit, Route, Surroundings, covered_metrics, nothing
 from tallymark_protocol.access import Right
 from tallymark_protocol.aggregations import aggregation_of
+from tallymark_runtime.delegation import with_right_to_read
 
 DECIMALS: Final = 9  # of a new meter's values, which OpenMeter has as floats
 _LONG_AGO: Final = "1970-01-01T00:00:00Z"  # nobody notes when a metric was made

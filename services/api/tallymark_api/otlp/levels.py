@@ -8,13 +8,13 @@ from typing import Final, NamedTuple
 
 from tallymark import AsyncClient, InvalidRequestError, MetricSchema
 from tallymark_api import limits, values
-from tallymark_api.delegation import with_right_to_read
 from tallymark_api.documents import NewEvent
 from tallymark_api.otlp.points import Point
 from tallymark_api.problems import RefusedEvent, problem, refused_event
 from tallymark_api.routes import Need
 from tallymark_protocol.access import Right
 from tallymark_protocol.errors import TallymarkError, UnavailableError
+from tallymark_runtime.delegation import with_right_to_read
 
 _AT_ONCE: Final = 8  # amounts whose levels are being set
 _AMBIGUOUS: Final = (

@@ -224,10 +224,10 @@ class Loading {
       this.show(h("p", { role: "status" }, "The file is taken back, and counts for nothing in open billing periods."));
     };
     try {
-      for (const code of codes) await ask(`${loadPath(code, name)}/apply`, {}, { method: "POST", document: { version: versions[code] } });
+      if (codes.length) await ask("/v1/loads/apply", {}, { method: "POST", document: { name, versions } });
       this.show(h("p", { class: "row", role: "status" }, `The file counts, as the load ${name} of`, codes.map((code) => link(["metrics", code], code))), h("p", { class: "row tools" }, sure("Take it back", revert)));
     } catch (error) {
-      this.show(h("p", { class: "bad", role: "alert" }, `The file may count for some of its metrics only: ${error.message}`), h("button", { type: "button", click: () => this.apply(versions) }, "Try again"));
+      this.show(h("p", { class: "bad", role: "alert" }, `The file may not count yet: ${error.message}`), h("button", { type: "button", click: () => this.apply(versions) }, "Try again"));
     }
   }
 }

@@ -8,7 +8,7 @@ import { allLoaded, leave, renewAll } from "./parts.js";
 const NAMES = [
   [["overview", "Overview"], ["customers", "Customers"], ["log", "Events"], ["alerts", "Alerts"]],
   [["plans", "Plans"], ["files", "Files"], ["senders", "Senders"], ["webhooks", "Webhooks"]],
-  [["keys", "Keys"], ["cluster", "Cluster"]],
+  [["operations", "Operations"], ["keys", "Keys"], ["cluster", "Cluster"]],
 ];
 const UNDER = { accounts: "customers", events: "log", metrics: "overview" }; // screens without a name of their own in the header
 const LIVE_MS = 1_000;
@@ -24,6 +24,7 @@ const SCREENS = [
   [["webhooks", null], "webhooks", "webhook"],
   [["senders"], "senders", "senders"],
   [["senders", null], "senders", "sender"],
+  [["operations"], "operations", "operations"],
   [["keys"], "keys", "keys"],
   [["events"], "events", "events"],
   [["log"], "log", "log"],

@@ -41,6 +41,7 @@ from tallymark_runtime.cluster_records import (
 )
 from tallymark_runtime.coordinator import Coordinator, KeyValue
 from tallymark_runtime.join_records import JOINS
+from tallymark_runtime.operation_records import RECORDS
 from tallymark_runtime.peer import PeerClient
 from tallymark_runtime.zone_data import ZONE_DATA
 
@@ -202,7 +203,7 @@ class Cutter:
             changed = first_change(before.items, after.items)
             if changed:
                 raise UnsettledError(
-                    f"metrics, loads, features or leaders changed each time that the partitions were read, the last time "
+                    f"metrics, loads, features, operations or leaders changed each time that the partitions were read, the last time "
                     f"the key {changed!r}, so no backup was made: try again when fewer are being changed"
                 )
             yield Cut([item for item in before.items if not item.lease], after.revision, loans)
@@ -243,11 +244,16 @@ class Cutter:
 
 
 def first_change(before: list[KeyValue], after: list[KeyValue]) -> str:
-    """Return the first key that differs between two reads, of those that say what counts or who leads; "" for none."""
+    """Return the first key that differs between two reads, of those that say what counts or who leads; "" for none.
+
+    A new operation is a change, too: the partitions might have steps of it, which nobody would finish after a restore.
+    """
 
     def seen(items: list[KeyValue]) -> set[tuple[bytes, int]]:
         counting = {(item.key, item.mod_revision) for item in items if item.key.startswith(_COUNTING)}
-        return counting | {(item.key, item.create_revision) for item in items if item.key.startswith(LEADERS)}
+        return counting | {
+            (item.key, item.create_revision) for item in items if item.key.startswith((LEADERS, RECORDS))
+        }
 
     return min((key for key, _ in seen(before) ^ seen(after)), default=b"").decode(errors="replace")
 

@@ -35,6 +35,7 @@ from tallymark_runtime.coordinator.state import Image
 from tallymark_runtime.disk import Disk, RealDisk
 from tallymark_runtime.erasures import ERASURES, Erasure, account_in, erasure_key, key_without
 from tallymark_runtime.objects import Target
+from tallymark_runtime.operation_records import RECORDS, OperationRecord, without_erased
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.restoring import restore as restore_checkpoint
 from tallymark_store.checkpoints.soundness import check_files
@@ -293,7 +294,7 @@ class Restorer:
         return self._with_erasures(sealing.unseal(items, self._secrets, self._backup.cluster.cluster_id))
 
     def _with_erasures(self, items: list[KeyValue]) -> list[KeyValue]:
-        """Return the coordinator's keys with every erasure as newly requested, and without erased accounts in keys for callers."""
+        """Return the coordinator's keys with every erasure as newly requested, and without erased accounts in keys and in the audit log."""
         requested = dict.fromkeys(self.erased, self._backup.taken_ns)
         for item in items:
             if (account := account_in(item.key)) is not None:
@@ -306,6 +307,9 @@ class Restorer:
             ):
                 if (key := key_without(decode_value(KeyRecord, item), self.erased)) is not None:
                     kept.append(msgspec.structs.replace(item, value=msgspec.msgpack.encode(key)))
+            elif item.key.startswith(RECORDS):
+                record = without_erased(decode_value(OperationRecord, item), self.erased)
+                kept.append(msgspec.structs.replace(item, value=msgspec.msgpack.encode(record)))
             elif not item.key.startswith(ERASURES):
                 kept.append(item)
         revision = self._backup.revision

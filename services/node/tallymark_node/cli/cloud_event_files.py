@@ -54,12 +54,16 @@ async def load_cloud_events(
     if table is None:
         return None
     from tallymark_api.cloud_event_files import check_loads, counting_of, look_at_types
+    from tallymark_protocol.messages import MetricList, MetricsResult
 
     counting = counting_of(existing.values())
     look = await asyncio.to_thread(look_at_types, table, counting)
     if not look.counted:
         return None
-    await client.metrics._check_types(kind for kind in look.types if kind in counting)
+    # The server refuses types that would count in part, because the key doesn't cover all metrics that count them.
+    await client._call(
+        MetricList(types=[kind for kind in look.types if kind in counting]), MetricsResult, None
+    )
     if choices.load_name is not None:
         check_loads(existing[code] for code in look.counted)
     if not options.as_json:

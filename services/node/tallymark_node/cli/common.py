@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from tallymark_node.cli import parse
+from tallymark_node.cli.operation_progress import OperationProgress
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, MetricSchema, TallymarkError
@@ -292,10 +293,13 @@ async def connected(options: Options) -> AsyncIterator[AsyncClient]:
     logging.getLogger("tallymark").addHandler(logging.NullHandler())
     await probe(options)
     client = AsyncClient(options.addresses, timeout=options.timeout)
+    progress = OperationProgress()
+    client.operations._on_progress = progress.show
     await client.connect()
     try:
         yield client
     finally:
+        progress.stop()
         await client.close()
 
 

@@ -23,7 +23,7 @@ from tallymark_node.cli.period import PERIODS_SHOWN, PeriodName, choose_period
 if TYPE_CHECKING:
     from tallymark import AsyncClient, Correction, Period
 
-_STATES = {"in_force": "in force", "reverted": "reverted", "incomplete": "incomplete: call again"}
+_STATES = {"in_force": "in force", "reverted": "reverted", "incomplete": "incomplete"}
 
 
 def period_options(function: Any, default: str = "current") -> Any:
@@ -205,7 +205,7 @@ async def revert(options: Options, code: str, name: str, account: int | str | No
         output.line(f"reverted {output.printable(name)}, which had covered {many(effect.events, 'event')}")
         shown.changes(effect)
         if effect.terms.with_load:
-            output.line(f"these totals still have the load {effect.terms.with_load}, which was reverted next")
+            output.line(f"the load {effect.terms.with_load} was reverted first: both totals are without it")
         if erased:
             output.line(f"the totals of {many(erased, 'erased account')} stay as they are")
     else:

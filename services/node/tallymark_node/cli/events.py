@@ -40,7 +40,7 @@ async def events(
     With --json, print all events, one document a line. If --limit leaves some out, standard error says so.
     """
     from tallymark.history.corrections import voided_among
-    from tallymark.history.second_metrics import copies_among
+    from tallymark_api.copied_events import copies_among
     from tallymark_node import output
     from tallymark_protocol.sent_usage import LEDGER_PREFIX
     from tallymark_protocol.zones import TIME_END_NS

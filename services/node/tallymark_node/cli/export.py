@@ -9,17 +9,12 @@ import tempfile
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
 from tallymark_node.cli.common import Options, client_command, connected, metric, tell
 from tallymark_protocol.limits import DECIMALS_MAX
-
-if TYPE_CHECKING:
-    from tallymark import AsyncClient, MetricSchema, TotalChange
-    from tallymark_api.invoice_lines import Lines
-    from tallymark_protocol.messages import JoinTerm
 
 _ADJUSTMENT: Final = "adjustment"  # the column with an adjustment's id
 
@@ -86,6 +81,8 @@ async def export(
         write_lines,
     )
     from tallymark_api.periods import RangeParams, period_of
+    from tallymark_node.cli.exported_adjustments import adjustment_lines
+    from tallymark_protocol.features import grants_metric
 
     wanted = period_of(RangeParams(period=period))
     if features and (codes or by or invoice is not None):
@@ -95,7 +92,12 @@ async def export(
     async with connected(options) as client:
         if features:
             lines = [partial(feature_lines, client, code, wanted) for code in features]
-            written = await write_lines(client, lines, partial(_writer, output, list(FEATURE_COLUMNS)))
+            written = await write_lines(
+                client,
+                [*map(grants_metric, features)],
+                lines,
+                partial(_writer, output, list(FEATURE_COLUMNS)),
+            )
         else:
             schemas = [await metric(client, code) for code in codes] if codes else await countable(client)
             known = {item.key for schema in schemas for item in schema.filters}
@@ -107,10 +109,13 @@ async def export(
                 raise click.BadParameter(f"--adjustments needs the column {_ADJUSTMENT!r}", param_hint="--by")
             lines = [partial(metric_lines, client, schema, wanted, by, len(keys)) for schema in schemas]
             if invoice is not None:
-                lines += [partial(_adjustment_lines, client, schema, invoice, len(by)) for schema in schemas]
+                lines.append(partial(adjustment_lines, client, schemas, invoice, len(by)))
             decimals = max([DECIMALS_MAX, *(schema.total_decimals for schema in schemas)])
             written = await write_lines(
-                client, lines, partial(_writer, output, [*METRIC_COLUMNS, *keys], decimals)
+                client,
+                [schema.code for schema in schemas],
+                lines,
+                partial(_writer, output, [*METRIC_COLUMNS, *keys], decimals),
             )
     if output is not None:
         tell(f"{output} has {written.lines:,} line{'s' * (written.lines != 1)}")
@@ -118,44 +123,6 @@ async def export(
         tell(
             f"{written.running:,} of the lines are of months that haven't ended: the last one ends at {max(written.ends)}"
         )
-
-
-async def _adjustment_lines(
-    client: AsyncClient, schema: MetricSchema, invoice: str, dimensions: int
-) -> Lines:
-    """Settle a metric's open adjustments, and yield each under the account that got the invoice of the adjusted period."""
-    from tallymark_protocol.scale import in_units
-
-    if schema.grace_seconds is None:
-        return
-    terms, ids, joint = await client.accounts._terms(schema.code), [], 0
-
-    def joins_of(change: TotalChange) -> list[JoinTerm]:
-        return [term for term in terms if term.start_ns < change.period.end_ns <= term.end_ns]
-
-    for one in await client.adjustments.list(schema.code, settled=True):
-        joined = {number for term in joins_of(one.change) for number in (term.account_id, term.into_id)}
-        if one.settled_by is None and one.change.account_id in joined and not schema.aggregation.subtracts:
-            joint += 1
-        elif one.settled_by is None or (one.settled_by, one.reference) == ("invoice", invoice):
-            ids.append(one.id)
-    if joint:
-        tell(
-            f"{joint:,} adjustments of {schema.code} stay open: they don't say how the common total of joined accounts has changed"
-        )
-    decimals = schema.total_decimals
-    for one in await client.adjustments.settle(schema.code, ids, invoice=invoice):
-        change = one.change
-        cells = [f"{in_units(change.difference, decimals):f}", str(change.events), *[""] * dimensions, one.id]
-        account, number = next(
-            (
-                (term.into or str(term.into_id), term.into_id)
-                for term in joins_of(change)
-                if term.account_id == change.account_id
-            ),
-            (change.account, change.account_id),
-        )
-        yield [account, str(number), schema.code], change.period, cells
 
 
 @contextlib.contextmanager

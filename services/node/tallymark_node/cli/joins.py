@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 async def join(options: Options, account: int | str, into: int | str, leave_credits: bool) -> None:
     """Have the usage of ACCOUNT count for another account, in all periods that aren't sealed, and move its credits there.
 
-    Events stay where they were sent. Limits and alerts stay with each account. After a failure, run the command again.
+    Events stay where they were sent. Limits and alerts stay with each account.
     """
     async with connected(options) as client:
         await _show(
@@ -33,10 +33,7 @@ async def join(options: Options, account: int | str, into: int | str, leave_cred
 @click.option("--leave-credits", is_flag=True, help="Move no credits back.")
 @client_command
 async def separate(options: Options, account: int | str, leave_credits: bool) -> None:
-    """Undo the join of ACCOUNT, in all periods that aren't sealed, and move back what is left of its credits.
-
-    After a failure, run the command again.
-    """
+    """Undo the join of ACCOUNT, in all periods that aren't sealed, and move back what is left of its credits."""
     async with connected(options) as client:
         await _show(options, client, await client.accounts.separate(account, move_credits=not leave_credits))
 
@@ -92,7 +89,7 @@ def _credits(found: Join, decimals: dict[str, int]) -> str:
     from tallymark_node import output
 
     if found.credits is None:
-        return f"not yet: run `accounts {'join' if found.is_joined else 'separate'}` again"
+        return "not yet: see `tallymark operations --running`"
     moved = [
         f"{output.number(amount, decimals.get(code, 0))} of {code}" for code, amount in found.credits.items()
     ]

@@ -12,6 +12,7 @@ from tallymark_files.load_codes import LoadCodes
 from tallymark_node.cli.common import ask, tell
 from tallymark_protocol.errors import NotAllowedError
 from tallymark_protocol.loads import LoadState
+from tallymark_protocol.messages import LoadsRequest
 from tallymark_protocol.periods import ALL_TIME
 
 if TYPE_CHECKING:
@@ -84,17 +85,20 @@ class StagedLoads(LoadCodes):
         versions = dict(self.codes)
         if self._adds and applies and not rejected:
             versions |= await self._versions_elsewhere()
-        for metric, version in versions.items():
+        due = {
+            code: one
+            for code, one in versions.items()
+            if code not in self.applied and code not in self.reverted
+        }
+        gone = await self._apply(due) if applies and not rejected and due else {}
+        for metric in versions:
             if metric in self.applied:
                 text = f"the load {self._name} of {metric} counts, and these events with it"
             elif metric in self.reverted:
                 text = f"the load {self._name} of {metric} was reverted, and has these events once it is applied again"
             elif applies and not rejected:
-                await confirm_repeats(self._client, metric, self._name, version)
-                gone = await _gone(self._client, metric, self._name, version)
-                await self._client.loads.apply(metric, self._name, version)
                 text = f"the load {self._name} of {metric} counts" + (
-                    ", and is empty: the file has no rows for it" if metric in self.emptied else gone
+                    ", and is empty: the file has no rows for it" if metric in self.emptied else gone[metric]
                 )
             elif rejected:
                 text = (
@@ -105,6 +109,15 @@ class StagedLoads(LoadCodes):
                 text = f"the load {self._name} of {metric} is complete, and counts after: tallymark loads apply {metric} {self._name}"
             if not as_json:
                 tell(text)
+
+    async def _apply(self, versions: dict[str, str]) -> dict[str, str]:
+        """Apply the loads of all metrics in one operation. Return `_gone` by metric."""
+        gone = {}
+        for metric, version in versions.items():
+            await confirm_repeats(self._client, metric, self._name, version)
+            gone[metric] = await _gone(self._client, metric, self._name, version)
+        await self._client.operations._run(LoadsRequest(self._name, versions), None)
+        return gone
 
     async def _versions_elsewhere(self) -> dict[str, str]:
         """Return by metric the versions that waited for these corrected rows, though none of the rows are theirs."""

@@ -227,7 +227,7 @@ async def _correct(
     from tallymark_node import output
 
     shown, preview = await EffectShown.of(client), await _preview(client, schema, request, amendment)
-    is_known = False  # the same command has run before, and may have been cut off
+    is_known = False  # the same command has run before
     with suppress(NotFoundError):
         is_known = not request.dry_run and bool(
             await client.corrections.get(request.code, request.name or "", account=request.account)
@@ -260,7 +260,7 @@ async def _correct(
 async def _preview(
     client: AsyncClient, schema: MetricSchema, request: _Request, amendment: dict[str, Any]
 ) -> CorrectionEffect:
-    from tallymark.history.finding import find
+    from tallymark.history.corrections import find
 
     if request.is_of_one:
         assert request.account is not None, "one event is of one account"

@@ -17,10 +17,12 @@ from tallymark_protocol.messages import (
     StoreEndRestore,
     StoreEntitlement,
     StoreErasureCall,
+    StoreLevel,
     StoreMetric,
     StoreSources,
     StoreStatus,
     StoreTail,
+    StoreVoid,
     StoreWithdraw,
 )
 from tallymark_runtime.cluster_records import sources_key
@@ -30,6 +32,7 @@ from tallymark_store.calls.erasures import ErasureCalls
 from tallymark_store.calls.names import NAME_CALLS, NameCalls
 from tallymark_store.calls.partition_reads import READS
 from tallymark_store.calls.reads import ReadCalls, refuse_damaged
+from tallymark_store.calls.single_changes.calls import SingleChanges
 from tallymark_store.calls.status import StatusCalls
 from tallymark_store.calls.withdrawals import WithdrawalCalls
 from tallymark_store.copies.backups import Backups
@@ -52,6 +55,7 @@ class Calls:
         withdrawals: takes back events whose callers were told no.
         corrections: answers calls about corrections and adjustments.
         erasures: answers calls about erasures.
+        single_changes: voids events, and sets levels.
     """
 
     def __init__(
@@ -66,6 +70,7 @@ class Calls:
         withdrawals: WithdrawalCalls,
         corrections: CorrectionCalls,
         erasures: ErasureCalls,
+        single_changes: SingleChanges,
     ) -> None:
         self.reads = reads
         self.erasures = erasures
@@ -77,6 +82,7 @@ class Calls:
         self._entitlements = entitlements
         self._withdrawals = withdrawals
         self._corrections = corrections
+        self._single_changes = single_changes
 
     async def call(self, call: Call, caller: Hashable = None) -> Message | None:
         """Answer a call; None where it is none to a store.
@@ -90,6 +96,10 @@ class Calls:
         """
         if isinstance(call, READS):
             return await self.reads.answer(call)
+        if isinstance(call, StoreLevel):
+            return await self._single_changes.set_level(call)
+        if isinstance(call, StoreVoid):
+            return await self._single_changes.void(call)
         if isinstance(call, NAME_CALLS):
             return await self._names.answer(call)
         if isinstance(call, StoreErasureCall):

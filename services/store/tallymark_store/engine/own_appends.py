@@ -3,12 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import random
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import google_crc32c
 
-from tallymark_protocol.errors import WireError, error_from_wire, to_wire
+from tallymark_protocol.chunk import encode_events
+from tallymark_protocol.errors import (
+    InvalidRequestError,
+    Reason,
+    UnavailableError,
+    WireError,
+    error_from_wire,
+    to_wire,
+)
+from tallymark_protocol.layout import FLAG_TOGETHER
 from tallymark_protocol.messages import Appended, AppendHeader, FrameType
+from tallymark_protocol.model import Event
+from tallymark_protocol.payload import payload_of_chunk
 from tallymark_store.partition.prepared import Prepared
 from tallymark_store.partition.reused_ids import NewUsage, merged
 
@@ -25,6 +38,40 @@ async def append_own(
     request = _OwnAppend(kind, AppendHeader(number, int(google_crc32c.value(payload)), False), payload)
     store.appends.take(request)
     return await request.future
+
+
+class OwnEvents:
+    """Stores a few events at a time under one producer id, of which a partition remembers only the latest sequences."""
+
+    def __init__(self, store: Store, rng: random.Random) -> None:
+        self._store = store
+        self._rng = rng
+        self._producer = 0  # drawn at the first use
+        self._sequence = 0
+
+    async def store(self, partition: Partition, events: Sequence[Event]) -> dict[int, Reason]:
+        """Store events of one account in one record, or none of them if one is rejected. Return by index why events were not stored.
+
+        Raises:
+            InvalidRequestError: an event can't be encoded.
+            UnavailableError, BackpressureError: as the leader answers.
+        """
+        self._producer = self._producer or self._rng.getrandbits(64)
+        self._sequence += 1
+        now_ns = partition.judged.stamp(self._store.clock.now_ns())
+        chunks, bad = encode_events(
+            events, self._producer, self._sequence, now_ns, FLAG_TOGETHER * (len(events) > 1)
+        )
+        if bad:
+            raise InvalidRequestError(bad[0].message)
+        (chunk,) = chunks
+        answer = await append_own(self._store, partition.partition, payload_of_chunk(chunk.data))
+        if answer.chunks is None:
+            return {}
+        (outcome,) = answer.chunks
+        if outcome.error is not None:
+            raise UnavailableError(outcome.error.message)
+        return {index: Reason(reason) for index, reason, _ in outcome.exceptions}
 
 
 async def with_new_usage(

@@ -69,9 +69,10 @@ class RunningAmount(NamedTuple):
     changes: Changes  # that are timed in the period
     last_ns: int  # the time of the latest change
     alert_flags: int
+    earlier_events: int  # the number of the changes that make up `opening`
 
 
-_AmountWords: Final = ctypes.c_int64 * (4 + Cell.LINKS + 1 - Cell.COUNT)
+_AmountWords: Final = ctypes.c_int64 * (5 + Cell.LINKS + 1 - Cell.COUNT)
 
 
 def running_amount(fold: Fold, account: int, slot: int, time_ns: int, *, carries_over: bool) -> RunningAmount:
@@ -80,10 +81,12 @@ def running_amount(fold: Fold, account: int, slot: int, time_ns: int, *, carries
     state, schemas = fold.state.arrays.native.address, fold.schemas.arrays.native.address
     if not core.running_amount(state, schemas, slot, account, time_ns, carries_over, found):
         raise fold.state.spilled.damaged(-1)
-    start, end, opening_lo, opening_hi, count, lo, hi, first, second, third, last_ns, _, links = found[:]
+    start, end, opening_lo, opening_hi, earlier, count, lo, hi, first, second, third, last_ns, _, links = (
+        found[:]
+    )
     changes = Changes(count, hi << 64 | lo & _WORD, moment_of(first, second, third))
     opening = opening_hi << 64 | opening_lo & _WORD
-    return RunningAmount(start, end, opening, changes, last_ns, links and fired_thresholds(links))
+    return RunningAmount(start, end, opening, changes, last_ns, links and fired_thresholds(links), earlier)
 
 
 def day_rows(

@@ -6,7 +6,7 @@ counts the event as well, that metric's event is voided with it.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import numpy as np
@@ -53,6 +53,17 @@ def with_twins(
     return [event, *twins]
 
 
+def undeclared_in(schemas: SchemaTable, slot: int, properties: Mapping[str, str], offset: int) -> list[str]:
+    """Return the dimensions whose value in an event was declared after the event came, so that it counts as another value."""
+    return [
+        dimension.key
+        for dimension, declared in zip(
+            schemas.record(slot).schema.filters, schemas.declared(slot), strict=True
+        )
+        if declared.get(properties.get(dimension.key, ""), 0) > offset
+    ]
+
+
 def copy_of(
     meta: RecordMeta,
     data: Bytes,
@@ -66,12 +77,7 @@ def copy_of(
     stored, time_ns = read_event(data, columns, event), read_time(data, columns, event)
     offset, slot = meta.base_offset + event, schemas.slot_of(code)
     properties = parse_properties(stored.properties)
-    filters = schemas.record(slot).schema.filters
-    undeclared = [
-        dimension.key
-        for dimension, declared in zip(filters, schemas.declared(slot), strict=True)
-        if declared.get(properties.get(dimension.key, ""), 0) > offset
-    ]
+    undeclared = undeclared_in(schemas, slot, properties, offset)
     return Event(
         stored.account,
         code_of(code),

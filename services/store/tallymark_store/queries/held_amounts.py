@@ -205,7 +205,7 @@ class HeldAmounts:
         """
         fold, schemas = self._fold, self._fold.schemas
         carries_over, parts = not schemas.record(slot).schema.ends_with_period, schemas.parts_of(slot)
-        start_ns, end_ns, opening, (events, total, moment), last_ns, flags = running_amount(
+        start_ns, end_ns, opening, (events, total, moment), last_ns, flags, _ = running_amount(
             fold, account, slot, now_ns, carries_over=carries_over
         )
         names = set()

@@ -5,45 +5,48 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from tallymark.answers.results import StoredEvent
+from tallymark import AsyncClient, StoredEvent
 from tallymark.cluster.erasures import unless_erased
-from tallymark.reading.querying import AsyncQueryCalls
 from tallymark_protocol.errors import InvalidRequestError, NotAllowedError, NotFoundError
 from tallymark_protocol.model import MetricSchema
 from tallymark_protocol.periods import ALL_TIME
 from tallymark_protocol.scale import in_units
 from tallymark_protocol.zones import TIME_END_NS
 
-_ACCOUNTS: Final = 3  # that are looked at
+_ACCOUNTS: Final = 3  # that are sampled
 _EVENTS: Final = 100  # of each
 _ID_BYTES: Final = 20  # of the ids that loads of files make: a hash, and the event's number among equal ones
 _EQUAL_MAX: Final = 2**20  # above which that is no number of equal events, but a part of another hash
 
 
-async def check_decimals(
-    client: AsyncQueryCalls, before: MetricSchema, after: MetricSchema, timeout: float | None
-) -> None:
-    """Check that a metric may get decimals. A metric that a file has made says so itself; early releases' ones don't.
+def may_change_units(before: MetricSchema, after: MetricSchema) -> bool:
+    """Return whether an update gives a metric its first decimals. A metric that a file has made says so itself; early releases' ones don't."""
+    return (
+        before.decimals is None
+        and before.scaled is None
+        and bool(after.decimals)
+        and before.aggregation.has_units
+    )
+
+
+async def check_decimals(client: AsyncClient, schema: MetricSchema) -> None:
+    """Check that a metric may get the decimals of a schema.
 
     Raises:
         InvalidRequestError: files have brought usage, whose values are units.
     """
-    if before.decimals is not None or before.scaled is not None or not after.decimals:
-        return
-    if not before.aggregation.has_units:
-        return
     try:
-        for row in await client.top_accounts(before.code, ALL_TIME, limit=_ACCOUNTS, timeout=timeout):
+        for row in await client.top_accounts(schema.code, ALL_TIME, limit=_ACCOUNTS):
             page: Iterable[StoredEvent] = ()
             with unless_erased():
                 page = await client.page_of_events(
-                    row.account_id, 0, TIME_END_NS, metric_code=before.code, limit=_EVENTS, timeout=timeout
+                    row.account_id, 0, TIME_END_NS, metric_code=schema.code, limit=_EVENTS
                 )
             for event in page:
                 if _is_of_file(event.id):
                     raise InvalidRequestError(
-                        f"{before.code!r} has usage that was loaded from files, in units: the {event.value} of {event.account} would read "
-                        f"{in_units(int(event.value), after.decimals):f}. Create another metric with these decimals, and load the files there"
+                        f"{schema.code!r} has usage that was loaded from files, in units: the {event.value} of {event.account} would read "
+                        f"{in_units(int(event.value), schema.decimals or 0):f}. Create another metric with these decimals, and load the files there"
                     )
     except (NotAllowedError, NotFoundError):
         return  # the key may not read usage

@@ -1,8 +1,7 @@
-"""Whatever a route's function does for a caller is checked against that caller's rights.
+"""Whatever a role does for a caller is checked against that caller's rights: a route of the API, or an operation of a gateway.
 
-The role has one client, which the cluster knows as a node. So the client checks each call and each chunk itself before it sends
-them, by the rules that a gateway applies to a key. A route's `Permit` refuses a request before anything is done; this check holds
-where a permit has overlooked a step.
+The role's client is known to the cluster as a node. So the client checks each call and each chunk itself before it sends them, by the
+rules that a gateway applies to a key. A request is checked before anything is done; this check holds where that one has overlooked a step.
 """
 
 from __future__ import annotations
@@ -30,6 +29,11 @@ def on_behalf_of(grants: Grants) -> Iterator[None]:
         _grants.reset(token)
 
 
+def current_grants() -> Grants:
+    """Return the grants that this task's calls are held to."""
+    return _grants.get()
+
+
 def with_right_to_read() -> contextlib.AbstractContextManager[None]:
     """Add the right to read, for a step whose result the caller doesn't get. The key's accounts and metrics still bound it."""
     grants = _grants.get()
@@ -47,7 +51,7 @@ def with_metrics(codes: Iterable[str]) -> contextlib.AbstractContextManager[None
 
 
 class CallersRights:
-    """The `Delegation` of the role's client."""
+    """The `Delegation` of a role's client."""
 
     def check_call(self, message: Message) -> None:
         """Refuse a call that the current caller may not make."""
@@ -55,7 +59,7 @@ class CallersRights:
         if isinstance(message, BillingMonths) and message.account_id is not None:
             # A store may answer with other accounts too, so gateways refuse bound keys. The client drops those rows.
             message = QueryRealtime(message.account_id, message.metric_code)
-        # All routes need the metrics' definitions. The routes that list them leave out those that a key doesn't cover.
+        # Nearly all work needs the metrics' definitions. The routes that list them leave out those that a key doesn't cover.
         if not isinstance(message, MetricList):
             check_call(_grants.get(), message)
 

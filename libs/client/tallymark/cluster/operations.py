@@ -1,0 +1,111 @@
+"""Operations, which the server finishes by itself, and the audit log: `client.operations`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime as dt
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Literal
+
+import msgspec
+
+from tallymark.answers.books import is_unknown_call
+from tallymark.connections.account_numbers import Account
+from tallymark.connections.calling import AsyncCalls
+from tallymark_protocol import messages
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
+from tallymark_protocol.instants import from_ns
+from tallymark_protocol.messages import AuditEntry, OperationsCheck, OperationsRevision, OperationStatus
+
+
+class Operation(msgspec.Struct, frozen=True, kw_only=True):
+    """An entry of the audit log: an operation, or a change of a definition, a grant or a key."""
+
+    name: str
+    kind: str  # such as "correct", "grant" or "key_create"
+    state: Literal["running", "done", "failed"]
+    requested_at: dt.datetime
+    finished_at: dt.datetime | None
+    key: str  # the name of the caller's key; "": the caller has shown none
+    accounts: list[str]  # names, or numbers as text; empty: no particular account
+    metrics: list[str]
+    subject: str  # such as the name of a correction, a load or a key
+    reason: str
+    error: str  # why it has failed
+    done: int  # of `total` units of work
+    total: int
+    waits_for: str  # "": it makes progress
+
+
+class AsyncOperations:
+    """The audit log of a cluster: `client.operations`. It needs the right `manage` or `admin`."""
+
+    def __init__(self, client: AsyncCalls) -> None:
+        self._client = client
+        self._on_progress: Callable[[AuditEntry], None] = lambda _: None  # hears of each awaited operation
+
+    async def list(
+        self,
+        *,
+        account: Account | None = None,
+        key: str | None = None,
+        running: bool = False,
+        timeout: float | None = None,
+    ) -> AsyncIterator[Operation]:
+        """Iterate over the entries, the newest first: of an `account`, of the `key` with a name, or of `running` operations."""
+        number = None if account is None else await self._client._number_of(account, timeout)
+        asked = messages.AuditList(number, key, running)
+        while True:
+            page: messages.AuditPage = await self._client._call_new(asked, messages.AuditPage, timeout)
+            for entry in page.entries:
+                yield operation_of(entry, page.names)
+            if page.following is None:
+                return
+            asked = msgspec.structs.replace(asked, before=page.following)
+
+    async def _run(self, request: messages.OperationRequest, timeout: float | None) -> OperationStatus:
+        """Submit an operation, and wait for its end as long as it makes progress. Raises the error with which it has failed."""
+        client, loop = self._client, asyncio.get_running_loop()
+        name = f"{request.__struct_config__.tag}-{client._rng.getrandbits(64):016x}"
+        deadline, heartbeats = client._deadline(timeout), 0
+        while True:
+            asked = messages.OperationSubmit(name, request, wait_ms=1_000)
+            status: OperationStatus = await client._call_new(asked, OperationStatus, timeout)
+            entry, name = status.entry, status.entry.name
+            self._on_progress(entry)
+            if entry.finished_ns:
+                return status
+            if entry.heartbeats != heartbeats:
+                deadline, heartbeats = client._deadline(timeout), entry.heartbeats
+            elif loop.time() >= deadline:
+                text = f"the operation {name} goes on by itself: {entry.waits_for or 'it is still running'}"
+                raise UnavailableError(text, code=ErrorCode.TIMEOUT, details={"operation": name})
+
+    @contextlib.asynccontextmanager
+    async def _reading(self, codes: Sequence[str], timeout: float | None) -> AsyncIterator[None]:
+        """Wait until no operation changes some metrics. Afterwards, raise the error CHANGED if one has run during the block."""
+        try:
+            begun = await self._client._call(OperationsCheck([*codes]), OperationsRevision, timeout)
+        except InvalidRequestError as error:
+            if not is_unknown_call(error):  # an older server runs no operations
+                raise
+            yield
+        else:
+            yield
+            await self._client._call(
+                OperationsCheck([*codes], None, begun.revision), OperationsRevision, timeout
+            )
+
+
+def operation_of(entry: AuditEntry, names: dict[int, str]) -> Operation:
+    """Read an entry from a message."""
+    same = ("name", "kind", "key", "metrics", "subject", "reason", "done", "total", "waits_for")
+    return Operation(
+        **{field: getattr(entry, field) for field in same},
+        state="failed" if entry.error else "done" if entry.finished_ns else "running",
+        requested_at=from_ns(entry.requested_ns),
+        finished_at=from_ns(entry.finished_ns) if entry.finished_ns else None,
+        accounts=[names.get(number) or str(number) for number in entry.accounts],
+        error=entry.error.message if entry.error else "",
+    )

@@ -1,0 +1,46 @@
+"""The audit log: an entry for each operation, and for each change of a definition, a grant or a key."""
+
+from __future__ import annotations
+
+from tallymark_protocol.errors import WireError
+from tallymark_protocol.messages.base import Message
+
+
+class AuditEntry(Message, frozen=True):
+    """Who has changed what, when and why. An entry has the numbers of accounts, and no names."""
+
+    name: str
+    kind: str  # such as "correct" or "metric_create"
+    requested_ns: int
+    finished_ns: int = 0  # 0: the operation runs
+    key: str = ""  # the name of the caller's key; "": the caller has shown none
+    is_key_bound: bool = False  # to accounts; then the key's name may be a customer's
+    accounts: list[int] = []  # empty: the entry is of no particular account
+    metrics: list[str] = []
+    subject: str = ""  # such as the name of a correction, a load or a key
+    reason: str = ""
+    error: WireError | None = None  # why the operation has failed
+    done: int = 0  # of `total` units of work
+    total: int = 0
+    waits_for: str = ""  # a sentence; "": the operation makes progress
+    heartbeats: int = 0  # grows about once a second while the operation makes progress
+
+
+class AuditList(Message, frozen=True, tag="audit_list"):
+    """Ask for a page of the audit log, the newest entry first. The answer is an AuditPage."""
+
+    account_id: int | None = None
+    key: str | None = None
+    only_running: bool = False
+    before: tuple[int, str] | None = None  # only entries with a lower `requested_ns` and `name`
+    limit: int = 100
+
+
+class AuditPage(Message, frozen=True):
+    """Entries of the audit log."""
+
+    entries: list[AuditEntry]
+    names: dict[int, str] = {}  # of the entries' accounts, where they have any
+    following: tuple[int, str] | None = (
+        None  # `before` of the next page; None: there is none. A page may be short, or empty
+    )

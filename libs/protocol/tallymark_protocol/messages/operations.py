@@ -1,0 +1,141 @@
+"""Operations: changes of several steps, which gateways finish by themselves."""
+
+from __future__ import annotations
+
+from tallymark_protocol.messages.audit import AuditEntry, AuditList
+from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.corrections import CorrectionEffect, CorrectionTerms, Settlement
+from tallymark_protocol.messages.single_changes import EventVoid
+
+
+class CorrectRequest(Message, frozen=True, tag="correct"):
+    """Put a correction in force, and apply its load. The result is a CorrectionResult."""
+
+    terms: CorrectionTerms
+    load_version: str = ""  # "": the newest complete version
+
+
+class RevertRequest(Message, frozen=True, tag="revert"):
+    """End a correction, and revert its load. The result is a CorrectionResult."""
+
+    metric_code: str
+    name: str
+    account_id: int | None = None
+
+
+class VoidRequest(Message, frozen=True, tag="void"):
+    """Void or amend an event for which a metric has to be counted again. The result is a VoidResult."""
+
+    call: EventVoid
+
+
+class JoinRequest(Message, frozen=True, tag="join"):
+    """Join an account into another one, and move its credits. The result is a JoinInfo."""
+
+    account_id: int
+    into_id: int
+    found: int = 0  # as in AccountJoin
+    moves_credits: bool = True
+
+
+class SeparateRequest(Message, frozen=True, tag="separate"):
+    """End the join of an account, and move its credits back. The result is a JoinInfo."""
+
+    account_id: int
+    found: int = 0  # as in AccountJoin
+    moves_credits: bool = True
+
+
+class BackfillRequest(Message, frozen=True, tag="backfill"):
+    """Have a metric count the earlier events of its source. The result is a BackfillResult."""
+
+    metric_code: str
+
+
+class LoadsRequest(Message, frozen=True, tag="apply_loads"):
+    """Apply the loads that one file has made for several metrics. There is no result."""
+
+    name: str
+    versions: dict[str, str]  # by metric
+
+
+class SettleRequest(Message, frozen=True, tag="settle"):
+    """Settle adjustments. There is no result."""
+
+    ids: dict[str, list[str]]  # by metric
+    account_id: int | None  # whose adjustments these are; None: anybody's
+    settlement: Settlement
+
+
+class EraseRequest(Message, frozen=True, tag="erase"):
+    """Finish an erasure. Only a gateway submits this request, for an AccountErase. There is no result."""
+
+    account_id: int
+
+
+OperationRequest = (
+    CorrectRequest
+    | RevertRequest
+    | VoidRequest
+    | JoinRequest
+    | SeparateRequest
+    | BackfillRequest
+    | LoadsRequest
+    | SettleRequest
+    | EraseRequest
+)
+
+
+class OperationSubmit(Message, frozen=True, tag="operation_submit"):
+    """Submit an operation, unless it exists, and wait some time for its end. The answer is an OperationStatus.
+
+    A caller polls by repeating the call under the name that the answer has: an equal operation may have been running already.
+    """
+
+    name: str
+    request: OperationRequest
+    wait_ms: int = 0
+
+
+class OperationStatus(Message, frozen=True):
+    """An operation."""
+
+    entry: AuditEntry
+    result: bytes = b""  # encoded, once the operation has succeeded
+    names: dict[int, str] = {}  # of the entry's accounts, once the operation has succeeded
+
+
+class CorrectionResult(Message, frozen=True):
+    """What a correction or its revert has changed. Only the gateway that ran the operation knows the changes of single totals."""
+
+    terms: CorrectionTerms | None  # None: the caller reads them
+    effects: list[CorrectionEffect]
+
+
+class BackfillResult(Message, frozen=True):
+    """What a metric has got of its source's earlier events."""
+
+    load: str
+    events: int
+    accounts: int
+
+
+class OperationsCheck(Message, frozen=True, tag="operations_check"):
+    """Ask whether a read of some metrics may see a state between two steps of an operation. The answer is an OperationsRevision.
+
+    A reader asks before it reads, and again afterwards with `since`. The error CHANGED then says that it has to read again.
+    """
+
+    metric_codes: list[str]
+    account_id: int | None = None  # None: all accounts
+    since: int = -1  # the revision in the first answer
+    waits: bool = True  # whether the first answer waits for the end of the operations concerned
+
+
+class OperationsRevision(Message, frozen=True):
+    """Stands for the operations that have begun and ended so far."""
+
+    revision: int
+
+
+OperationCall = OperationSubmit | OperationsCheck | AuditList

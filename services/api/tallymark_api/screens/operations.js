@@ -1,0 +1,47 @@
+// Running operations, and the audit log.
+
+import { ask } from "./api.js";
+import { address, badge, h, link, moment, table } from "./elements.js";
+import { number, time } from "./format.js";
+import { form, live } from "./parts.js";
+
+const COLUMNS = [["when (UTC)", false], ["change", false], ["of", false], ["accounts", false], ["key", false], ["reason", false], ["state", false]];
+
+function stateOf({ state, error, done, total, waits_for: waitsFor }) {
+  if (state === "failed") return [badge("failed", "bad"), ` ${error}`];
+  if (state === "done") return "done";
+  const text = total ? `${number(done)} of ${number(total)}` : "running";
+  return [h("progress", { max: total || 1, value: total > 0 && String(done), "aria-label": text }), ` ${text}`, waitsFor && `; waits: ${waitsFor}`];
+}
+
+const rowOf = (one) => [
+  moment(one.requested_at, time(one.requested_at, "UTC")),
+  one.kind.replaceAll("_", " "),
+  [one.metrics.join(", "), one.subject].filter(Boolean).join(": "),
+  h("span", { class: "row" }, one.accounts.map((account) => link(["operations"], account, { account }))),
+  one.key ? link(["operations"], one.key, { key: one.key }) : "–",
+  one.reason,
+  h("span", {}, stateOf(one)),
+];
+
+/** What runs, and who has changed what: of all accounts and keys, or of one. */
+export async function operations(_, settings) {
+  const chosen = Object.fromEntries(["account", "key"].filter((name) => settings.get(name)).map((name) => [name, settings.get(name)]));
+  const choose = async (values) => {
+    location.hash = address(["operations"], Object.fromEntries(Object.entries(values).filter(([, text]) => text)));
+  };
+  const running = live("Running", async () => {
+    const found = await ask("/v1/operations", { ...chosen, running: "true", limit: "1000" });
+    return table(COLUMNS, found.operations.map(rowOf), "No operation is running.");
+  }, { class: "wide" });
+  const log = live("Audit log", async () => {
+    const cursor = settings.get("cursor");
+    const found = await ask("/v1/operations", { ...chosen, ...(cursor && { cursor }) });
+    return [
+      table(COLUMNS, found.operations.filter(({ state }) => state !== "running").map(rowOf), found.next ? "No change in this range of time." : "No change yet."),
+      found.next && h("p", {}, link(["operations"], "Older changes", { ...chosen, cursor: found.next })),
+    ];
+  }, { class: "wide" });
+  const fields = [["account", "Account", { value: chosen.account ?? "", placeholder: "all" }], ["key", "Key", { value: chosen.key ?? "", placeholder: "all" }]];
+  return ["Operations", h("h1", {}, "Operations"), h("section", { class: "wide" }, form(fields, "Show", choose)), running, log];
+}

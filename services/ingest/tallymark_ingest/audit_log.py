@@ -1,0 +1,284 @@
+"""The audit log at a gateway: storing entries as events, and listing them together with the coordinator's.
+
+The coordinator's room is bounded, so gateways turn its oldest finished entries into events, too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import logging
+import random
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Final
+
+import msgspec
+
+from tallymark_ingest.account_names import AccountNames
+from tallymark_protocol import audit, limits
+from tallymark_protocol.access import Right, hide_others
+from tallymark_protocol.errors import (
+    InvalidRequestError,
+    TallymarkError,
+    erased_account,
+    error_from_wire,
+    to_wire,
+)
+from tallymark_protocol.identifiers import check_account_id, partition_of
+from tallymark_protocol.messages import AuditEntry, AuditList, AuditPage, EventsResult, StoreEvents
+from tallymark_protocol.model import Event
+from tallymark_protocol.schema import encode_record, make_record
+from tallymark_runtime.audited_changes import Actor
+from tallymark_runtime.clock import Clock
+from tallymark_runtime.cluster_records import metric_key
+from tallymark_runtime.coordinator import Coordinator, Delete, Put, absent
+from tallymark_runtime.epochs import read_base
+from tallymark_runtime.erasures import erasure_key
+from tallymark_runtime.operation_records import ALL_FEATURES, KEPT_RECORDS, OperationCatalog, record_key
+from tallymark_runtime.transport import call_deadline
+
+_log = logging.getLogger(__name__)
+
+_MOVED_AT_ONCE: Final = 100  # records that become events
+_MOVE_RETRY_S: Final = 5.0
+_WINDOW_NS: Final = 2 * limits.TIME_FUTURE_NS_MAX  # the first range of time that a list reads
+_WINDOW_EVENTS: Final = 2 * limits.AUDIT_PAGE_MAX  # of a partition; a range with more is narrowed
+_WIDER: Final = 8
+_OTHER_KEY: Final = "(another key)"
+
+
+class AuditLog:
+    """Stores and lists entries. Close it at the end.
+
+    Args:
+        coordinator: has the metric of the entries.
+        clock: tells where a list begins.
+        rng: for jitter.
+        partition_count: of the cluster.
+        catalog: has the coordinator's entries.
+        accounts: asks leaders, and knows the names of accounts.
+        store: stores events. Raises TallymarkError.
+        is_known: returns whether every node's release knows the audit log; until then no entry becomes an event.
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        clock: Clock,
+        rng: random.Random,
+        partition_count: int,
+        catalog: OperationCatalog,
+        accounts: AccountNames,
+        store: Callable[[Sequence[Event]], Awaitable[None]],
+        is_known: Callable[[], bool],
+    ) -> None:
+        self.is_known = is_known
+        self._coordinator = coordinator
+        self._clock = clock
+        self._rng = rng
+        self._partition_count = partition_count
+        self._catalog = catalog
+        self._accounts = accounts
+        self._store = store
+        self._revision = 0  # of the metric; 0: not read yet
+        self._moving: asyncio.Task[None] | None = None
+
+    async def close(self) -> None:
+        """Stop moving entries."""
+        if self._moving is not None:
+            self._moving.cancel()
+            await asyncio.gather(self._moving, return_exceptions=True)
+
+    # ------------------------------------------------------------ storing
+
+    async def open(self) -> int:
+        """Create the metric of the entries unless it exists, and return a revision of the coordinator that has it."""
+        key = metric_key(audit.AUDIT_CODE)
+        while not self._revision:
+            item = await self._coordinator.get(key)
+            if item is None:
+                read = await read_base(self._coordinator)
+                put = Put(key, encode_record(make_record(read.base, audit.AUDIT_SCHEMA)))
+                await self._coordinator.txn([absent(key), read.condition], [put])
+            else:
+                self._revision = item.mod_revision
+        return self._revision
+
+    async def add(self, entries: Iterable[AuditEntry]) -> None:
+        """Store the entries of changes that are made. An entry's name lets it be stored once. Raises TallymarkError."""
+        if self.is_known():
+            await self.open()
+            await self._store(
+                [audit.event_of(audit.finished(entry, entry.requested_ns)) for entry in entries]
+            )
+
+    def trim(self) -> None:
+        """Begin to turn the coordinator's oldest entries into events, if it has too many."""
+        if (self._moving is None or self._moving.done()) and self._has_too_many():
+            self._moving = asyncio.get_running_loop().create_task(self._move(), context=contextvars.Context())
+
+    def _has_too_many(self) -> bool:
+        records, most = self._catalog.records, KEPT_RECORDS + _MOVED_AT_ONCE
+        return (
+            len(records) >= most
+            and sum(one.request is None for one in records.values()) >= most
+            and self.is_known()
+        )
+
+    async def _move(self) -> None:
+        await asyncio.sleep(
+            self._rng.random() / 10
+        )  # gateways that move the same entries at once only waste work
+        while self._has_too_many():
+            finished = [one for one in self._catalog.records.values() if one.request is None]
+            oldest = sorted(finished, key=lambda one: self._catalog.item_of(one).mod_revision)[
+                :_MOVED_AT_ONCE
+            ]
+            try:
+                await self.open()
+                await self._store([await self._event_of(one.entry) for one in oldest if not one.is_repeat])
+                deleted = await self._coordinator.txn(
+                    [], [Delete(record_key(one.entry.name)) for one in oldest]
+                )
+                await self._catalog.wait_revision(deleted.revision)
+            except TallymarkError as error:
+                _log.warning("entries of the audit log stay at the coordinator for now: %s", error.message)
+                await asyncio.sleep(_MOVE_RETRY_S)
+
+    async def _event_of(self, entry: AuditEntry) -> Event:
+        if (
+            len(entry.accounts) == 1
+            and await self._coordinator.get(erasure_key(entry.accounts[0])) is not None
+        ):
+            return audit.event_of(audit.without_erased(entry, entry.accounts), is_erased=True)
+        return audit.event_of(entry)
+
+    # ------------------------------------------------------------ listing
+
+    async def page(self, call: AuditList, actor: Actor, running: Callable[[], list[AuditEntry]]) -> AuditPage:
+        """Return the entries that a caller asks for and may see. `running` returns those of unfinished operations."""
+        if not 1 <= call.limit <= limits.AUDIT_PAGE_MAX:
+            raise InvalidRequestError(f"limit must be 1 to {limits.AUDIT_PAGE_MAX}, not {call.limit}")
+        if call.account_id is not None:
+            check_account_id(call.account_id)
+        await self._catalog.renew()
+        found: dict[str, AuditEntry] = {}
+
+        def take(entries: Iterable[AuditEntry]) -> None:
+            for entry in entries:
+                if (shown := _shown(entry, actor)) is not None and _is_wanted(shown, call):
+                    found.setdefault(entry.name, shown)
+
+        take(running())
+        start_ns = 0
+        if not call.only_running:
+            take(
+                one.entry
+                for one in self._catalog.records.values()
+                if one.request is None and not one.is_repeat
+            )
+            if self._revision or await self._coordinator.get(metric_key(audit.AUDIT_CODE)) is not None:
+                start_ns = await self._read_back(
+                    call, take, lambda since_ns: sum(one.requested_ns >= since_ns for one in found.values())
+                )
+        entries = sorted(
+            (one for one in found.values() if one.requested_ns >= start_ns), key=_position, reverse=True
+        )
+        following = (
+            _position(entries[call.limit - 1])
+            if len(entries) > call.limit
+            else (start_ns, "")
+            if start_ns
+            else None
+        )
+        entries = entries[: call.limit]
+        names: dict[int, str] = {}
+        with contextlib.suppress(
+            *([TallymarkError] if call.only_running else [])
+        ):  # an operation may wait for that very leader
+            names = await self._accounts.names_of(
+                {account for entry in entries for account in entry.accounts}
+            )
+        return AuditPage(entries, names, following)
+
+    async def _read_back(
+        self, call: AuditList, take: Callable[[Iterable[AuditEntry]], None], count_since: Callable[[int], int]
+    ) -> int:
+        """Read ever earlier ranges of time, until a page is full or half the call's time is over. Return the start of the last range."""
+        loop, width_ns = asyncio.get_running_loop(), _WINDOW_NS
+        until_s = (loop.time() + call_deadline()) / 2
+        end_ns = self._clock.now_ns() + limits.TIME_FUTURE_NS_MAX
+        first_end_ns = end_ns = end_ns if call.before is None else max(min(call.before[0] + 1, end_ns), 0)
+        while (
+            end_ns > 0
+            and count_since(end_ns) <= call.limit
+            and (end_ns >= first_end_ns - 1 or loop.time() < until_s)
+        ):
+            start_ns = max(end_ns - width_ns, 0)
+            pages = await asyncio.gather(
+                *(self._read(one, start_ns, end_ns) for one in self._questions(call.account_id))
+            )
+            if width_ns > 1 and any(page.next_offset is not None for page in pages):
+                width_ns = max((end_ns - start_ns) // _WIDER, 1)
+                continue
+            take(filter(None, (audit.entry_in(event.properties) for page in pages for event in page.events)))
+            is_sparse = all(len(page.events) < _WINDOW_EVENTS // _WIDER for page in pages)
+            end_ns, width_ns = start_ns, width_ns * (_WIDER if is_sparse else 1)
+        return end_ns
+
+    def _questions(self, account: int | None) -> list[tuple[int, int | None]]:
+        """Return the partitions and accounts whose events may be entries of an account; for None, of any."""
+        if account is None:
+            return [(partition, None) for partition in range(self._partition_count)]
+        return [
+            (partition_of(one, self._partition_count), one)
+            for one in dict.fromkeys((account, audit.NO_ACCOUNT))
+        ]
+
+    async def _read(self, where: tuple[int, int | None], start_ns: int, end_ns: int) -> EventsResult:
+        question = StoreEvents(*where, audit.AUDIT_CODE, start_ns, end_ns, limit=_WINDOW_EVENTS)
+        try:
+            found: EventsResult = await self._accounts.ask_leader(question.partition, question, EventsResult)
+        except InvalidRequestError as error:
+            if erased_account(error) is None:
+                raise
+            return EventsResult([], None, 0)
+        return found
+
+
+def _position(entry: AuditEntry) -> tuple[int, str]:
+    return entry.requested_ns, entry.name
+
+
+def _is_wanted(entry: AuditEntry, call: AuditList) -> bool:
+    return (
+        (call.account_id is None or call.account_id in entry.accounts)
+        and call.key in {None, entry.key}
+        and (call.before is None or _position(entry) < call.before)
+    )
+
+
+def _shown(entry: AuditEntry, actor: Actor) -> AuditEntry | None:
+    """Return an entry as a caller may see it; None unless the caller's key covers the change."""
+    grants, error = actor.grants, entry.error
+    metrics = [
+        code
+        for code in entry.metrics
+        if code != ALL_FEATURES and (grants.metrics is None or code in grants.metrics)
+    ]
+    if entry.kind.startswith("key_") and Right.ADMIN not in grants.rights:
+        return None
+    if grants.accounts is not None and not (entry.accounts and grants.accounts.keys() >= {*entry.accounts}):
+        return None
+    if grants.metrics is not None and metrics[:1] != (
+        entry.metrics[:1] or None
+    ):  # later ones are second metrics
+        return None
+    if error is not None:
+        failure = error_from_wire(error.code, error.retriable, error.message, error.details)
+        hide_others(failure, grants.metrics)
+        error = to_wire(failure)
+    is_bound = grants.accounts is not None or grants.metrics is not None
+    key = _OTHER_KEY if is_bound and entry.key not in {"", actor.key} else entry.key
+    return msgspec.structs.replace(entry, key=key, metrics=metrics, error=error)

@@ -1,0 +1,295 @@
+"""The calls that submit an operation and wait for it, and that keep a reader from seeing a state between two steps."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Final
+
+import msgspec
+
+from tallymark_ingest.load_admin import LoadAdmin
+from tallymark_ingest.node_releases import ALL_ROLES, check_nodes
+from tallymark_ingest.operations.kinds import WITH_HALF_STATES, concerned_by
+from tallymark_ingest.operations.runner import Runner, blockers
+from tallymark_protocol import audit, limits
+from tallymark_protocol.access import check
+from tallymark_protocol.codec import encode
+from tallymark_protocol.errors import (
+    AlreadyExistsError,
+    BackpressureError,
+    ErrorCode,
+    InvalidRequestError,
+    UnavailableError,
+    error_from_wire,
+)
+from tallymark_protocol.features import BOOKS_PREFIXES, GRANTS_PREFIX
+from tallymark_protocol.messages import (
+    AuditEntry,
+    BackfillRequest,
+    CorrectionsPage,
+    CorrectRequest,
+    EraseRequest,
+    OperationRequest,
+    OperationsCheck,
+    OperationsRevision,
+    OperationStatus,
+    OperationSubmit,
+    RevertRequest,
+    SeparateRequest,
+    VoidRequest,
+)
+from tallymark_runtime.asking import less_margin
+from tallymark_runtime.audited_changes import Actor
+from tallymark_runtime.clock import Clock
+from tallymark_runtime.cluster_records import decode_value, feature_key, feature_of
+from tallymark_runtime.coordinator import Coordinator, Put, absent
+from tallymark_runtime.join_records import join_key, join_records
+from tallymark_runtime.late_changes import changed
+from tallymark_runtime.operation_records import (
+    ALL_FEATURES,
+    KEPT_RECORDS,
+    VERSION,
+    OperationRecord,
+    concerns,
+    owner_key,
+    put_record,
+    record_key,
+    rights_of,
+)
+from tallymark_runtime.transport import call_deadline
+
+_NAME: Final = re.compile(r"[a-z_]{1,20}-[0-9a-f]{16}")
+_WAIT_S: Final = 1.0  # for which a call is held at most
+_ERASURES_MAX: Final = 1_000  # unfinished operations; stores finish further erasures all the same
+
+Names = Callable[[Iterable[int]], Awaitable[dict[int, str]]]
+
+
+class OperationCalls:
+    """Answers `OperationSubmit` and `OperationsCheck`.
+
+    Args:
+        coordinator: has the records.
+        clock: stamps submissions.
+        runner: runs operations at this gateway.
+        loads: knows the second metrics.
+        names_of: returns the names of accounts.
+    """
+
+    def __init__(
+        self, coordinator: Coordinator, clock: Clock, runner: Runner, loads: LoadAdmin, names_of: Names
+    ) -> None:
+        self._coordinator = coordinator
+        self._clock = clock
+        self._runner = runner
+        self._catalog = runner.catalog
+        self._loads = loads
+        self._names_of = names_of
+
+    # ------------------------------------------------------------ submitting
+
+    async def submit(self, call: OperationSubmit, actor: Actor) -> OperationStatus:
+        """Submit an operation unless it exists, and wait a moment for its end.
+
+        Raises:
+            TallymarkError: the request is refused, or the operation has failed.
+        """
+        check(actor.grants, call)
+        request, name = call.request, call.name
+        if not _NAME.fullmatch(name) or isinstance(request, EraseRequest):
+            raise InvalidRequestError(
+                "an operation is named after its kind and 16 hexadecimal digits, and is no erasure"
+            )
+        encoded = encode(request)
+        if len(encoded) > limits.OPERATION_BYTES_MAX:
+            raise InvalidRequestError(
+                f"the request of an operation has at most {limits.OPERATION_BYTES_MAX} bytes",
+                code=ErrorCode.TOO_LARGE,
+            )
+        digest = hashlib.blake2b(
+            encode([actor.key, rights_of(actor.grants)]) + encoded, digest_size=16
+        ).digest()
+        await self._catalog.wait_current()
+        if name not in self._catalog.records:
+            name = await self._running_as(digest) or await self._store(name, request, actor, digest)
+        records = self._catalog.records
+        await self._catalog.wait_until(
+            lambda: name not in records or records[name].request is None, _wait_s(call.wait_ms / 1000)
+        )
+        if name not in records:
+            raise UnavailableError(f"the record of the operation {name} can't be read")
+        return await self._status(records[name], digest)
+
+    async def _running_as(self, digest: bytes) -> str:
+        """Return the name of an unfinished operation with the same request and caller; "" for none."""
+        for record in reversed(self._catalog.unfinished()):
+            if record.digest == digest:
+                if isinstance(
+                    record.request, BackfillRequest
+                ):  # one that has begun may have passed what the caller has voided since
+                    item = await self._coordinator.get(record_key(record.entry.name))
+                    stored = None if item is None else decode_value(OperationRecord, item)
+                    if stored is None or stored.request is None or stored.state:
+                        return ""
+                return record.entry.name
+        return ""
+
+    async def _store(self, name: str, request: OperationRequest, actor: Actor, digest: bytes) -> str:
+        record = OperationRecord(
+            await self._entry_of(name, request, actor), digest, request, rights_of(actor.grants)
+        )
+        await check_nodes(
+            self._coordinator, lambda node: node.knows_operations, "runs no operations", ALL_ROLES
+        )
+        put = put_record(record)
+        others = [one for one in self._catalog.unfinished() if not isinstance(one.request, EraseRequest)]
+        size = len(put.value) + sum(len(self._catalog.item_of(one).value) for one in others)
+        if len(others) >= limits.OPERATIONS_MAX or size > limits.OPERATIONS_BYTES_MAX:
+            raise BackpressureError(
+                "too many operations are unfinished: `tallymark operations --running` says what they wait for"
+            )
+        self._runner.expect(name)
+        await self._coordinator.txn([absent(put.key)], [put, Put(VERSION, b"")])
+        await self._catalog.wait_current()
+        return name
+
+    async def _entry_of(self, name: str, request: OperationRequest, actor: Actor) -> AuditEntry:
+        kind, metrics, accounts, subject, reason = concerned_by(request)
+        if isinstance(request, CorrectRequest | RevertRequest | VoidRequest):
+            metrics = [*metrics, *await self._loads.second_metrics(metrics[0])]
+        if isinstance(request, CorrectRequest) and request.terms.with_load:
+            subject += f", with the load {request.terms.with_load}"
+        if isinstance(request, SeparateRequest) and (
+            item := await self._coordinator.get(join_key(accounts[0]))
+        ):
+            accounts = [*accounts, *(record.into_id for record in join_records([item]).values())]
+        return actor.entry(
+            name,
+            kind,
+            self._clock.now_ns(),
+            accounts=accounts,
+            metrics=metrics,
+            subject=subject,
+            reason=reason,
+        )
+
+    def erasure(self, name: str, account: int, actor: Actor) -> list[Put]:
+        """Return the changes that submit the operation of an erasure, for the transaction that requests the erasure."""
+        entry = actor.entry(name, "erase", self._clock.now_ns(), accounts=[account])
+        if (
+            sum(isinstance(one.request, EraseRequest) for one in self._catalog.records.values())
+            >= _ERASURES_MAX
+        ):
+            return [put_record(OperationRecord(audit.finished(entry, entry.requested_ns)))]
+        return [put_record(OperationRecord(entry, request=EraseRequest(account))), Put(VERSION, b"")]
+
+    async def _status(self, record: OperationRecord, digest: bytes) -> OperationStatus:
+        entry = record.entry
+        if record.digest != digest:
+            raise AlreadyExistsError(f"another operation has the name {entry.name}", code=ErrorCode.ID_USED)
+        if entry.error is not None:
+            details = {**(entry.error.details or {}), "operation": entry.name}
+            raise error_from_wire(entry.error.code, False, entry.error.message, details)
+        if record.request is not None:
+            return OperationStatus(next((one for one in self.running() if one.name == entry.name), entry))
+        names = await self._names_of(entry.accounts) if entry.kind in {"join", "separate"} else {}
+        return OperationStatus(entry, self._runner.detailed.get(entry.name, record.result), names)
+
+    def running(self) -> list[AuditEntry]:
+        """Return the entries of the unfinished operations, with what those wait for that no gateway runs."""
+        unfinished = self._catalog.unfinished()
+        blocked, found = blockers(unfinished), []
+        for record in unfinished:
+            entry = record.entry
+            if entry.name in blocked:
+                entry = msgspec.structs.replace(
+                    entry, waits_for=f"the operation {blocked[entry.name]} comes first"
+                )
+            elif self._catalog.item(owner_key(entry.name)) is None:
+                entry = msgspec.structs.replace(
+                    entry, waits_for="a gateway has yet to take the operation over"
+                )
+            found.append(entry)
+        return found
+
+    # ------------------------------------------------------------ readers
+
+    async def check(self, call: OperationsCheck) -> OperationsRevision:
+        """Answer a reader.
+
+        Raises:
+            UnavailableError: an operation concerned still runs; with the code CHANGED, one has run since the reader began.
+        """
+        metrics = await self._read_for(call.metric_codes)
+        accounts = [] if call.account_id is None else [call.account_id]
+
+        def concerned(records: Iterable[OperationRecord]) -> list[OperationRecord]:
+            return [one for one in records if _disturbs(one, metrics, accounts)]
+
+        revision = await self._catalog.wait_current()
+        if call.since < 0:
+            if call.waits:
+                await self._catalog.wait_until(
+                    lambda: not concerned(self._catalog.unfinished()), _wait_s(_WAIT_S)
+                )
+                for record in concerned(self._catalog.unfinished()):
+                    raise UnavailableError(
+                        f"the operation {record.entry.name} is changing these totals: `tallymark operations` shows it"
+                    )
+                revision = self._catalog.revision
+            return OperationsRevision(revision)
+        finished = [one for one in self._catalog.records.values() if one.request is None]
+        later = [one for one in finished if self._catalog.item_of(one).mod_revision > call.since]
+        may_lack_some = len(later) == len(finished) >= KEPT_RECORDS
+        if may_lack_some or concerned([*self._catalog.unfinished(), *later]):
+            raise changed("the totals", "were changed by an operation")
+        return OperationsRevision(revision)
+
+    async def _read_for(self, codes: Sequence[str]) -> list[str]:
+        """Return the metrics whose changes show in a read. The grants and the books of a feature stand for what accounts have used of it."""
+        found = list(codes)
+        prefixes = GRANTS_PREFIX, *BOOKS_PREFIXES
+        for feature in {
+            code.removeprefix(one): None for code in codes for one in prefixes if code.startswith(one)
+        }:
+            if item := await self._coordinator.get(feature_key(feature)):
+                found += [ALL_FEATURES, *(draw.metric for draw in feature_of(item).feature.draws)]
+        return found
+
+    async def with_unfinished(self, metric_code: str, page: CorrectionsPage) -> CorrectionsPage:
+        """Return a page in which a correction is incomplete while its operation runs: the load may be due."""
+
+        def names() -> set[str]:
+            entries = (
+                record for record in self._catalog.unfinished() if record.entry.metrics[:1] == [metric_code]
+            )
+            return {_correction_in(record.request) for record in entries}
+
+        if names().isdisjoint(info.terms.name for info in page.corrections):
+            return page
+        await self._catalog.wait_current()
+        due = names()
+        infos = [
+            msgspec.structs.replace(info, is_complete=False) if info.terms.name in due else info
+            for info in page.corrections
+        ]
+        return msgspec.structs.replace(page, corrections=infos)
+
+
+def _correction_in(request: OperationRequest | None) -> str:
+    if isinstance(request, CorrectRequest):
+        return request.terms.name
+    return request.name if isinstance(request, RevertRequest) else ""
+
+
+def _disturbs(record: OperationRecord, metrics: Sequence[str], accounts: Sequence[int]) -> bool:
+    entry = record.entry
+    return entry.kind in WITH_HALF_STATES and not record.is_repeat and concerns(entry, metrics, accounts)
+
+
+def _wait_s(wanted_s: float) -> float:
+    left_s = less_margin(call_deadline() - asyncio.get_running_loop().time())
+    return max(min(wanted_s, _WAIT_S, left_s / 2), 0.0)

@@ -1,0 +1,60 @@
+"""The backfill of an early SDK, which would count events twice that come while it copies earlier ones.
+
+That SDK names no versions of loads. Its version stays incomplete, so that it never counts; its last call runs the operation instead.
+"""
+
+from __future__ import annotations
+
+import random
+from typing import Final
+
+from tallymark_ingest.load_admin import LoadAdmin
+from tallymark_ingest.operations.backfill import LOAD_PREFIX
+from tallymark_ingest.operations.calls import OperationCalls
+from tallymark_protocol.errors import UnavailableError
+from tallymark_protocol.loads import MARK_DIGITS, version_code
+from tallymark_protocol.messages import (
+    BackfillRequest,
+    LoadApply,
+    LoadCreate,
+    LoadList,
+    LoadsResult,
+    OperationSubmit,
+)
+from tallymark_runtime.audited_changes import Actor
+
+_EARLY: Final = "0" * 8  # begins the mark of such a version
+
+
+def is_of_early_backfill(call: LoadCreate | LoadApply) -> bool:
+    """Return whether a call may be the first or the last step of such a backfill."""
+    return (
+        call.name.startswith(LOAD_PREFIX) and not call.code and (isinstance(call, LoadApply) or call.replaces)
+    )
+
+
+async def answer_early(
+    call: LoadCreate | LoadApply,
+    actor: Actor,
+    loads: LoadAdmin,
+    operations: OperationCalls,
+    rng: random.Random,
+) -> LoadsResult | None:
+    """Answer such a call; return None where the load is to be applied as usual.
+
+    Raises:
+        UnavailableError: the operation is still running. The SDK repeats its call.
+    """
+    code = call.metric_code
+    if isinstance(call, LoadCreate):
+        mark = f"{_EARLY}{rng.getrandbits(32):08x}"
+        return await loads.answer(LoadCreate(code, call.name, True, version_code(code, mark)))
+    infos = [info for info in (await loads.answer(LoadList(code))).loads if info.name == call.name]
+    marks = [version.code[-MARK_DIGITS:] for info in infos for version in info.versions]
+    for mark in [one for one in marks if one.startswith(_EARLY)][-1:]:
+        status = await operations.submit(
+            OperationSubmit(f"backfill-{mark}", BackfillRequest(code), 1_000), actor
+        )
+        if not status.entry.finished_ns:
+            raise UnavailableError(f"the operation {status.entry.name} goes on by itself")
+    return None

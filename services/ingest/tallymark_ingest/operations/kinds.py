@@ -1,0 +1,94 @@
+"""The kinds of operations: what a request has to say, what it concerns, and which function has its steps."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, NamedTuple
+
+from tallymark_ingest.operations import backfill, corrections, erasure, joins, loads, settlements
+from tallymark_ingest.operations.run import Outcome, Run
+from tallymark_protocol.correction_terms import check_name, check_reason, check_settlement, check_terms
+from tallymark_protocol.identifiers import check_account_id
+from tallymark_protocol.loads import check_load_name
+from tallymark_protocol.messages import (
+    BackfillRequest,
+    CorrectRequest,
+    EraseRequest,
+    JoinRequest,
+    LoadsRequest,
+    OperationRequest,
+    RevertRequest,
+    SeparateRequest,
+    SettleRequest,
+    VoidRequest,
+)
+from tallymark_protocol.schema import check_metric_code
+from tallymark_runtime.operation_records import ALL_FEATURES
+
+STEPS: Final[dict[type, Callable[[Run, Any], Awaitable[Outcome]]]] = {
+    CorrectRequest: corrections.correct,
+    RevertRequest: corrections.revert,
+    VoidRequest: corrections.void,
+    JoinRequest: joins.join,
+    SeparateRequest: joins.separate,
+    BackfillRequest: backfill.backfill,
+    LoadsRequest: loads.apply_loads,
+    SettleRequest: settlements.settle,
+    EraseRequest: erasure.erase,
+}
+# Between two steps of these kinds, totals or credits are neither the old ones nor the new ones.
+WITH_HALF_STATES: Final = frozenset({"correct", "revert", "void", "amend", "join", "separate", "apply_loads"})
+
+
+class Concerned(NamedTuple):
+    """What an operation changes."""
+
+    kind: str
+    metrics: Sequence[str] = ()
+    accounts: Sequence[int] = ()  # empty: all
+    subject: str = ""
+    reason: str = ""
+
+
+def concerned_by(request: OperationRequest) -> Concerned:
+    """Check a request, and return what it names. Raises InvalidRequestError."""
+    kind = str(request.__struct_config__.tag)
+    match request:
+        case CorrectRequest(terms=terms):
+            check_terms(terms, is_preview=False)
+            found = Concerned(
+                kind, [terms.metric_code], _listed(terms.choice.account_id), terms.name, terms.reason
+            )
+        case RevertRequest():
+            check_name(request.name, "the name of a correction")
+            found = Concerned(kind, [request.metric_code], _listed(request.account_id), request.name)
+        case VoidRequest(call=call):
+            check_reason(call.reason)
+            kind = "void" if call.amendment is None else "amend"
+            found = Concerned(
+                kind, [call.event.metric_code], [call.event.account_id], "one event", call.reason
+            )
+        case JoinRequest():
+            found = Concerned(kind, [ALL_FEATURES], [request.account_id, request.into_id])
+        case SeparateRequest():
+            found = Concerned(kind, [ALL_FEATURES], [request.account_id])
+        case BackfillRequest():
+            found = Concerned(kind, [request.metric_code])
+        case LoadsRequest():
+            check_load_name(request.name)
+            found = Concerned(kind, list(request.versions), subject=request.name)
+        case SettleRequest(settlement=settlement):
+            check_settlement(settlement)
+            subject = f"{settlement.way.replace('_', ' ')} {settlement.reference}"
+            found = Concerned(kind, list(request.ids), _listed(request.account_id), subject)
+        case EraseRequest():
+            found = Concerned(kind, accounts=[request.account_id])
+    for code in found.metrics:
+        check_metric_code(code)
+    for account in found.accounts:
+        check_account_id(account)
+    return found
+
+
+def _listed(account: int | None) -> list[int]:
+    return [] if account is None else [account]

@@ -1,0 +1,77 @@
+"""Events that a gateway stores of its own accord, on the way that the chunks of callers take."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from tallymark_protocol.chunk import encode_events
+from tallymark_protocol.codec import decode
+from tallymark_protocol.errors import Reason, WireError, error_from_wire, outcome_text
+from tallymark_protocol.messages import FrameType, Receipt
+from tallymark_protocol.model import Event
+
+_log = logging.getLogger(__name__)
+
+_TIMEOUT_MS: Final = 5_000
+_EXPECTED: Final = frozenset({Reason.DUPLICATE, Reason.CONFLICT, Reason.ACCOUNT_ERASED})
+
+
+class Answer:
+    """Stands for the connection of one chunk."""
+
+    def __init__(self) -> None:
+        self.future: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
+
+    def respond(self, _request_id: int, kind: int, body: bytes) -> None:
+        """Take the answer."""
+        if not self.future.done():
+            self.future.set_result((kind, body))
+
+    def respond_all(self, answers: Sequence[tuple[int, int, bytes]]) -> None:
+        """Take the only answer."""
+        for answer in answers:
+            self.respond(*answer)
+
+
+class OwnChunks:
+    """Stores events that have ids.
+
+    Args:
+        rng: for the producer id.
+        now_ns: returns the time by which chunks are dated.
+        ingest: hands a chunk and a timeout in milliseconds to the gateway's core. Raises TallymarkError.
+    """
+
+    def __init__(
+        self, rng: random.Random, now_ns: Callable[[], int], ingest: Callable[[Answer, bytes, int], None]
+    ) -> None:
+        self._rng = rng
+        self._now_ns = now_ns
+        self._ingest = ingest
+        self._producer = 0  # drawn at the first use
+        self._sequence = 1
+
+    async def store(self, events: Sequence[Event]) -> None:
+        """Store events. One that a leader rejects is lost, and logged. Raises TallymarkError; then some may be stored."""
+        self._producer = self._producer or self._rng.getrandbits(64)
+        chunks, bad = encode_events(events, self._producer, self._sequence, self._now_ns())
+        self._sequence += len(chunks)
+        causes = [one.message for one in bad]
+        for chunk in chunks:
+            answer = Answer()
+            self._ingest(answer, chunk.data, _TIMEOUT_MS)
+            kind, body = await answer.future
+            receipt = Receipt(0, []) if kind == FrameType.ERROR else decode(Receipt, body)
+            for error in (
+                [decode(WireError, body)]
+                if kind == FrameType.ERROR
+                else [one.error for one in receipt.failures]
+            ):
+                raise error_from_wire(error.code, True, error.message)
+            causes += [outcome_text(one.reason) for one in receipt.outcomes if one.reason not in _EXPECTED]
+        if causes:
+            _log.error("%d entries of the audit log are lost: %s", len(causes), causes[0])

@@ -1,0 +1,54 @@
+"""Entries of the audit log for calls that a gateway passes on to a leader: a billing day, and the steps that released SDKs make themselves."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+
+from tallymark_protocol.codec import encode
+from tallymark_protocol.messages import (
+    AdjustmentSettle,
+    AuditEntry,
+    BillingSet,
+    Call,
+    CorrectionApply,
+    CorrectionEffect,
+    CorrectionRevert,
+    Message,
+)
+from tallymark_runtime.audited_changes import Actor
+
+
+def entry_for(call: Call, answer: Message, actor: Actor, now_ns: int) -> AuditEntry | None:
+    """Return the entry for a call that a leader has answered; None where it needs none. Repeats of a change have the same name."""
+
+    def entry(
+        kind: str,
+        identity: object,
+        account: int | None,
+        metrics: Sequence[str],
+        subject: str,
+        reason: str = "",
+    ) -> AuditEntry:
+        name = f"{kind}-{hashlib.blake2b(encode([account, metrics, identity]), digest_size=8).hexdigest()}"
+        accounts = [] if account is None else [account]
+        return actor.entry(
+            name, kind, now_ns, accounts=accounts, metrics=metrics, subject=subject, reason=reason
+        )
+
+    if actor.is_operation:
+        return None
+    if isinstance(call, BillingSet):
+        return entry("billing_set", now_ns, call.account_id, [], f"day {call.day} in {call.zone}")
+    if isinstance(call, AdjustmentSettle):
+        subject = f"{call.settlement.way.replace('_', ' ')} {call.settlement.reference}"
+        return entry("settle", subject, call.account_id, [call.metric_code], subject)
+    if (
+        isinstance(call, CorrectionApply | CorrectionRevert)
+        and isinstance(answer, CorrectionEffect)
+        and answer.is_done
+    ):
+        terms = call.terms
+        kind, reason = ("correct", terms.reason) if isinstance(call, CorrectionApply) else ("revert", "")
+        return entry(kind, terms.name, terms.choice.account_id, [terms.metric_code], terms.name, reason)
+    return None

@@ -1,0 +1,126 @@
+"""Passing a void, an amendment or a level on to the leader of its account, which makes the change in one step."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+import msgspec
+
+from tallymark_ingest.account_names import Ask
+from tallymark_ingest.audit_log import AuditLog
+from tallymark_ingest.load_admin import LoadAdmin
+from tallymark_ingest.node_releases import OlderReleaseError
+from tallymark_protocol.audit import AUDIT_CODE
+from tallymark_protocol.correction_terms import check_reason
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
+from tallymark_protocol.identifiers import OWN_PREFIX, check_account_id, partition_of
+from tallymark_protocol.messages import (
+    EventFind,
+    EventVoid,
+    LevelResult,
+    LevelSet,
+    StoreLevel,
+    StoreVoid,
+    VoidResult,
+    VoidsOpen,
+)
+from tallymark_protocol.schema import check_metric_code
+from tallymark_runtime.audited_changes import Actor, new_name
+from tallymark_runtime.clock import Clock
+
+_ATTEMPTS_MAX: Final = 4  # at an event whose metrics can't take copies yet
+
+
+class SingleChanges:
+    """Answers each `SingleChangeCall`.
+
+    Args:
+        clock: stamps entries of the audit log.
+        rng: names them.
+        partition_count: of the cluster.
+        ask_leader: asks a partition's leader once.
+        loads: knows the second metrics, and lets a metric have voided events.
+        log: the audit log.
+        commit: waits until every partition has the metrics as of a revision.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        rng: random.Random,
+        partition_count: int,
+        ask_leader: Ask,
+        loads: LoadAdmin,
+        log: AuditLog,
+        commit: Callable[[int], Awaitable[object]],
+    ) -> None:
+        self._clock = clock
+        self._rng = rng
+        self._partition_count = partition_count
+        self._ask_leader = ask_leader
+        self._loads = loads
+        self._log = log
+        self._commit = commit
+
+    async def set_level(self, call: LevelSet, metrics_revision: int) -> LevelResult:
+        """Set a level, by the metrics as of a revision."""
+        partition = partition_of(check_account_id(call.account_id), self._partition_count)
+        found: LevelResult = await self._ask(StoreLevel(partition, call, metrics_revision), LevelResult)
+        return found
+
+    async def void(self, call: EventFind | EventVoid, actor: Actor) -> VoidResult:
+        """Find, void or amend an event. The answer names only the second metrics that the caller's key covers."""
+        account, code = check_account_id(call.event.account_id), call.event.metric_code
+        check_metric_code(code)
+        asked = StoreVoid(partition_of(account, self._partition_count), call)
+        if isinstance(call, EventVoid):
+            asked = await self._prepared(asked, call, actor)
+        for _ in range(_ATTEMPTS_MAX):
+            found: VoidResult = await self._ask(asked, VoidResult)
+            if not found.unopened:
+                return found if actor.is_operation else covered_result(found, actor.grants.metrics)
+            revision = await self._log.open() if AUDIT_CODE in found.unopened else 0
+            if found.unopened != [AUDIT_CODE]:
+                await self._loads.answer(VoidsOpen(code))
+            await self._commit(max(revision, self._loads.revision))
+        raise UnavailableError("the metrics of this event keep changing: call again")
+
+    async def _prepared(self, asked: StoreVoid, call: EventVoid, actor: Actor) -> StoreVoid:
+        account, code = call.event.account_id, call.event.metric_code
+        check_reason(call.reason)
+        if code.startswith(OWN_PREFIX):
+            raise InvalidRequestError(
+                f"{code!r} is a record that Tallymark keeps itself: it has no loads, and its events stay"
+            )
+        if call.amendment is not None and call.amendment.factor is not None:
+            raise InvalidRequestError("a single event is amended to a value, and not by a factor")
+        kind, entry = "void" if call.amendment is None else "amend", None
+        if not actor.is_operation:
+            name = new_name(kind, self._rng)
+            entry = actor.entry(
+                name, kind, self._clock.now_ns(), accounts=[account], metrics=[code], reason=call.reason
+            )
+        return StoreVoid(asked.partition, call, list(await self._loads.second_metrics(code)), entry)
+
+    async def _ask(self, question: StoreVoid | StoreLevel, kind: type[Any]) -> Any:
+        try:
+            return await self._ask_leader(question.partition, question, kind)
+        except InvalidRequestError as error:
+            if error.code != ErrorCode.MALFORMED:
+                raise
+            raise OlderReleaseError(
+                f"the leader of partition {question.partition} runs a release that can't make this change: go on with the upgrade"
+            ) from error
+
+
+def covered_result(found: VoidResult, covered: frozenset[str] | None) -> VoidResult:
+    """Return a result as a caller sees it: without the terms of recounts, and without the metrics that its key doesn't cover."""
+    return msgspec.structs.replace(
+        found,
+        counted_before=[code for code in found.counted_before if covered is None or code in covered],
+        kept_by=[code for code in found.kept_by if covered is None or code in covered],
+        recounts=[],
+        needs_operation=bool(found.recounts),
+    )

@@ -1,0 +1,59 @@
+"""`tallymark operations`: running operations, and the audit log."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected, tell
+
+if TYPE_CHECKING:
+    from tallymark import Operation
+
+
+@click.command(short_help="List running operations, and who has changed what.")
+@click.option("--running", is_flag=True, help="Only operations that haven't ended.")
+@click.option("--account", type=ACCOUNT, help="Only changes that name this account.")
+@click.option("--key", metavar="NAME", help="Only changes by the key with this name.")
+@click.option("--limit", type=click.IntRange(min=1), default=50, show_default=True, help="The most entries.")
+@client_command
+async def operations(
+    options: Options, running: bool, account: int | str | None, key: str | None, limit: int
+) -> None:
+    """List the audit log, the newest entry first: operations, and changes of definitions, grants and keys.
+
+    The server finishes an operation by itself, also after the command that has submitted it has ended.
+    """
+    import msgspec
+
+    from tallymark_node import output
+
+    found: list[Operation] = []
+    async with connected(options) as client:
+        async for one in client.operations.list(account=account, key=key, running=running):
+            found.append(one)
+            if len(found) > limit:
+                break
+    if options.as_json:
+        from tallymark_api.operation_routes import operation_out
+
+        output.document(msgspec.to_builtins([operation_out(one) for one in found[:limit]]))
+    elif found:
+        output.table(
+            ("when (UTC)", "change", "of", "accounts", "key", "reason", "state"), [*map(_row, found[:limit])]
+        )
+    else:
+        output.line("no such operation is running" if running else "the audit log has no such entry")
+    if len(found) > limit:
+        tell("there are older entries: raise --limit")
+
+
+def _row(one: Operation) -> tuple[str, ...]:
+    state = f"failed: {one.error}" if one.error else one.state
+    if one.state == "running":
+        state = f"{one.name} is running" + (f", {one.done:,} of {one.total:,}" if one.total else "")
+        state += f"; waits: {one.waits_for}" if one.waits_for else ""
+    subject = ": ".join(filter(None, (", ".join(one.metrics), one.subject)))
+    when = one.requested_at.strftime("%Y-%m-%d %H:%M:%S")
+    return when, one.kind.replace("_", " "), subject, ", ".join(one.accounts), one.key, one.reason, state

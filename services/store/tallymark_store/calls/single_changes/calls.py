@@ -1,0 +1,100 @@
+"""The calls that void or amend an event, or set a level: answered by the leader of their account."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import OrderedDict
+from collections.abc import Hashable
+from typing import Final
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from tallymark_protocol.errors import ErrorCode, NotFoundError
+from tallymark_protocol.messages import (
+    CallOrder,
+    EventFind,
+    LevelResult,
+    StoreLevel,
+    StoreVoid,
+    VoidResult,
+)
+from tallymark_protocol.schema import MetricRecord
+from tallymark_runtime.late_changes import changed
+from tallymark_store.calls.reads import ReadCalls
+from tallymark_store.calls.single_changes.levels import Levels
+from tallymark_store.calls.single_changes.stored_events import StoredEvents
+from tallymark_store.calls.single_changes.voids import Void
+from tallymark_store.engine.own_appends import OwnEvents
+from tallymark_store.engine.store import Store
+from tallymark_store.queries.questions import check_account
+
+_REMEMBERED_MAX: Final = 16_384  # calls, by which later retries are recognised
+
+
+class SingleChanges:
+    """Answers each `StoreVoid` and `StoreLevel`."""
+
+    def __init__(self, store: Store, reads: ReadCalls, rng: random.Random) -> None:
+        self._store = store
+        self._reads = reads
+        self._own = OwnEvents(store, rng)
+        self._levels = Levels(store, reads, self._own)
+        self._turns: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
+        # By the hash of a client and a subject: the sequence of its latest call, and the log's end when that call came.
+        self._latest: OrderedDict[int, tuple[int, int]] = OrderedDict()
+
+    async def void(self, asked: StoreVoid) -> VoidResult:
+        """Find, void or amend an event. Raises as `Void.run`."""
+        call, name = asked.call, asked.call.event
+        check_account(name.account_id)
+        events = StoredEvents(self._reads, asked.partition, name.account_id)
+        if isinstance(call, EventFind):
+            return VoidResult(await events.named(name))
+        metrics = [await self._metric(code) for code in (name.metric_code, *asked.second_metrics)]
+        async with self._turn(name.account_id, name.metric_code):
+            log_end = self._store.appends.leading(asked.partition).log_end
+            # A retry must not void the new usage that has come with the id since.
+            _, until = self._note(call.order, (name.account_id, name.metric_code, *name.event_ids), log_end)
+            call = msgspec.structs.replace(call, until=min(call.until, until))
+            found = await Void(self._store, events, self._own, asked, call, metrics).run()
+        return msgspec.structs.replace(found, until=call.until)
+
+    async def set_level(self, asked: StoreLevel) -> LevelResult:
+        """Set a level. Raises as `Levels.set`."""
+        call = asked.call
+        check_account(call.account_id)
+        if self._store.catalog.revision < asked.metrics_revision:
+            await self._store.catalog.wait_revision(asked.metrics_revision)
+        metric = await self._metric(call.metric_code)
+        async with self._turn(call.account_id, call.metric_code):
+            partition = self._store.appends.leading(asked.partition)
+            subject = call.account_id, call.metric_code, call.time_ns, *call.properties.items()
+            if self._note(call.order, subject, 0)[0] > call.order.sequence:
+                raise changed("the level of that instant", "was set by a later call of this client")
+            return LevelResult(await self._levels.set(partition, metric, call))
+
+    async def _metric(self, code: str) -> MetricRecord:
+        record = self._store.catalog.get(code) or await self._store.catalog.fetch(code)
+        if record is None:
+            raise NotFoundError(f"there is no metric {code!r:.80}", code=ErrorCode.UNKNOWN_METRIC)
+        return record
+
+    def _turn(self, account: int, code: str) -> asyncio.Lock:
+        lock = self._turns.get((account, code))
+        if lock is None:
+            lock = self._turns[account, code] = asyncio.Lock()
+        return lock
+
+    def _note(self, order: CallOrder, subject: Hashable, log_end: int) -> tuple[int, int]:
+        """Remember a call, and return what is known of its client's latest call about the same subject."""
+        if not order.client:
+            return order.sequence, log_end
+        key = hash((order.client, subject))
+        latest = self._latest.get(key)
+        if latest is None or latest[0] < order.sequence:
+            latest = self._latest[key] = order.sequence, log_end
+            if len(self._latest) > _REMEMBERED_MAX:
+                self._latest.popitem(last=False)
+        return latest

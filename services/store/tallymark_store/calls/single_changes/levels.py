@@ -1,0 +1,196 @@
+"""Levels: each becomes a change of a metric over time.
+
+A level holds until the next level of the same account and dimension values, and other changes count on top. So a late level becomes two
+changes: one at its own time, and the opposite one at that next level. A level that changes nothing is stored as a change of 0, because it
+ends every earlier level that comes late.
+
+A change's id has the number of the changes from which it was worked out.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import json
+import re
+from typing import Final
+
+from tallymark_protocol import int128, limits
+from tallymark_protocol.errors import InvalidRequestError, Reason, UnavailableError, outcome_text
+from tallymark_protocol.join_spans import open_since
+from tallymark_protocol.messages import GroupValue, LevelSet, Stats, StoreTotals, TotalsResult
+from tallymark_protocol.model import Event, MetricSchema
+from tallymark_protocol.periods import ALL_TIME, Period, period_of
+from tallymark_protocol.quotients import held_of
+from tallymark_protocol.schema import MetricRecord
+from tallymark_store.calls.reads import ReadCalls
+from tallymark_store.calls.single_changes.stored_events import StoredEvents
+from tallymark_store.correcting.choosing import id_text
+from tallymark_store.engine.own_appends import OwnEvents
+from tallymark_store.engine.store import Store
+from tallymark_store.fold.account_totals import running_amount
+from tallymark_store.partition.partition import Partition
+from tallymark_store.wal import DamagedError
+
+_ATTEMPTS_MAX: Final = 64  # at an amount that released SDKs set at the same time
+_MISSING: Final = GroupValue(1)
+# The name of the amount, the number of its changes, a number of attempts, and the mark of the opposite change.
+_ID: Final = re.compile(r"level (?P<name>[0-9a-f]{16}) [0-9]+\.[0-9]+(?P<ends> ends)?")
+
+
+def is_of_level(event_id: str) -> bool:
+    """Return whether an event id is that of a change which a level has made."""
+    return _ID.fullmatch(event_id) is not None
+
+
+class Levels:
+    """Sets levels in the partitions that a store leads."""
+
+    def __init__(self, store: Store, reads: ReadCalls, own: OwnEvents) -> None:
+        self._store = store
+        self._reads = reads
+        self._own = own
+
+    async def set(self, partition: Partition, metric: MetricRecord, call: LevelSet) -> int:
+        """Set a level, and return its change.
+
+        Raises:
+            InvalidRequestError: the metric has no such level, or the time lies in a sealed period.
+            UnavailableError: the leadership has ended, or others keep setting the same level.
+        """
+        group, life = (
+            _group_of(metric.schema, call.properties),
+            self._life_of(partition, metric, call.time_ns),
+        )
+        name = _name_of(life.start_ns, tuple(sorted(call.properties.items())))
+        account, code = call.account_id, call.metric_code
+        seen, taken = -1, 0
+        for _ in range(_ATTEMPTS_MAX):
+            latest = None if group else self._latest(partition, metric, call)
+            count, amount = latest or await self._read(partition, call, group, life)
+            change = call.level - amount
+            # An id is also taken where the totals have stayed: corrections take changes out of the count.
+            seen, taken = count, taken + 1 if count == seen else 0
+            event_id = f"level {name} {seen}.{taken}"
+            events = [Event(account, code, change, call.time_ns, call.properties, id=event_id)]
+            if change and latest is None and (next_ns := await self._next_level(partition, call, name, life)):
+                events.append(Event(account, code, -change, next_ns, call.properties, id=f"{event_id} ends"))
+            if latest is None:
+                self._life_of(
+                    partition, metric, call.time_ns
+                )  # the period may have been sealed during the reads
+            refused = await self._own.store(partition, events)
+            if len(refused) < len(events):
+                return change
+            for reason in refused.values():
+                if reason.rejected and reason not in {Reason.CONFLICT, Reason.REFUSED_TOGETHER}:
+                    raise InvalidRequestError(f"the level can't be set: {outcome_text(reason)}")
+        raise UnavailableError(f"others keep setting the same level of {code!r}: call again")
+
+    def _now_ns(self, partition: Partition) -> int:
+        return partition.judged.stamp(self._store.clock.now_ns())
+
+    def _life_of(self, partition: Partition, metric: MetricRecord, time_ns: int) -> Period:
+        """Return the time whose changes make up the amount at an instant. Raises InvalidRequestError."""
+        schema = metric.schema
+        if not 0 <= time_ns <= self._now_ns(partition) + limits.TIME_FUTURE_NS_MAX:
+            raise InvalidRequestError("a level is timed from 1970 on, and at most an hour ahead")
+        if schema.grace_seconds is not None and time_ns < open_since(
+            schema, metric.zone, self._store.control_records.sealing_ns(partition)
+        ):
+            raise InvalidRequestError(
+                "the level is timed in a sealed period: set the level that holds now, without a time"
+            )
+        if schema.ends_with_period:
+            return period_of(time_ns, schema.period_type, schema.billing_cycle_day, metric.zone)
+        return ALL_TIME
+
+    def _latest(self, partition: Partition, metric: MetricRecord, call: LevelSet) -> tuple[int, int] | None:
+        """Return `_read` from period cells alone; None unless the level comes after all changes of a metric without parts."""
+        if not self._store.folding.catch_up(partition):
+            return None
+        fold = partition.fold
+        slot = fold.schemas.slot_of_uid(metric.uid)
+        if (
+            slot < 0
+            or fold.schemas.parts_of(slot)
+            or fold.schemas.has_moved(slot)
+            or call.account_id in fold.amounts_end
+        ):
+            return None
+        carries_over = not metric.schema.ends_with_period
+        try:
+            found = running_amount(fold, call.account_id, slot, call.time_ns, carries_over=carries_over)
+        except DamagedError:
+            return None  # `_read` finds the damage again, and acts on it
+        may_have_later_periods = found.end_ns <= self._now_ns(partition) + limits.TIME_FUTURE_NS_MAX
+        if found.last_ns > call.time_ns or (carries_over and may_have_later_periods):
+            return None
+        return found.earlier_events + found.changes.events, found.opening + found.changes.sum
+
+    async def _read(
+        self, partition: Partition, call: LevelSet, group: dict[str, GroupValue], life: Period
+    ) -> tuple[int, int]:
+        """Return the number of an amount's changes, and the amount at the level's time."""
+
+        async def stats_in(start_ns: int, end_ns: int) -> Stats:
+            asked = StoreTotals(
+                partition.partition,
+                call.metric_code,
+                call.account_id,
+                [(start_ns, end_ns)],
+                group_by=[*group],
+            )
+            found = await self._reads.answer(asked)
+            assert isinstance(found, TotalsResult), "the call asks for totals"
+            return next((row.stats for row in found.rows if row.group == [*group.values()]), Stats())
+
+        count = (await stats_in(life.start_ns, life.end_ns)).count
+        # A total's amount leaves out the changes that are timed ahead of the store's clock. Those up to the level are added.
+        passed_ns = max(min(call.time_ns + 1, self._now_ns(partition)), life.start_ns)
+        amount = (
+            held_of((await stats_in(life.start_ns, passed_ns)).held).amount
+            if life.start_ns < passed_ns
+            else 0
+        )
+        if passed_ns <= call.time_ns:
+            amount += int128.from_bytes((await stats_in(passed_ns, call.time_ns + 1)).sum)
+        return count, amount
+
+    async def _next_level(self, partition: Partition, call: LevelSet, name: str, life: Period) -> int | None:
+        """Return the time of an amount's first level after this one, if there is any."""
+        events = StoredEvents(self._reads, partition.partition, call.account_id)
+        later = await events.read(call.metric_code, times=(call.time_ns + 1, life.end_ns), corrected=False)
+        times = [
+            event.event_time_ns
+            for event in later
+            if (found := _ID.fullmatch(id_text(event))) and found["name"] == name and not found["ends"]
+        ]
+        return min(times, default=None)
+
+
+@functools.lru_cache(4_096)
+def _name_of(start_ns: int, properties: tuple[tuple[str, str], ...]) -> str:
+    return hashlib.blake2b(json.dumps([start_ns, properties]).encode(), digest_size=8).hexdigest()
+
+
+def _group_of(schema: MetricSchema, properties: dict[str, str]) -> dict[str, GroupValue]:
+    """Return the dimension values whose level is set. Raises InvalidRequestError."""
+    if not schema.aggregation.is_over_time:
+        raise InvalidRequestError(
+            f"the aggregation of {schema.code!r} is {schema.agg_type.name}: only TIME_SUM and TIME_AVERAGE metrics have levels"
+        )
+    group = {}
+    for dimension in schema.filters:
+        value = properties.get(dimension.key)
+        if value is not None and dimension.values and value not in dimension.values:
+            raise InvalidRequestError(
+                f"the dimension {dimension.key!r} doesn't declare {value!r:.80}, so that value has no level of its own: declare it"
+            )
+        group[dimension.key] = _MISSING if value is None else GroupValue(0, value)
+    for key in properties:
+        if key not in group:
+            raise InvalidRequestError(
+                f"{key!r:.80} is no dimension of {schema.code!r}, so its values have no levels of their own: declare it, or leave it out"
+            )
+    return group

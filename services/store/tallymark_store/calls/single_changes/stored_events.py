@@ -1,0 +1,109 @@
+"""Finding stored events of one account at the leader."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from tallymark_protocol import limits
+from tallymark_protocol.errors import InvalidRequestError, NotFoundError
+from tallymark_protocol.identifiers import decode_event_id, encode_event_id
+from tallymark_protocol.messages import EventName, EventRecord, EventsResult, StoreEvents
+from tallymark_protocol.zones import TIME_END_NS
+from tallymark_store.calls.reads import ReadCalls
+
+
+def place_of(event: EventRecord) -> str:
+    """Return an event's place as lists show it."""
+    return f"{event.partition}:{event.offset}"
+
+
+class StoredEvents:
+    """The events of one account, including those that corrections have taken out. All methods raise as `ReadCalls.answer`."""
+
+    def __init__(self, reads: ReadCalls, partition: int, account: int) -> None:
+        self._reads = reads
+        self._partition = partition
+        self._account = account
+
+    async def read(
+        self,
+        code: str,
+        *,
+        times: tuple[int, int] = (0, TIME_END_NS),
+        offsets: tuple[int, int] = (0, 2**63 - 1),
+        ids: Sequence[bytes] = (),
+        corrected: bool = True,
+    ) -> list[EventRecord]:
+        """Return a metric's events in half-open ranges of time and of offsets; with `ids`, only those that have one of them."""
+        call = StoreEvents(
+            self._partition,
+            self._account,
+            code,
+            *times,
+            offsets[0],
+            limits.PAGE_EVENTS_MAX,
+            end_offset=offsets[1],
+            event_ids=[*ids],
+            corrected=corrected,
+        )
+        found: list[EventRecord] = []
+        while True:
+            page = await self._reads.answer(call)
+            assert isinstance(page, EventsResult), "the call asks for events"
+            found += page.events
+            if page.next_offset is None:
+                return found
+            call = msgspec.structs.replace(call, from_offset=page.next_offset)
+
+    async def named(self, name: EventName) -> EventRecord:
+        """Return the event that a caller names.
+
+        Raises:
+            NotFoundError: the account has no such event.
+            InvalidRequestError: the event belongs to a load, or several events have the id.
+        """
+        if name.place is None:
+            found = await self._with_id(name.metric_code, name.event_ids) if name.event_ids else None
+        else:
+            found = await self._at(name.metric_code, name.place[1])
+            if found is not None and found.partition != name.place[0]:
+                found = None
+        if found is None:
+            raise NotFoundError(f"account {self._account} has no such stored event of {name.metric_code!r}")
+        if found.load:
+            raise InvalidRequestError(
+                f"the event belongs to the load {found.load!r}: replace or revert the load"
+            )
+        return found
+
+    async def derived(self, event: EventRecord, event_id: str, until: int = 2**63 - 1) -> EventRecord | None:
+        """Return the later event whose id is made of an event's place, if there is one below the offset `until`."""
+        found = await self._with_id(event.metric_code, [encode_event_id(event_id)], (event.offset, until))
+        return None if found is None or found.load else found
+
+    async def _at(self, code: str, offset: int) -> EventRecord | None:
+        found = await self.read(code, offsets=(offset, offset + 1)) if 0 <= offset < 2**63 - 1 else []
+        return next(iter(found), None)
+
+    async def _with_id(
+        self, code: str, ids: Sequence[bytes], offsets: tuple[int, int] = (0, 2**63 - 1)
+    ) -> EventRecord | None:
+        """Return the event with the first id, or else with another one. An id stands for the event that a correction has stored in its place."""
+        events = await self.read(code, offsets=offsets, ids=ids)
+        exact = [event for event in events if event.event_id == ids[0]]
+        found = next(iter(exact + events), None)
+        for some in (exact, events):
+            alone = [event for event in some if not event.load]
+            if len(alone) > 1:  # an id can come again once it is forgotten
+                raise InvalidRequestError(
+                    f"{len(alone)} events of {code!r} have the id {decode_event_id(ids[0])!r:.80}: name one by its place, "
+                    + " or ".join(map(place_of, alone))
+                )
+            if alone:
+                found = alone[0]
+                break
+        while found is not None and found.replaced_by >= 0:
+            found = await self._at(code, found.replaced_by)
+        return found

@@ -1,0 +1,347 @@
+"""Voiding and amending one event.
+
+An event is never changed. In a count or a sum it gets a copy, whose value is subtracted from every total. The copy's id is made of the
+event's place, so an event is voided once. Other metrics have to be counted again, by a correction that is named after the place.
+The leader only says which corrections these are, and an operation applies them.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+
+from tallymark_protocol import audit, limits
+from tallymark_protocol.correction_terms import sealed_change_error, sealed_error
+from tallymark_protocol.errors import InvalidRequestError, Reason, UnavailableError, outcome_text
+from tallymark_protocol.identifiers import encode_event_id
+from tallymark_protocol.join_spans import open_since
+from tallymark_protocol.messages import (
+    Amendment,
+    CorrectionTerms,
+    EventChoice,
+    EventRecord,
+    EventVoid,
+    StoreVoid,
+    VoidResult,
+)
+from tallymark_protocol.model import Event, OperationType
+from tallymark_protocol.schema import MetricRecord
+from tallymark_protocol.voids import (
+    AMENDED,
+    REASON,
+    copy_properties,
+    id_of_amended,
+    id_of_copy,
+    id_of_next,
+    voided_properties,
+)
+from tallymark_store.calls.single_changes.levels import is_of_level
+from tallymark_store.calls.single_changes.stored_events import StoredEvents, place_of
+from tallymark_store.correcting.choosing import copies_in_second, id_text
+from tallymark_store.engine.own_appends import OwnEvents
+from tallymark_store.engine.store import Store
+from tallymark_store.partition.withdrawn import undeclared_in
+
+_ATTEMPTS_MAX: Final = 8  # at an event that released SDKs or corrections change at the same time
+_RECORD_EVENTS_MAX: Final = (1 + limits.SOURCE_METRICS_MAX) * limits.APPEND_EVENTS_MAX
+
+
+class _Plan(NamedTuple):
+    """What voids an event in its own metric, and in the metrics that count it as well."""
+
+    subtracted: list[EventRecord]  # the events that get copies
+    recounts: list[CorrectionTerms]
+    counted_before: list[str]
+
+
+class Void:
+    """Carries out one call.
+
+    Args:
+        store: leads the partition.
+        events: of the call's account.
+        own: stores events.
+        asked: has the second metrics and the audit entry.
+        call: that of `asked`, with the offset up to which its id stands for new usage.
+        metrics: the event's metric, then the second ones.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        events: StoredEvents,
+        own: OwnEvents,
+        asked: StoreVoid,
+        call: EventVoid,
+        metrics: Sequence[MetricRecord],
+    ) -> None:
+        self._store = store
+        self._events = events
+        self._own = own
+        self._asked = asked
+        self._call = call
+        self._metric, *self._seconds = metrics
+        self._partition = store.appends.leading(asked.partition)
+        self._is_by_id = call.event.place is None
+
+    async def run(self) -> VoidResult:
+        """Void or amend the event, or say what is needed first.
+
+        Raises:
+            NotFoundError: the account has no such event.
+            InvalidRequestError: the event can't be voided or amended so.
+            UnavailableError: the leadership has ended, or others keep correcting the event.
+        """
+        for _ in range(_ATTEMPTS_MAX):
+            event = await self._events.named(self._call.event)
+            if is_of_level(id_text(event)):  # all later levels would shift
+                raise InvalidRequestError(
+                    f"the event at {place_of(event)} belongs to a level: set the right level for the same instant"
+                )
+            amendment = self._call.amendment
+            found = await (self._void(event) if amendment is None else self._amend(event, amendment))
+            if found is not None:
+                return found
+        raise UnavailableError(
+            f"the event at {place_of(event)} is being corrected by others at the same time: call again"
+        )
+
+    # ------------------------------------------------------------ both return None where the log has changed meanwhile
+
+    async def _void(self, event: EventRecord) -> VoidResult | None:
+        first = event  # of the usage that came with the id
+        while (copy := await self._copy_of(event)) is not None:
+            # An id also stands for the event that was stored in place of its own, and for usage after its event was voided.
+            after = await self._amended_to(event) if self._is_by_id else None
+            if after is None and self._is_by_id:
+                after = await self._usage_after(first)
+                first = after or first
+            if after is None:
+                return await self._voided_before(event, copy)
+            event = after
+        if event.correction or not self._metric.schema.aggregation.subtracts:
+            return self._by_correction(event, None)
+        return await self._by_copies(event, None)
+
+    async def _amend(self, event: EventRecord, amendment: Amendment) -> VoidResult | None:
+        if amendment.time_ns is not None:  # the judge would store a change at the first open instant
+            self._check_adjustable(amendment.time_ns)
+        while (copy := await self._copy_of(event)) is not None:
+            after = await self._usage_after(event) if self._is_by_id else None
+            if after is None:
+                return await self._amended_before(event, copy, _amended(event, amendment))
+            event = after
+        amended = _amended(event, amendment)
+        if event.correction:
+            raise InvalidRequestError(
+                f"the correction {event.correction!r} has taken the event at {place_of(event)} out: amend the event in its place, "
+                "or send a new event"
+            )
+        if self._metric.schema.aggregation.subtracts:
+            return await self._by_copies(event, amended)
+        if _is_equal(amended, event):  # a repeated call finds the event that the first call has stored
+            return VoidResult(event, self._call.reason)
+        return self._by_correction(event, _difference(event, amended))
+
+    # ------------------------------------------------------------ what earlier calls have done
+
+    async def _copy_of(self, event: EventRecord) -> EventRecord | None:
+        """Return the copy that voids an event, also if that came longer ago than ids are remembered."""
+        schemas = self._partition.fold.schemas
+        for part in schemas.parts_of(schemas.slot_of(event.metric_code)):
+            if part.part.subtracts:
+                copies = await self._events.read(
+                    schemas.record(part.slot).schema.code,
+                    times=(event.event_time_ns, event.event_time_ns + 1),
+                    offsets=(event.offset, 2**63 - 1),
+                    ids=[encode_event_id(id_of_copy(event.partition, event.offset))],
+                )
+                return next(iter(copies), None)
+        return None
+
+    async def _amended_to(self, event: EventRecord) -> EventRecord | None:
+        return await self._events.derived(event, id_of_amended(event.partition, event.offset))
+
+    async def _usage_after(self, event: EventRecord) -> EventRecord | None:
+        return await self._events.derived(event, id_of_next(event.partition, event.offset), self._call.until)
+
+    async def _voided_before(self, event: EventRecord, copy: EventRecord) -> VoidResult:
+        """Return how an event was voided, with the recounts that an interrupted call has left."""
+        reason = copy.properties.get(REASON, "")
+        plan = await self._plan_for_seconds(event, reason)
+        shown = msgspec.structs.replace(event, properties=voided_properties(copy.properties))
+        return VoidResult(shown, reason, recounts=plan.recounts)
+
+    async def _amended_before(self, event: EventRecord, copy: EventRecord, amended: Event) -> VoidResult:
+        """Return how an event was amended, if to this very event. Raises InvalidRequestError."""
+        stored = await self._amended_to(event)
+        if stored is not None and not _is_equal(amended, stored):
+            raise InvalidRequestError(
+                f"the event at {place_of(event)} was amended to another one already: amend that one"
+            )
+        if stored is not None and await self._copy_of(stored) is None:
+            return await self._voided_before(event, copy)
+        why = f", because of {copy.properties[REASON]!r}" if copy.properties.get(REASON) else ""
+        raise InvalidRequestError(
+            f"the event at {place_of(event)} was voided before{why}, and counts for nothing: send a new event"
+        )
+
+    # ------------------------------------------------------------ by corrections
+
+    def _by_correction(self, event: EventRecord, amendment: Amendment | None) -> VoidResult:
+        terms, is_done = self._correction_of(self._metric, event, amendment, self._call.reason)
+        return VoidResult(event, terms.reason, recounts=[] if is_done else [terms])
+
+    def _correction_of(
+        self, metric: MetricRecord, event: EventRecord, amendment: Amendment | None, reason: str
+    ) -> tuple[CorrectionTerms, bool]:
+        """Return the correction of one event, and whether it is in force already."""
+        first = f"{'void' if amendment is None else 'amend'} {place_of(event)}"
+        by_name = self._partition.fold.corrections.by_name
+        for name in itertools.chain([first], (f"{first} ({number})" for number in itertools.count(2))):
+            known = by_name.get((metric.uid, name))
+            if known is None:
+                break
+            if not known.reverted_ns and known.terms.amendment == amendment:
+                return known.terms, known.is_finished and not len(known.due)
+        choice = EventChoice(
+            event.event_time_ns, event.event_time_ns + 1, event.account_id, offset=event.offset
+        )
+        until = {self._asked.partition: event.offset + 1}
+        return CorrectionTerms(
+            event.metric_code, choice, amendment, name, reason, until=until, may_adjust=False
+        ), False
+
+    # ------------------------------------------------------------ by copies
+
+    async def _plan_for_seconds(self, event: EventRecord, reason: str) -> _Plan:
+        plan = _Plan([], [], [])
+        originals = await self._stored_with(event, event.metric_code) if self._seconds else []
+        for metric in self._seconds:
+            code, aggregation = metric.schema.code, metric.schema.aggregation
+            counted = await self._stored_with(event, code)
+            twin = copies_in_second(originals, counted, has_values=aggregation.has_values).get(event.offset)
+            if twin is None:
+                if aggregation.subtracts and code in self._store.second_metrics.counting(event.metric_code):
+                    plan.counted_before.append(code)
+            elif twin.correction or not aggregation.subtracts:
+                terms, is_done = self._correction_of(metric, twin, None, reason)
+                plan.recounts.extend([] if is_done else [terms])
+            elif await self._copy_of(twin) is None:
+                plan.subtracted.append(twin)
+        return plan
+
+    async def _stored_with(self, event: EventRecord, code: str) -> list[EventRecord]:
+        """Return a metric's events that have an event's time, from that event to the end of its record."""
+        if self._partition.fold.schemas.slot_of(code) < 0:
+            return []
+        times, offsets = (
+            (event.event_time_ns, event.event_time_ns + 1),
+            (event.offset, event.offset + _RECORD_EVENTS_MAX),
+        )
+        return [one for one in await self._events.read(code, times=times, offsets=offsets) if not one.load]
+
+    async def _by_copies(self, event: EventRecord, amended: Event | None) -> VoidResult | None:
+        plan, entry = await self._plan_for_seconds(event, self._call.reason), self._asked.audit
+        if plan.recounts and entry is not None:
+            return VoidResult(event, self._call.reason, recounts=plan.recounts)
+        subtracted = [event, *plan.subtracted]
+        parts = [self._part_for_copies(one.metric_code) for one in subtracted]
+        unopened = [one.metric_code for one, part in zip(subtracted, parts, strict=True) if not part]
+        if entry is not None and self._store.catalog.get(audit.AUDIT_CODE) is None:
+            unopened.append(audit.AUDIT_CODE)
+        if unopened:
+            return VoidResult(unopened=unopened)
+        # A void at the same time has other copies under these ids: the judge stores its events or these.
+        marks = {} if amended is None else {AMENDED: "yes"}
+        events = [self._copy(one, part, marks) for one, part in zip(subtracted, parts, strict=True)]
+        if amended is not None:
+            counting = self._store.second_metrics.counting(event.metric_code)
+            events.insert(0, amended)
+            events += [  # a former second metric gets no event by itself
+                msgspec.structs.replace(
+                    amended, metric_code=twin.metric_code, id=id_of_amended(twin.partition, twin.offset)
+                )
+                for twin in plan.subtracted
+                if twin.metric_code not in counting
+            ]
+        if entry is not None:
+            entry = msgspec.structs.replace(entry, subject=f"the event at {place_of(event)}")
+            events.append(audit.event_of(audit.finished(entry, entry.requested_ns)))
+        refused = await self._own.store(self._partition, events)
+        for reason in refused.values():
+            if reason is Reason.PERIOD_SEALED:
+                self._check_adjustable(event.event_time_ns)
+                raise sealed_error()
+            if reason.rejected and reason not in {Reason.CONFLICT, Reason.REFUSED_TOGETHER}:
+                raise InvalidRequestError(f"the event can't be corrected so: {outcome_text(reason)}")
+        if 0 in refused:
+            return None
+        return VoidResult(event, self._call.reason, True, plan.counted_before, recounts=plan.recounts)
+
+    def _part_for_copies(self, code: str) -> str:
+        """Return the code of a metric's part for copies; "" unless there is one that has all the metric's dimension values."""
+        catalog = self._store.catalog
+        metric, part = catalog.get(code), catalog.get(catalog.voids_of(code) or "")
+        is_current = metric is not None and part is not None and part.schema.filters == metric.schema.filters
+        return part.schema.code if is_current and part is not None else ""
+
+    def _copy(self, event: EventRecord, part: str, marks: dict[str, str]) -> Event:
+        schemas = self._partition.fold.schemas
+        undeclared = undeclared_in(
+            schemas, schemas.slot_of(event.metric_code), event.properties, event.offset
+        )
+        properties = copy_properties(
+            event.properties,
+            event.partition,
+            event.offset,
+            event.append_time_ns,
+            self._call.reason,
+            undeclared,
+        )
+        event_id = id_of_copy(event.partition, event.offset)
+        return Event(
+            event.account_id, part, event.value, event.event_time_ns, properties | marks, id=event_id
+        )
+
+    def _check_adjustable(self, time_ns: int) -> None:
+        """Refuse a time in a sealed period of a metric whose amounts go on. Raises InvalidRequestError."""
+        metric, sealing_ns = self._metric, self._store.control_records.sealing_ns(self._partition)
+        if metric.schema.carries_over and time_ns < open_since(metric.schema, metric.zone, sealing_ns):
+            raise sealed_change_error()
+
+
+def _amended(event: EventRecord, amendment: Amendment) -> Event:
+    properties = {**event.properties, **amendment.properties}
+    return Event(
+        event.account_id,
+        event.metric_code,
+        event.value if amendment.value is None else amendment.value,
+        event.event_time_ns if amendment.time_ns is None else amendment.time_ns,
+        {key: text for key, text in properties.items() if text is not None},
+        OperationType(event.operation),
+        id=id_of_amended(event.partition, event.offset),
+    )
+
+
+def _is_equal(amended: Event, stored: EventRecord) -> bool:
+    return (amended.value, amended.timestamp, amended.properties) == (
+        stored.value,
+        stored.event_time_ns,
+        stored.properties,
+    )
+
+
+def _difference(event: EventRecord, amended: Event) -> Amendment:
+    """Return the amendment that names only what changes: equal changes have equal terms."""
+    value, time_ns = amended.value, amended.timestamp
+    properties = dict.fromkeys(event.properties) | dict(amended.properties or {})
+    return Amendment(
+        value if isinstance(value, int) and value != event.value else None,
+        None,
+        time_ns if isinstance(time_ns, int) and time_ns != event.event_time_ns else None,
+        {key: text for key, text in properties.items() if text != event.properties.get(key)},
+    )
