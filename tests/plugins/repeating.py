@@ -1,4 +1,4 @@
-"""The end of a failed run names the command that repeats each failure."""
+"""A failure is named at once, and the end of a failed run names the command that repeats each failure."""
 
 from __future__ import annotations
 
@@ -8,6 +8,11 @@ import shlex
 import pytest
 
 _OWN_COMMAND = re.compile(r"repeat: (make sim .*)")  # the simulator's, for the one seed that has failed
+
+
+def pytest_report_teststatus(report: pytest.TestReport) -> tuple[str, str, str] | None:
+    is_failure = report.failed and getattr(report, "when", "") == "call"
+    return ("failed", f"\nfailed: {report.nodeid}\n", "FAILED") if is_failure else None
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
