@@ -18,6 +18,7 @@ from tallymark_protocol.periods import DAY_NS
 
 _CALL: Final = 50_000  # events
 _CALLS: Final = 20_000  # for running totals, of each metric
+_LEVELS: Final = 2_000
 _MONTHS: Final = 24  # since the first change
 _METRICS: Final = [
     MetricSchema(code="sum", agg_type=AggType.SUM, period_type=PeriodType.CALENDAR, decimals=3),
@@ -56,12 +57,30 @@ async def amounts(options: Options) -> AsyncIterator[Figure]:
                 wanted="<= 1.2 times",
                 note=f"{of_amount * 1e3:.3f} and {of_sum * 1e3:.3f} ms, medians of alternating calls",
             )
+            yield await _levels(client, [account for account, _ in asked[:_LEVELS]])
             ranking = await _seconds(client.top_accounts("held", last_month()))
             yield Figure(name=f"ranking of amounts, {count:,} accounts", figure=f"{ranking:.2f} s")
             yield Figure(
                 name=f"from a change to its alert, {count:,} accounts",
                 figure=f"{await _alert_s(client):.1f} s",
             )
+
+
+async def _levels(client: AsyncClient, accounts: list[int]) -> Figure:
+    pairs = [
+        (
+            await _seconds(client.ingest(Event(account, "held", 1))),
+            await _seconds(client.set_level(account, "held", number)),
+        )
+        for number, account in enumerate(accounts)
+    ]
+    of_event, of_level = (statistics.median(one) for one in zip(*pairs, strict=True))
+    return Figure(
+        name="setting a level",
+        figure=f"{of_level / of_event:.2f} times an event",
+        wanted="<= 1.5 times",
+        note=f"{of_level * 1e3:.3f} and {of_event * 1e3:.3f} ms, medians of alternating calls",
+    )
 
 
 async def _seconds(call: Awaitable[object]) -> float:

@@ -26,7 +26,7 @@ _ARCHIVING_S: Final = 10.0  # for the archive to take the events and merge its f
 async def voids(options: Options) -> AsyncIterator[Figure]:
     """Measure `void` by id, with the account's events in the log, and in the archive."""
     for where, wanted, settings in (
-        ("log", "p50 <= 5 ms", {"archive": "off"}),
+        ("log", "p50 <= 2 ms", {"archive": "off"}),
         ("archive", "", {"archive_interval_seconds": 0.5}),
     ):
         for count in (BATCH, options.accounts):
