@@ -37,7 +37,7 @@ import { type AlertChoice, Client, type ClientOptions, type Event, type Feature,
 
 type Loose<T> = { [K in keyof T]: {} extends Pick<T, K> ? T[K] | undefined : T[K] };
 type Last<F> = F extends (...all: infer A) => unknown ? (Required<A> extends [...unknown[], infer L] ? L : never) : never;
-type Methods = Exclude<keyof Client, "alerts" | "metrics" | "features" | "keys" | "record" | "entitlement" | "queryRealtime" | "release">;
+type Methods = Exclude<keyof Client, "alerts" | "corrections" | "metrics" | "features" | "keys" | "record" | "entitlement" | "queryRealtime" | "release">;
 type Arguments = { [M in Methods]: Last<Client[M]> } & { a: ClientOptions; b: Event; c: Metric; d: Feature; e: AlertChoice };
 export const widened = (loose: { [K in keyof Arguments]: Loose<Arguments[K]> }): Arguments => loose;
 
@@ -60,7 +60,7 @@ def beside_others():
 
 async def test_the_clients_own_tests_pass(address):
     output = await run("node", "test/client.test.js", cwd=PACKAGE, TALLYMARK_URL=address, TALLYMARK_KEY=ADMIN)
-    assert re.search(r"\bpass 15\b", output), output
+    assert re.search(r"\bpass 19\b", output), output
 
 
 @pytest.mark.parametrize(
@@ -153,6 +153,9 @@ async def test_the_types_take_the_page_and_refuse_mistakes(beside_others):
         'client.query("acme", "tokens", { period: "soon" });',
         'const total: number = (await client.query(1, "m")).total;',
         'client.ingest({ account: undefined, metric: "m" });',
+        'client.void(null, "m", { id: "job-1" });',
+        'client.corrections.preview(undefined, "m", { period: "month" });',
+        'client.corrections.apply({ period: "month" }, "no preview");',
     ]
     text = (
         "declare const process: { env: Record<string, string | undefined> };\n"

@@ -1,6 +1,6 @@
 // The client. index.d.ts describes each method.
 
-import { entriesOf, isObject, newId, sumOf } from "./documents.js";
+import { entriesOf, exact, fromDocument, isObject, newId, sumOf, toDocument } from "./documents.js";
 import { IngestError, invalid, LimitReachedError } from "./errors.js";
 import { Queue } from "./queue.js";
 import { pause, Requests } from "./requests.js";
@@ -20,7 +20,7 @@ function checkNumbers(options) {
   for (const [name, value] of Object.entries(options)) if (typeof value !== "number" || !(value >= 0)) throw invalid(`${name} must be a number, 0 or more`);
 }
 
-/** Returns the properties of a take or a settlement, which are texts. */
+/** Returns the properties of a take, a settlement or an amendment, which are texts. */
 const textsOf = (properties) => properties && Object.fromEntries(entriesOf(properties).filter(([, value]) => value !== undefined).map(([name, value]) => [name, ["number", "boolean"].includes(typeof value) ? String(value) : value]));
 
 /** Returns the parameters of /v1/usage. */
@@ -36,6 +36,25 @@ function usageQuery({ period, from, to, filters = {}, ...others }) {
 function named(account) {
   if (account !== null && !["string", "number", "bigint"].includes(typeof account)) throw invalid("an account is a name or a number: null asks for all accounts, or for the account of a customer's token");
   return account;
+}
+
+/** Returns an account as text, or null for all. */
+const accountText = (account) => (named(account) === null ? null : String(exact(account)));
+
+/** Returns a code or a name as a part of a path. A URL has no way to spell "." and "..". */
+function segment(text, kind) {
+  if (typeof text !== "string" || /^\.{0,2}$/.test(text)) throw invalid(`${JSON.stringify(text)} is no ${kind}`);
+  return encodeURIComponent(text);
+}
+
+const correctionsPath = (metric) => `/v1/metrics/${segment(metric, "code")}/corrections`;
+
+/** Returns the document that chooses the events of a correction. JSON would drop a condition that is undefined, and so choose more events. */
+function choiceDocument({ account, period, from, to, where = {}, idPrefix, load, repeats, value, factor, properties, ...others }) {
+  checkNone(others);
+  if (!isObject(where)) throw invalid('where takes values by property, such as { model: "small" }');
+  for (const [key, values] of entriesOf(where)) if (values === undefined) throw invalid(`the condition ${key} has no value`);
+  return { account: accountText(account), period, from, to, where, idPrefix, load, repeats, value, factor, properties: textsOf(properties) };
 }
 
 export class Client {
@@ -179,6 +198,42 @@ export class Client {
     }
   }
 
+  // Corrections
+
+  /** Posts a write with the options of its caller. */
+  #write(path, content, { timeoutMs, signal, idempotencyKey, ...others }) {
+    checkNone(others);
+    return this.request("POST", path, { ...content, timeoutMs, signal, idempotencyKey });
+  }
+
+  async void(account, metric, { id, place, reason, ...options } = {}) {
+    return this.#write("/v1/events/void", { document: { account: accountText(account), metric, id, place, reason } }, options);
+  }
+
+  async amend(account, metric, { id, place, reason, value, time, properties, ...options } = {}) {
+    return this.#write("/v1/events/amend", { document: { account: accountText(account), metric, id, place, reason, value, time, properties: textsOf(properties) } }, options);
+  }
+
+  corrections = {
+    preview: async (account, metric, { timeoutMs = this.#timeoutMs, signal, ...options } = {}) => {
+      checkNumbers({ timeoutMs });
+      if ("account" in options) throw invalid("there is no option account");
+      const choice = fromDocument(toDocument(choiceDocument({ ...options, account }))); // a copy that JSON can hold: the caller may change its objects
+      // As a read, an attempt isn't cut short: the next one would begin the work again.
+      const effect = await this.#requests.call("POST", `${correctionsPath(metric)}/preview`, { document: choice, timeoutMs, signal, isRead: true });
+      return { ...effect, metric, choice };
+    },
+    apply: async (preview, name, { reason, author, withLoad, ...options } = {}) => {
+      // Without `until`, the server would also cover the events that came after the preview.
+      if (!isObject(preview?.choice) || !isObject(preview.until)) throw invalid("apply takes what preview has returned");
+      segment(name, "name"); // or it could not be reverted
+      const document = { ...choiceDocument(preview.choice), until: preview.until, name, reason, author, withLoad };
+      return this.#write(correctionsPath(preview.metric), { document }, options);
+    },
+    revert: async (account, metric, name, options = {}) => this.#write(`${correctionsPath(metric)}/${segment(name, "name")}/revert`, { query: { account: accountText(account) } }, options),
+    list: async (account, metric) => (await this.#get(correctionsPath(metric), { account: accountText(account) })).corrections,
+  };
+
   // Alerts
 
   async listAlerts({ signal, ...query } = {}) {
@@ -204,10 +259,7 @@ export class Client {
   keys = { token: async (account, options = {}) => (await this.#post("/v1/tokens", { ...options, account: named(account) === null ? null : String(account) })).token };
 
   #definitions(kind) {
-    const pathOf = (code) => {
-      if (typeof code !== "string" || /^\.{0,2}$/.test(code)) throw invalid(`${JSON.stringify(code)} is no code`);
-      return `/v1/${kind}/${encodeURIComponent(code)}`;
-    };
+    const pathOf = (code) => `/v1/${kind}/${segment(code, "code")}`;
     return {
       create: async (definition) => this.#post(`/v1/${kind}`, definition),
       get: async (code) => this.#get(pathOf(code)),

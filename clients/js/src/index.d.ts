@@ -179,6 +179,128 @@ export interface AlertChoice {
   signal?: AbortSignal | undefined;
 }
 
+export interface CallOptions {
+  /** For the call, with its repeats. Default: the client's. */
+  timeoutMs?: number | undefined;
+  signal?: AbortSignal | undefined;
+}
+
+export interface WriteOptions extends CallOptions {
+  /** Calls with the same key and content have the effect of one, for a day. Default: a new key, which an error tells. */
+  idempotencyKey?: string | undefined;
+}
+
+/** An event as it was stored. */
+export interface StoredEvent {
+  account: string;
+  metric: string;
+  value: Exact;
+  time: string;
+  storedAt: string;
+  id: string | null;
+  properties: Record<string, string>;
+  operation: string;
+  /** Partition and offset, such as "3:17". */
+  place: string;
+  load?: string;
+  voided?: boolean;
+  /** The correction that has voided it. */
+  correction?: string;
+  /** It is a copy of an event of this metric. */
+  copyOf?: string;
+}
+
+/** Names one event, by its `id` or its `place`. */
+export interface VoidOptions extends WriteOptions {
+  id?: string | undefined;
+  place?: string | undefined;
+  reason?: string | undefined;
+}
+
+/** What is left out stays as it was. */
+export interface AmendOptions extends VoidOptions {
+  value?: Amount | undefined;
+  time?: Instant | undefined;
+  /** Null takes a property away. */
+  properties?: Record<string, string | number | boolean | null> | undefined;
+}
+
+export interface Voided {
+  event: StoredEvent;
+  reason: string;
+  /** False: an earlier call had voided it. */
+  isNew: boolean;
+  /** Other metrics that still count their copy of the event. */
+  keptBy?: string[];
+}
+
+/** Events of a `period`, which has no default, or of `from` and `to`. They are voided, unless `value`, `factor` or `properties` say how they are amended. */
+export interface EventChoice extends Omit<Range, "filters"> {
+  /** By property its value, or several values. */
+  where?: Record<string, string | string[]> | undefined;
+  idPrefix?: string | undefined;
+  /** Only events of this load; "": of no load. */
+  load?: string | undefined;
+  /** Only events that equal an earlier one in all but their ids. */
+  repeats?: boolean | undefined;
+  value?: Amount | undefined;
+  /** Such as "1000" or "1/1000". No value is rounded. */
+  factor?: string | undefined;
+  /** Null takes a property away. */
+  properties?: Record<string, string | number | boolean | null> | undefined;
+}
+
+/** An account's total in a billing period, without and with a correction. */
+export interface TotalChange {
+  account: string;
+  metric: string;
+  period: Period;
+  before: Exact | null;
+  after: Exact | null;
+  difference: Exact;
+  /** By how many events the total grows. */
+  events: number;
+  /** True: the total stays, and the change is an adjustment. */
+  isSealed: boolean;
+}
+
+/** What a correction would change, or has changed. */
+export interface CorrectionEffect {
+  events: number;
+  /** Of these, the events that another correction has taken out. */
+  outAlready: number;
+  /** At most 1,000 of each partition; `changeCount` counts all. */
+  changes: TotalChange[];
+  changeCount: number;
+  examples: StoredEvent[];
+  /** For `repeats`: by example, the event that it repeats. */
+  firsts: StoredEvent[];
+  /** By partition, the offset below which events are covered. */
+  until: Record<string, number>;
+  /** False: an earlier call had done all the work. */
+  isNew: boolean;
+}
+
+/** What `apply` takes. It can be kept as JSON. */
+export interface CorrectionPreview extends CorrectionEffect {
+  metric: string;
+  choice: EventChoice & { account: string | null };
+}
+
+export interface Correction {
+  name: string;
+  kind: "void" | "amend";
+  /** "incomplete": it was cut off, and the same `apply` finishes it. */
+  state: "in_force" | "reverted" | "incomplete";
+  ofAllAccounts: boolean;
+  events: number;
+  period: Period;
+  reason: string;
+  author: string;
+  createdAt: string | null;
+  revertedAt: string | null;
+}
+
 export interface Metric {
   code: string;
   /** Default: "count". */
@@ -269,6 +391,26 @@ export class Client {
   settle(account: Account, feature: string, id: string, used: Record<string, Amount>, options?: { properties?: Properties | undefined }): Promise<void>;
   release(account: Account, feature: string, id: string): Promise<void>;
 
+  /** Takes an event out of every total. Its id is free again, so after an UnavailableError repeat the call with the error's `idempotencyKey`: without it, newer usage with that id would be voided. */
+  void(account: Account, metric: string, event: VoidOptions): Promise<Voided>;
+  /** Voids an event, and stores another one in its place. After an UnavailableError, repeat the call as for `void`. */
+  amend(account: Account, metric: string, event: AmendOptions): Promise<Voided>;
+  /** Corrections of many events. An account of null stands for all accounts. */
+  readonly corrections: {
+    /** Says which events a correction would cover, and which totals would change. Nothing changes. Many events need a longer `timeoutMs`. */
+    preview(account: Account | null, metric: string, choice: EventChoice & CallOptions): Promise<CorrectionPreview>;
+    /**
+     * Puts a correction in force, for the events that were stored up to its preview. `withLoad` names a staged load that takes their place.
+     * It may take longer than `timeoutMs`: the server then goes on by itself, and the same call again, with the error's `idempotencyKey`, waits for it.
+     */
+    apply(preview: CorrectionPreview, name: string,
+      options?: WriteOptions & { reason?: string | undefined; author?: string | undefined; withLoad?: string | undefined }): Promise<CorrectionEffect>;
+    /** Ends a correction for good: its events count again, unless other corrections cover them. It may take longer than `timeoutMs`: the same call again finishes it. */
+    revert(account: Account | null, metric: string, name: string, options?: WriteOptions): Promise<CorrectionEffect>;
+    /** Returns the corrections of a metric, the oldest first. */
+    list(account: Account | null, metric: string): Promise<Correction[]>;
+  };
+
   /** Returns a page of alerts, the oldest first. */
   listAlerts(choice?: AlertChoice & { to?: Instant | undefined; limit?: number | undefined }): Promise<{ alerts: Alert[]; cursor: string; more: boolean }>;
   readonly alerts: {
@@ -328,7 +470,7 @@ export class TallymarkError extends Error {
   readonly problem?: Problem | undefined;
   /** The id that `take`, `grant`, `hold` or the start of `reserve` has used. A repeat with it counts once. */
   readonly id?: string;
-  /** The key that a write has used. A repeat by `request` with it counts once. */
+  /** The key that a write has used. A repeat with it, by `request` or by a method that corrects, counts once. */
   readonly idempotencyKey?: string;
   /** Where the settlement of `reserve` has failed: the arguments for `settle`. */
   readonly reservation?: { id: string; used: Record<string, Amount> };

@@ -79,11 +79,10 @@ export class Requests {
     throw Object.assign(unavailable(message, { status, problem }), { retryAfterMs: 1_000 * Number(answer.headers.get("Retry-After")) || 0 });
   }
 
-  /** Makes a request, and returns its answer with the names of JavaScript. All attempts of a write have the effect of one. */
-  async call(method, path, { query = {}, document, timeoutMs, signal, idempotencyKey }) {
+  /** Makes a request, and returns its answer with the names of JavaScript. All attempts of a write have the effect of one. `isRead`: it changes nothing. */
+  async call(method, path, { query = {}, document, timeoutMs, signal, idempotencyKey, isRead = method === "GET" }) {
     const pairs = Object.entries(query).flatMap(([name, values]) => [values].flat().filter((one) => one !== undefined && one !== null).map((one) => [name, toDocument(one)]));
     const whole = pairs.length ? `${path}?${new URLSearchParams(pairs)}` : path;
-    const isRead = method === "GET";
     if (idempotencyKey !== undefined && (typeof idempotencyKey !== "string" || !/^[!-~]([ -~]*[!-~])?$/.test(idempotencyKey))) throw invalid("an idempotencyKey is a text of printable ASCII characters");
     const key = isRead ? undefined : idempotencyKey ?? newId();
     const request = { body: document && JSON.stringify(toDocument(document)), headers: isRead ? {} : { "Idempotency-Key": key }, signal };

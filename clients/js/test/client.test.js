@@ -211,3 +211,78 @@ test("a subscription goes on from the cursor of an alert", async () => {
   assert.deepEqual([alert.thresholdValue, (await next).account], ["1", "b"]);
   for await (const one of admin.alerts.subscribe({ metric, signal: AbortSignal.abort() })) assert.fail(one);
 });
+
+test("a repeated void leaves newer usage with the same id alone", async () => {
+  const metric = await newMetric();
+  const use = (value) => admin.ingest({ account: 7, metric, value, id: "job" });
+  await use(1);
+  let attempts = 0;
+  const usedMeanwhile = async (...request) => {
+    const answer = await fetch(...request);
+    if (attempts++) return answer;
+    await answer.text();
+    await use(20);
+    throw new TypeError("lost");
+  };
+  const { event, isNew, reason } = await new Client(url, { key, fetch: usedMeanwhile }).void(7, metric, { id: "job", reason: "failed" });
+  assert.deepEqual([attempts, event.value, isNew, reason, await totalOf(7, metric)], [2, "1", true, "failed", "20"]);
+  const lost = async (...request) => (await (await fetch(...request)).text(), new Response("", { status: 504, headers: { "Retry-After": "60" } }));
+  const { idempotencyKey } = await new Client(url, { key, fetch: lost }).void(7, metric, { id: "job" }).then(assert.fail, (found) => found);
+  await use(300);
+  assert.equal((await admin.void(7, metric, { id: "job", idempotencyKey })).event.value, "20");
+  assert.equal(await totalOf(7, metric), "300");
+  await assert.rejects(admin.void(7, metric, { id: "unknown" }), { status: 404 });
+});
+
+test("an amendment is exact, and changes only what it names", async () => {
+  const metric = await newMetric({ decimals: 2 });
+  await admin.ingest({ account: "a", metric, value: 1, id: "job", properties: { userType: "x", plan_name: "y", gone: "z" } });
+  const time = new Date("2025-03-31T22:30:00Z");
+  await admin.amend("a", metric, { id: "job", value: "90071992547409930.31", time, properties: { userType: 2, gone: null } });
+  const [amended] = (await admin.corrections.preview("a", metric, { period: "2025-03", where: { userType: ["2", "3"] } })).examples;
+  assert.deepEqual([amended.value, new Date(amended.time), amended.properties], ["90071992547409930.31", time, { userType: "2", plan_name: "y" }]);
+  await admin.void("a", metric, { place: amended.place });
+  assert.equal(await totalOf("a", metric), "0");
+});
+
+test("a correction covers the events of its preview, and is reverted by any name", async () => {
+  const [metric, name] = [await newMetric(), "a/b ?c#d%2F ü"];
+  const use = (account, value) => admin.ingest({ account, metric, value, properties: { model: "small" } });
+  await Promise.all([use("a", 1), use("b", 20)]);
+  const where = { model: "small" };
+  const preview = await admin.corrections.preview(null, metric, { from: new Date(0), where, factor: "2" });
+  where.model = "changed";
+  assert.deepEqual(preview.changes.map(({ account, before, after }) => `${account} ${before} ${after}`).sort(), ["a 1 2", "b 20 40"]);
+  await use("a", 300);
+  const applied = await new Client(url, { key, fetch: losing(1) }).corrections.apply(JSON.parse(JSON.stringify(preview)), name, { author: "ada" });
+  assert.deepEqual([applied.events, applied.isNew, (await admin.corrections.apply(preview, name, { author: "ada" })).isNew], [2, true, false]);
+  assert.deepEqual([await totalOf("a", metric), await totalOf("b", metric)], ["302", "40"]);
+  await assert.rejects(admin.corrections.revert("a", metric, name), { status: 400 });
+  await admin.corrections.revert(null, metric, name);
+  const [listed] = await admin.corrections.list(null, metric);
+  assert.deepEqual([listed.name, listed.kind, listed.state, listed.ofAllAccounts, listed.author, await totalOf(null, metric)], [name, "amend", "reverted", true, "ada", "321"]);
+});
+
+test("a mistake in a correction is refused, and never widens it", async () => {
+  const [metric, period] = [await newMetric(), "all"];
+  await admin.ingest({ account: "a", metric, value: 1 });
+  const none = await admin.corrections.preview("b", metric, { period });
+  const { corrections } = new Client(url, { fetch: unreachable, timeoutMs: 0 });
+  for (const call of [
+    () => corrections.preview(undefined, metric, { period }),
+    () => corrections.preview(2 ** 53, metric, { period }),
+    () => corrections.preview(null, metric, { period, account: "a" }),
+    () => corrections.preview("a", metric, { period, filters: { model: "small" } }),
+    () => corrections.preview("a", metric, { period, where: { model: undefined } }),
+    () => corrections.apply({ ...none, until: undefined }, "name"),
+    () => corrections.apply({ ...none, choice: { period } }, "name"),
+    () => corrections.apply(none, ".."),
+    () => corrections.revert(undefined, metric, "name"),
+    () => corrections.list(undefined, metric),
+    () => admin.void("a", metric, { id: "job", value: 5 }),
+  ]) await assert.rejects(call(), { code: "invalid_argument", status: undefined }, String(call));
+  await admin.ingest({ account: "b", metric, value: 2 });
+  await assert.rejects(admin.corrections.apply(none, "nothing"), { status: 400 });
+  await assert.rejects(admin.corrections.preview("a", metric, {}), { status: 400 });
+  assert.equal(await totalOf(null, metric), "3");
+});
