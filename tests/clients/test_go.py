@@ -43,7 +43,9 @@ async def test_the_go_client_works(node, tmp_path):
     assert await run_go(node, "fmt", "./...") == ""
     await run_go(node, "test", "-race", "-count=1", "-p", "1", "./...")
     program = (MODULE / "quickstart/main.go").read_text()
-    assert f"```go\n{program}```" in (ROOT / "docs/go.md").read_text()
+    refund = (MODULE / "examples/refund.go").read_text().partition("\n)\n\n")[2]  # behind its imports
+    for snippet in (program, refund):
+        assert f"```go\n{snippet}```" in (ROOT / "docs/go.md").read_text()
     (tmp_path / "main.go").write_text(program.replace("localhost:7080", node.api_address))
     (tmp_path / "go.mod").write_text(
         f"module program\n\ngo 1.22\n\nrequire tallymark v0.0.0\n\nreplace tallymark => {MODULE}\n"

@@ -13,6 +13,7 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"regexp"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -34,6 +35,9 @@ const (
 	answerBytes    = 256 << 20
 )
 
+// printable matches what a header carries unchanged: HTTP drops spaces at both ends.
+var printable = regexp.MustCompile(`^[!-~]([ -~]*[!-~])?$`)
+
 // Error is a refusal by the server.
 type Error struct {
 	Status int
@@ -47,10 +51,23 @@ func (e *Error) Error() string { return e.Detail }
 // Unwrap lets errors.Is find the kind of the error.
 func (e *Error) Unwrap() error { return e.kind }
 
+// WriteError says that no server has answered a void, an amendment, a correction or a revert in time. The write may have happened:
+// repeat the call with this IdempotencyKey within a day, and both calls have the effect of one.
+type WriteError struct {
+	IdempotencyKey string
+	cause          error
+}
+
+func (e *WriteError) Error() string { return e.cause.Error() }
+
+// Unwrap returns the cause, which is ErrUnavailable.
+func (e *WriteError) Unwrap() error { return e.cause }
+
 // Client talks to a cluster. All goroutines may share one.
 type Client struct {
-	Metrics *Metrics
-	Alerts  *Alerts
+	Metrics     *Metrics
+	Alerts      *Alerts
+	Corrections *Corrections
 
 	addresses []string
 	next      atomic.Uint32 // the address that answered last
@@ -94,6 +111,7 @@ func New(addresses []string, options ...Option) (*Client, error) {
 	}
 	client.Metrics = &Metrics{client}
 	client.Alerts = &Alerts{client}
+	client.Corrections = &Corrections{client}
 	return client, nil
 }
 
@@ -103,8 +121,28 @@ func (c *Client) Close() error {
 	return nil
 }
 
-// call sends a request until a server answers or the context ends. Every request may be repeated: events have ids.
+// call sends a request that may be repeated as it is, such as a read, or events with their ids.
 func (c *Client) call(ctx context.Context, method, path string, query url.Values, body, answer any) (int, error) {
+	return c.send(ctx, "", method, path, query, body, answer)
+}
+
+// write posts a request whose repeats the server knows by their Idempotency-Key. Without a key, it makes one.
+func (c *Client) write(ctx context.Context, idempotencyKey, path string, query url.Values, body, answer any) error {
+	if idempotencyKey == "" {
+		idempotencyKey = newID()
+	}
+	if !printable.MatchString(idempotencyKey) {
+		return fmt.Errorf("%w: an IdempotencyKey is a text of printable ASCII characters", ErrInvalid)
+	}
+	_, err := c.send(ctx, idempotencyKey, http.MethodPost, path, query, body, answer)
+	if errors.Is(err, ErrUnavailable) {
+		return &WriteError{IdempotencyKey: idempotencyKey, cause: err}
+	}
+	return err
+}
+
+// send repeats a request until a server answers or the context ends.
+func (c *Client) send(ctx context.Context, idempotencyKey, method, path string, query url.Values, body, answer any) (int, error) {
 	var document []byte
 	if body != nil {
 		var err error
@@ -123,7 +161,7 @@ func (c *Client) call(ctx context.Context, method, path string, query url.Values
 	var last error
 	for pause := firstPause; ; pause = min(2*pause, longestPause) {
 		at := int(c.next.Load()) % len(c.addresses)
-		status, err := c.try(ctx, method, c.addresses[at]+path, document, answer)
+		status, err := c.try(ctx, idempotencyKey, method, c.addresses[at]+path, document, answer)
 		if err == nil || !errors.Is(err, ErrUnavailable) {
 			return status, err
 		}
@@ -137,13 +175,16 @@ func (c *Client) call(ctx context.Context, method, path string, query url.Values
 	}
 }
 
-func (c *Client) try(ctx context.Context, method, address string, document []byte, answer any) (int, error) {
+func (c *Client) try(ctx context.Context, idempotencyKey, method, address string, document []byte, answer any) (int, error) {
 	request, err := http.NewRequestWithContext(ctx, method, address, bytes.NewReader(document))
 	if err != nil {
 		return 0, err
 	}
 	if c.key != "" {
 		request.Header.Set("Authorization", "Bearer "+c.key)
+	}
+	if idempotencyKey != "" {
+		request.Header.Set("Idempotency-Key", idempotencyKey)
 	}
 	response, err := c.http.Do(request)
 	if err != nil {

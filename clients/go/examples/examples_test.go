@@ -76,3 +76,29 @@ func TestTheExamples(t *testing.T) {
 		t.Fatalf("%+v", usage)
 	}
 }
+
+func TestARefund(t *testing.T) {
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	client, err := billing.New([]string{os.Getenv("TALLYMARK_ADDRESS")}, billing.WithKey(os.Getenv("TALLYMARK_KEY")))
+	must(err)
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	must(client.Metrics.Create(ctx, billing.MetricSchema{Code: "jobs", AggType: billing.AggSum}))
+	now := time.Now()
+	_, err = client.Ingest(ctx, []billing.Event{
+		{Account: "acme", MetricCode: "jobs", ID: "failed", Value: 1, Timestamp: now},
+		{Account: "acme", MetricCode: "jobs", ID: "done", Value: 20, Timestamp: now},
+		{Account: "acme", MetricCode: "jobs", ID: "replayed", Value: 20, Timestamp: now},
+	})
+	must(err)
+	effect, err := examples.Refund(ctx, client, "acme", "failed")
+	must(err)
+	if effect.Events != 1 || effect.Changes[0].Before != "40" || effect.Changes[0].After != "20" {
+		t.Fatalf("%+v", effect)
+	}
+}

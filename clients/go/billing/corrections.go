@@ -1,0 +1,238 @@
+package billing
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"net/url"
+	"strconv"
+	"time"
+)
+
+// Corrections voids or amends many events in one step.
+type Corrections struct{ client *Client }
+
+// Scope is one account, or all. An empty Scope is ErrInvalid: an account that is missing by mistake must not stand for all accounts.
+type Scope struct {
+	AccountID   uint64 // the account 0 is Account "0"
+	Account     string // the account's name, in place of a number
+	AllAccounts bool
+}
+
+// account returns the account as text; nil: all accounts.
+func (s Scope) account() (*string, error) {
+	if isNamed := s.Account != "" || s.AccountID != 0; isNamed == s.AllAccounts {
+		return nil, fmt.Errorf("%w: either name an account or set AllAccounts", ErrInvalid)
+	}
+	if s.AllAccounts {
+		return nil, nil
+	}
+	text := accountText(s.Account, s.AccountID)
+	return &text, nil
+}
+
+func (s Scope) query() (url.Values, error) {
+	account, err := s.account()
+	if account == nil {
+		return nil, err
+	}
+	return url.Values{"account": {*account}}, nil
+}
+
+// EventChoice chooses the events of a correction. They are voided, unless Value, Factor or Properties say how they are amended.
+type EventChoice struct {
+	Scope      Scope
+	MetricCode string
+	Period     Period              // it has no default
+	Where      map[string][]string // by property the values, of which any will do
+	IDPrefix   string
+	Load       *string // only events of this load; "": of no load
+	Repeats    bool    // only events that equal an earlier one in all but their IDs
+
+	Value      string             // as Amendment.Value
+	Factor     string             // such as "1000" or "1/1000"; no value is rounded
+	Properties map[string]*string // nil takes a property away
+}
+
+// TotalChange is an account's total in a billing period, without and with a correction.
+type TotalChange struct {
+	Account    string
+	MetricCode string `json:"metric"`
+	Period     Period
+	Before     string // in units, as Aggregate.Total is; empty if there is no total
+	After      string
+	Difference string
+	Events     int64 // by how many events the total grows
+	IsSealed   bool  `json:"is_sealed"` // the total stays, and the change is an adjustment
+}
+
+// Effect is what a correction would change, or has changed.
+type Effect struct {
+	Events      int64
+	OutAlready  int64         `json:"out_already"` // of these, the events that another correction has taken out
+	Changes     []TotalChange // at most 1,000 of each partition
+	ChangeCount int64         `json:"change_count"`
+	Examples    []StoredEvent
+	Firsts      []StoredEvent // for Repeats: by example, the event that it repeats
+	Until       map[int]int64 // by partition, the offset below which events are covered
+	IsNew       bool          `json:"is_new"` // false: an earlier call had done all the work
+}
+
+// Preview is what Apply takes: an effect, and the choice as it was sent.
+type Preview struct {
+	Effect
+
+	metricCode string
+	choice     json.RawMessage // encoded, because the caller may change its maps
+}
+
+// ApplyRequest names a correction.
+type ApplyRequest struct {
+	Name           string
+	Reason         string
+	Author         string
+	WithLoad       string // a staged load that is applied in place of the events
+	IdempotencyKey string // as in VoidRequest
+}
+
+// RevertRequest names a correction that is to end.
+type RevertRequest struct {
+	Scope          Scope
+	MetricCode     string
+	Name           string
+	IdempotencyKey string // as in VoidRequest
+}
+
+// CorrectionKind says what a correction does to its events.
+type CorrectionKind string
+
+// The kinds of corrections.
+const (
+	CorrectionVoid  CorrectionKind = "void"
+	CorrectionAmend CorrectionKind = "amend"
+)
+
+// CorrectionState says whether a correction counts.
+type CorrectionState string
+
+// The states of a correction.
+const (
+	CorrectionInForce    CorrectionState = "in_force"
+	CorrectionReverted   CorrectionState = "reverted"
+	CorrectionIncomplete CorrectionState = "incomplete" // it was cut off, and the same Apply finishes it
+)
+
+// Correction is an entry of a metric's list of corrections.
+type Correction struct {
+	Name          string
+	Kind          CorrectionKind
+	State         CorrectionState
+	OfAllAccounts bool `json:"of_all_accounts"`
+	Events        int64
+	Period        Period // End is zero if it never ends
+	Reason        string
+	Author        string
+	CreatedAt     time.Time `json:"created_at"`
+	RevertedAt    time.Time `json:"reverted_at"` // zero unless it is reverted
+}
+
+type eventChoice struct {
+	Account    *string             `json:"account"` // null: all accounts
+	Period     string              `json:"period,omitempty"`
+	From       string              `json:"from,omitempty"`
+	To         string              `json:"to,omitempty"`
+	BillingDay string              `json:"billing_day,omitempty"`
+	Where      map[string][]string `json:"where,omitempty"`
+	IDPrefix   string              `json:"id_prefix,omitempty"`
+	Load       *string             `json:"load,omitempty"`
+	Repeats    bool                `json:"repeats,omitempty"`
+	Value      string              `json:"value,omitempty"`
+	Factor     string              `json:"factor,omitempty"`
+	Properties map[string]*string  `json:"properties"` // also if it is empty: left out, it would turn an amendment into a void
+}
+
+type newCorrection struct {
+	eventChoice
+	Name     string        `json:"name"`
+	Reason   string        `json:"reason,omitempty"`
+	Author   string        `json:"author,omitempty"`
+	WithLoad string        `json:"with_load,omitempty"`
+	Until    map[int]int64 `json:"until"` // also if it is empty: left out, it would cover the events that came after the preview
+}
+
+func (c EventChoice) document(now time.Time) ([]byte, error) {
+	account, err := c.Scope.account()
+	if err != nil {
+		return nil, err
+	}
+	document := eventChoice{
+		Account: account, Where: c.Where, IDPrefix: c.IDPrefix, Load: c.Load, Repeats: c.Repeats,
+		Value: c.Value, Factor: c.Factor, Properties: c.Properties,
+	}
+	if c.Period.cycle > 0 { // its dates depend on the metric's time zone, which the server knows
+		document.Period, document.BillingDay = "current", strconv.Itoa(c.Period.cycle)
+		if c.Period.before > 0 {
+			document.Period = "last"
+		}
+	} else {
+		bounds := url.Values{}
+		c.Period.set(bounds, now)
+		document.Period, document.From, document.To = bounds.Get("period"), bounds.Get("from"), bounds.Get("to")
+	}
+	return json.Marshal(document)
+}
+
+func correctionsPath(code string) string {
+	return "/v1/metrics/" + url.PathEscape(code) + "/corrections"
+}
+
+// Preview says which events a correction would cover, and which totals would change. Nothing changes. Many events need a context with a
+// later deadline than the default.
+func (c *Corrections) Preview(ctx context.Context, choice EventChoice) (Preview, error) {
+	document, err := choice.document(time.Now())
+	if err != nil {
+		return Preview{}, err
+	}
+	preview := Preview{metricCode: choice.MetricCode, choice: document}
+	if _, err := c.client.call(ctx, http.MethodPost, correctionsPath(choice.MetricCode)+"/preview", nil, preview.choice, &preview.Effect); err != nil {
+		return Preview{}, err
+	}
+	return preview, nil
+}
+
+// Apply puts a correction in force, for the events that were stored up to its preview. It may take longer than the context allows. The
+// error is then a *WriteError: the server goes on by itself, and the same call again, with the error's IdempotencyKey, waits for it.
+func (c *Corrections) Apply(ctx context.Context, preview Preview, request ApplyRequest) (Effect, error) {
+	document := newCorrection{Name: request.Name, Reason: request.Reason, Author: request.Author, WithLoad: request.WithLoad, Until: preview.Until}
+	if preview.Until == nil || json.Unmarshal(preview.choice, &document.eventChoice) != nil {
+		return Effect{}, fmt.Errorf("%w: Apply takes what Preview has returned", ErrInvalid)
+	}
+	var effect Effect
+	err := c.client.write(ctx, request.IdempotencyKey, correctionsPath(preview.metricCode), nil, document, &effect)
+	return effect, err
+}
+
+// Revert ends a correction for good: its events count again, unless other corrections cover them. It may take longer than the context
+// allows. The error is then a *WriteError, and the same call again finishes the work.
+func (c *Corrections) Revert(ctx context.Context, request RevertRequest) (Effect, error) {
+	query, err := request.Scope.query()
+	if err != nil {
+		return Effect{}, err
+	}
+	path := correctionsPath(request.MetricCode) + "/" + url.PathEscape(request.Name) + "/revert"
+	var effect Effect
+	err = c.client.write(ctx, request.IdempotencyKey, path, query, nil, &effect)
+	return effect, err
+}
+
+// List returns the corrections of a metric, the oldest first.
+func (c *Corrections) List(ctx context.Context, scope Scope, code string) ([]Correction, error) {
+	query, err := scope.query()
+	if err != nil {
+		return nil, err
+	}
+	var answer struct{ Corrections []Correction }
+	_, err = c.client.call(ctx, http.MethodGet, correctionsPath(code), query, nil, &answer)
+	return answer.Corrections, err
+}
