@@ -58,7 +58,7 @@ def less_margin(left_s: float) -> float:
     return left_s - min(MARGIN_S, left_s * MARGIN_SHARE)
 
 
-class _Direct:
+class DirectQuestion:
     """A question to a leader whose answer goes to a callback. It has the methods of a future that end it early."""
 
     __slots__ = ("_end", "_is_done", "_on_answer", "_on_failure")
@@ -67,7 +67,7 @@ class _Direct:
         self,
         on_answer: Callable[[bytes], None],
         on_failure: Callable[[], None],
-        end: Callable[[_Direct], None],
+        end: Callable[[DirectQuestion], None],
     ) -> None:
         self._on_answer = on_answer
         self._on_failure = on_failure
@@ -131,7 +131,7 @@ class Asking:
         self.leaders = self._stores.leaders
         self._assignments = AssignmentCatalog(coordinator)
         # By partition: questions under way to its leader, with the leader's address; and retries that wait for news.
-        self._out: dict[int, dict[asyncio.Future[Any] | _Direct, str]] = {}
+        self._out: dict[int, dict[asyncio.Future[Any] | DirectQuestion, str]] = {}
         self._waiting: dict[int, dict[asyncio.Future[None], None]] = {}
         self._turn = 0  # chooses the copy that the next stale read asks first
 
@@ -228,7 +228,7 @@ class Asking:
         if peer is None or address is None or left <= 0:
             return False
         out = self._out.setdefault(partition, {})
-        direct = _Direct(on_answer, on_failure, out.__delitem__)
+        direct = DirectQuestion(on_answer, on_failure, out.__delitem__)
         out[direct] = address
         try:
             peer.send(FrameType.CALL, encode(question), timeout_s=left, waiter=direct)

@@ -33,11 +33,12 @@ from tallymark_ingest.passed_changes import entry_for
 from tallymark_ingest.single_changes import SingleChanges
 from tallymark_ingest.withdrawing import withdraw
 from tallymark_protocol.access import EVERYTHING, Grants, covers_feature, hide_others
+from tallymark_protocol.codec import encode
 from tallymark_protocol.errors import (
     TallymarkError,
     UnavailableError,
 )
-from tallymark_protocol.identifiers import partition_of
+from tallymark_protocol.identifiers import check_account_id, partition_of
 from tallymark_protocol.messages import (
     AuditList,
     BeginsResult,
@@ -59,6 +60,7 @@ from tallymark_protocol.messages import (
     EventFind,
     EventVoid,
     FeaturesResult,
+    FrameType,
     JoinCall,
     KeyToken,
     LeftResult,
@@ -89,6 +91,7 @@ from tallymark_protocol.messages import (
     SourcesKnown,
     StoreEntitlement,
     StoreLeft,
+    StoreLevel,
     StoreMetric,
     StoreSources,
     TakeWithdraw,
@@ -97,7 +100,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.model import Event, MetricSchema
 from tallymark_protocol.partitioning import Partitioning
 from tallymark_runtime.access import ANYBODY, Guard
-from tallymark_runtime.asking import less_margin
+from tallymark_runtime.asking import DirectQuestion, less_margin
 from tallymark_runtime.audited_changes import Actor, AuditedCoordinator, actor_of, new_name
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.coordinator.port import Coordinator, Put
@@ -207,8 +210,6 @@ class GatewayCalls:
         """Answer a call; return None if a gateway has no answer to it."""
         covered = self._grants(connection).metrics
         try:
-            if isinstance(call, LevelSet):  # first, because levels come as often as events
-                return await self._single_changes.set_level(call, self._core.metrics_revision)
             with self._audited.auditing(connection, call):
                 return await self._answer(connection, call)
         except TallymarkError as error:
@@ -218,6 +219,8 @@ class GatewayCalls:
     async def _answer(self, connection: ServerConnection, call: Call) -> Message | None:
         if isinstance(call, ACCOUNT_CALLS):
             return await self._accounts.answer(call)
+        if isinstance(call, LevelSet):
+            return await self._single_changes.set_level(call, self._core.metrics_revision)
         if isinstance(call, EventFind | EventVoid):
             return await self._single_changes.void(call, self.actor_of(connection))
         if isinstance(call, OperationSubmit):
@@ -320,6 +323,26 @@ class GatewayCalls:
 
     def _trim_audit_log(self) -> None:
         self.audit_log.trim()
+
+    def pass_level_on(
+        self, connection: ServerConnection, request_id: int, call: LevelSet, deadline: float
+    ) -> bool:
+        """Have the leader answer a level; return False where it can't be asked now. After a failure `answer` gets the call."""
+        partition = partition_of(check_account_id(call.account_id), self._partition_count)
+        peer = self._stores.get(self._stores.leaders.address(partition))
+        left_s = less_margin(deadline - asyncio.get_running_loop().time())
+        if peer is None or left_s <= 0:
+            return False
+        on_answer = partial(connection.respond, request_id, FrameType.RESULT)
+        waiter = DirectQuestion(
+            on_answer, partial(connection.run_call, request_id, call, deadline), lambda _: None
+        )
+        question = encode(StoreLevel(partition, call, self._core.metrics_revision))
+        try:
+            peer.send(FrameType.CALL, question, timeout_s=min(left_s, ASK_S), waiter=waiter)
+        except TallymarkError:
+            return False
+        return True
 
     def actor_of(self, connection: ServerConnection) -> Actor:
         """Return whom a connection's calls are made for. Raises as `Access.grants`."""

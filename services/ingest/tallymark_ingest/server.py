@@ -50,6 +50,7 @@ from tallymark_protocol.messages import (
     Call,
     FrameType,
     GetTopology,
+    LevelSet,
     Message,
     Topology,
     Welcome,
@@ -249,6 +250,10 @@ class GatewayServer(HandlerBase):
             _delegation=CallersRights(),
             _rng=self._rng,
         )
+
+    def on_call_now(self, connection: ServerConnection, request_id: int, call: Call, deadline: float) -> bool:
+        """Pass a level on without a task, because levels come as often as events."""
+        return type(call) is LevelSet and self._calls.pass_level_on(connection, request_id, call, deadline)
 
     async def on_call(self, connection: ServerConnection, call: Call) -> Message:
         """Answer all calls but those with events."""
