@@ -10,7 +10,7 @@ import enum
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from tallymark_protocol.audit import AUDIT_CODE
+from tallymark_protocol.audit import AUDIT_CODE, ONLY_THE_CLUSTER, check_unnamed
 from tallymark_protocol.correction_terms import subject_of
 from tallymark_protocol.errors import NotAllowedError, TallymarkError
 from tallymark_protocol.features import GRANTS_PREFIX, grants_metric
@@ -135,7 +135,6 @@ class Grants(NamedTuple):
 EVERYTHING: Final = Grants(frozenset(Right))
 
 _LOAD_OF_OTHERS: Final = "the key is bound to accounts, and a load concerns others as well"
-_OF_AUDIT_LOG: Final = "only the cluster itself reads and stores the events of the audit log"
 _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     # One of these rights is needed.
     AccountNumbers: frozenset(Right),
@@ -298,14 +297,14 @@ def check(grants: Grants, call: Call) -> None:
             check_right(grants, right)
     if isinstance(call, LevelSet):
         check_right(grants, Right.READ)  # the answer tells the amount that the account had
+        check_right(grants, _right_to_store(call.metric_code))
     if isinstance(call, QueryStatement):
         check(grants, QueryTotals(call.account_id, call.metric_code, call.period, by_part=True))
     if isinstance(call, OperationSubmit):
         _check_request(grants, call.request)
     if isinstance(call, EventFind | EventVoid):
         check_subject(grants, call.event.metric_code, call.event.account_id)
-    if getattr(call, "metric_code", None) == AUDIT_CODE:
-        raise NotAllowedError(_OF_AUDIT_LOG)
+    check_unnamed(call)
     if isinstance(call, AccountNumbers) and call.registers:
         check_right(grants, Right.INGEST, Right.MANAGE, Right.CREDIT)
     if grants.is_customer and not isinstance(call, _OF_CUSTOMERS):
@@ -382,7 +381,7 @@ def rights_to_store(codes: Iterable[str]) -> set[Right]:
 
 def _right_to_store(code: str) -> Right:
     if code == AUDIT_CODE:
-        raise NotAllowedError(_OF_AUDIT_LOG)
+        raise NotAllowedError(ONLY_THE_CLUSTER)
     if is_part(code) or code.startswith(LEDGER_PREFIX):
         return Right.MANAGE
     return Right.CREDIT if code.startswith(GRANTS_PREFIX) else Right.INGEST

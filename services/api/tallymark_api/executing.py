@@ -150,7 +150,7 @@ class Executor:
                 is_long = route.is_long(call)
                 if is_long:
                     await ends.enter_async_context(self._long_answers.turn(call.caller))
-                if call.key_digest and around.key_clients is not None and route.is_audited:
+                if around.key_clients is not None and route.is_audited(call):
                     client = await ends.enter_async_context(around.key_clients.of(call.key_digest))
                     around = around._replace(client=client)
                 with on_behalf_of(call.grants):

@@ -34,7 +34,7 @@ class KeyClients:
             self._users -= Counter([digest])
             idle = [one for one in self._clients if one not in self._users]
             for unused in [self._clients.pop(one) for one in idle[: -limits.KEY_CLIENTS_MAX]]:
-                await unused.close(timeout=0)
+                await unused.close()
 
     async def close(self) -> None:
         """Close all clients."""

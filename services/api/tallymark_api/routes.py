@@ -193,14 +193,13 @@ class Route(NamedTuple):
         """What becomes of a repeated request."""
         return self.repeats or (Repeats.HARMLESS if self.method == "GET" else Repeats.KEPT)
 
-    @property
-    def is_audited(self) -> bool:
-        """Whether the cluster has to know the caller's key: for an entry of the audit log, or to choose the entries that it may see."""
-        rights = {*self.permit.rights}
+    def is_audited(self, call: Call) -> bool:
+        """Return whether the cluster has to know the caller's key: for an entry of the audit log, or to choose the entries that it may see."""
+        may_change = not call.grants.rights <= {Right.READ, Right.INGEST}
         return (
-            Right.INGEST not in rights
-            and bool(rights - {Right.READ})
-            and (self.method != "GET" or Right.ADMIN in rights)
+            bool(call.key_digest)
+            and may_change
+            and (self.method != "GET" or Right.ADMIN in self.permit.rights)
         )
 
     def is_long(self, call: Call) -> bool:

@@ -137,7 +137,14 @@ class AuditLog:
             ]
             try:
                 await self.open()
-                await self._store([await self._event_of(one.entry) for one in oldest if not one.is_repeat])
+                await self._store(
+                    [
+                        event
+                        for one in oldest
+                        if not one.is_repeat
+                        for event in await self._events_of(one.entry)
+                    ]
+                )
                 deleted = await self._coordinator.txn(
                     [], [Delete(record_key(one.entry.name)) for one in oldest]
                 )
@@ -146,13 +153,13 @@ class AuditLog:
                 _log.warning("entries of the audit log stay at the coordinator for now: %s", error.message)
                 await asyncio.sleep(_MOVE_RETRY_S)
 
-    async def _event_of(self, entry: AuditEntry) -> Event:
-        if (
-            len(entry.accounts) == 1
-            and await self._coordinator.get(erasure_key(entry.accounts[0])) is not None
-        ):
-            return audit.event_of(audit.without_erased(entry, entry.accounts), is_erased=True)
-        return audit.event_of(entry)
+    async def _events_of(self, entry: AuditEntry) -> list[Event]:
+        """Return an event for each of an entry's accounts, so that none is left once all are erased. An erased account takes no events."""
+        erased = [one for one in entry.accounts if await self._coordinator.get(erasure_key(one)) is not None]
+        accounts = [one for one in entry.accounts if one not in erased] or [audit.NO_ACCOUNT]
+        events = (audit.event_of(audit.without_erased(entry, erased), account) for account in accounts)
+        # Callers name their operations, and may choose the name of an earlier entry.
+        return [msgspec.structs.replace(event, id=f"{entry.name} {entry.requested_ns}") for event in events]
 
     # ------------------------------------------------------------ listing
 
@@ -163,12 +170,12 @@ class AuditLog:
         if call.account_id is not None:
             check_account_id(call.account_id)
         await self._catalog.renew()
-        found: dict[str, AuditEntry] = {}
+        found: dict[tuple[int, str], AuditEntry] = {}
 
         def take(entries: Iterable[AuditEntry]) -> None:
             for entry in entries:
                 if (shown := _shown(entry, actor)) is not None and _is_wanted(shown, call):
-                    found.setdefault(entry.name, shown)
+                    found.setdefault(_position(entry), shown)
 
         take(running())
         start_ns = 0

@@ -33,6 +33,7 @@ from tallymark_ingest.passed_changes import entry_for
 from tallymark_ingest.single_changes import SingleChanges
 from tallymark_ingest.withdrawing import withdraw
 from tallymark_protocol.access import EVERYTHING, Grants, covers_feature, hide_others
+from tallymark_protocol.audit import check_unnamed
 from tallymark_protocol.codec import encode
 from tallymark_protocol.errors import (
     TallymarkError,
@@ -67,6 +68,7 @@ from tallymark_protocol.messages import (
     LevelSet,
     LoadApply,
     LoadCreate,
+    LoadDiscard,
     LoadRevert,
     LoadsResult,
     Message,
@@ -217,6 +219,7 @@ class GatewayCalls:
             raise
 
     async def _answer(self, connection: ServerConnection, call: Call) -> Message | None:
+        check_unnamed(call)  # also for callers with all rights
         if isinstance(call, ACCOUNT_CALLS):
             return await self._accounts.answer(call)
         if isinstance(call, LevelSet):
@@ -311,6 +314,8 @@ class GatewayCalls:
         return None
 
     async def _answer_load_call(self, connection: ServerConnection, call: LoadCall) -> LoadsResult:
+        if isinstance(call, LoadDiscard):
+            await self._operations.wait_for_loads(call.metric_code, call.name)
         loads = None
         if isinstance(call, LoadCreate | LoadApply) and is_of_early_backfill(call):
             loads = await answer_early(
@@ -354,10 +359,10 @@ class GatewayCalls:
                 with on_behalf_of(self.actor_of(connection).grants):
                     await check_decimals(await self.runner.connected(), schema)
 
-    def _erasure_operation(self, actor: Actor, account: int) -> list[Put]:
+    async def _erasure_operation(self, actor: Actor, account: int) -> list[Put]:
         if not self._stores.nodes.all_know_operations():
             return []
-        return self._operations.erasure(new_name("erase", self._rng), account, actor)
+        return await self._operations.erasure(new_name("erase", self._rng), account, actor)
 
     async def _pass_correction_on(self, connection: ServerConnection, call: CorrectionCall) -> Message:
         covered = self._grants(connection).metrics

@@ -16,6 +16,7 @@ from tallymark_ingest.account_names import Ask
 from tallymark_ingest.node_releases import ALL_ROLES, check_nodes
 from tallymark_protocol import limits
 from tallymark_protocol.account_names import account_of, partition_of_text, plain_number
+from tallymark_protocol.audit import NO_ACCOUNT
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -59,9 +60,8 @@ from tallymark_runtime.objects import open_target, without_secrets
 from tallymark_runtime.operation_records import RECORDS, OperationRecord, put_record, without_erased
 
 AskStore = Callable[[str, StoreLeft], Awaitable[LeftResult]]  # asks the store at an address once
-OperationFor = Callable[
-    [int], list[Put]
-]  # returns the changes that submit the operation of an account's erasure
+# Waits for an account's operations, and returns the changes that submit the operation of its erasure.
+OperationFor = Callable[[int], Awaitable[list[Put]]]
 _OLDER: Final = "can't erase accounts"
 
 
@@ -140,14 +140,18 @@ class ErasureAdmin:
             raise InvalidRequestError(
                 f"a cluster erases at most {limits.ERASURES_MAX} accounts", code=ErrorCode.TOO_LARGE
             )
+        operation: list[Put] = []
         if number not in known:
+            if number == NO_ACCOUNT:
+                raise InvalidRequestError(
+                    f"the account {number} has the audit log's own entries, and can't be erased"
+                )
             await self._check_joined_are_erased(number, known)
+            operation = await operation_for(number)
         await self._write_list([*known, number])  # first, so that the list lacks no erasure
         await self._clear_keys(number)  # before the request, so that no key outlasts a gateway's death
         key, erasure = erasure_key(number), Erasure(self._clock.now_ns())
-        await self._coordinator.txn(
-            [absent(key)], [Put(key, msgspec.msgpack.encode(erasure)), *operation_for(number)]
-        )
+        await self._coordinator.txn([absent(key)], [Put(key, msgspec.msgpack.encode(erasure)), *operation])
         partition = partition_of_text(str(number), self._partition_count)
         await self._ask_leader(partition, StoreErase(number), LeftResult)
         await self._clear_keys(number)  # a key may have been created meanwhile

@@ -17,6 +17,7 @@ from tallymark import (
     MetricSchema,
     Period,
     PeriodType,
+    UnavailableError,
 )
 from tallymark_ingest.operations import backfill as backfilling
 from tallymark_protocol.messages import EventsPage, LoadApply, LoadCreate, LoadsResult
@@ -185,6 +186,8 @@ def test_a_call_that_was_given_up_is_finished_by_the_server(server, steps):
             with pytest.raises(InvalidRequestError, match="can't be applied yet"):
                 await client.loads.apply(second.code, "backfill from half")
             assert (await _totals(client, "half"))[1].count == 0
+            with pytest.raises(UnavailableError, match="is changing these totals"):
+                await anext(client.list_billed(second.code, "month", timeout=0.1))
             again = asyncio.create_task(client.backfill(second.code))
             running = []
             while len(running) < 2:

@@ -5,6 +5,7 @@ import json
 import random
 import threading
 
+import msgspec
 import pytest
 
 from tallymark import (
@@ -14,14 +15,18 @@ from tallymark import (
     Client,
     Draw,
     Event,
+    EventSource,
     Feature,
     InvalidRequestError,
     MetricSchema,
+    NotAllowedError,
     UnavailableError,
 )
 from tallymark_api import limits
 from tallymark_ingest import audit_log
 from tallymark_ingest.operations import calls, loads
+from tallymark_protocol import messages
+from tallymark_protocol.audit import AUDIT_CODE, AUDIT_SCHEMA, NO_ACCOUNT
 from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.messages import BackfillRequest, OperationStatus, OperationSubmit
 from tallymark_protocol.periods import ALL_TIME
@@ -119,6 +124,7 @@ def test_the_command_says_what_it_waits_for(client, code, held, tally):
     said = tally(*words, "--timeout", 0.3, status=3).stderr
     assert "finishes it also without this command\n" in said
     assert "waits: the leader is away" in said
+    assert "is not cancelled" in said
     assert "the leader is away" in " ".join(tally("operations", "--running").stdout.split())
     held.set()
     tally(*words)
@@ -158,7 +164,7 @@ def test_the_log_has_the_key_of_each_way(server, client, code, api, monkeypatch)
     """A key that is bound to an account sees that account's entries, and no other key's name."""
     monkeypatch.setattr(limits, "KEY_CLIENTS_MAX", 1)
     client.features.create(Feature("audited", [Draw(code)]))
-    support = client.keys.create("support", allow=["manage", "credit", "read"])
+    support = client.keys.create("support", allow=["manage", "credit", "read", "ingest"])
     own = client.keys.create("own", allow=["manage"], accounts=[code])
     grant = {"account": code, "feature": "audited", "amount": "5", "id": "gift"}
     assert api("POST", "/v1/grants", grant, headers=bearer(support))[0] < 300
@@ -168,7 +174,9 @@ def test_the_log_has_the_key_of_each_way(server, client, code, api, monkeypatch)
     with Client([server], key=support.secret) as caller:
         caller.accounts.set_billing(code, day=5, time_zone="UTC")
         caller.metrics.create(MetricSchema(code="by.support"))
-    by_support = ["metric_create", "billing_set", "webhook_create", "grant"]
+    event = {"account": "other", "metric": "tallymark.grants.audited", "value": 5, "id": "sent"}
+    assert api("POST", "/v1/events", event, headers=bearer(support))[0] < 300
+    by_support = ["grant", "metric_create", "billing_set", "webhook_create", "grant"]
     assert [one.kind for one in client.operations.list(key="support")] == by_support
     seen = api("GET", "/v1/operations", headers=bearer(own))[1]["operations"]
     assert [(one["kind"], one["key"], one["reason"]) for one in seen] == [
@@ -177,6 +185,66 @@ def test_the_log_has_the_key_of_each_way(server, client, code, api, monkeypatch)
         ("grant", "(another key)", ""),
     ]
     assert api("GET", "/v1/operations?account=rival", headers=bearer(own))[0] == 403
+
+
+def test_an_erasure_waits_for_the_load_of_a_correction(client, code, held):
+    """Else the account would lose both its events and the load's."""
+    with pytest.raises(UnavailableError, match="goes on by itself"):
+        replace(client, code, timeout=0.05)
+    with pytest.raises(UnavailableError, match="has to end first"):
+        client.accounts.erase(code, timeout=0.1)
+    held.set()
+    client.accounts.erase(code)
+    assert [row.value.total for row in client.list_billed(code, "month")] == [90]
+
+
+def test_no_load_is_discarded_between_two_metrics(client, code, held):
+    request = messages.LoadsRequest("right", {code: client.loads.get(code, "right").code})
+    with pytest.raises(UnavailableError, match="goes on by itself"):
+        client._wait(client._async.operations._run(request, 0.05))
+    with pytest.raises(UnavailableError, match="has to end first"):
+        client.loads.discard(code, "right", timeout=0.1)
+    held.set()
+    assert [row.value.total for row in client.list_billed(code, "month")] == [190]
+    client.loads.revert(code, "right")
+    with pytest.raises(InvalidRequestError, match="was reverted"):  # as a request that comes late
+        client._wait(client._async.operations._run(request, 5))
+
+
+def test_no_key_reads_changes_or_forges_entries(server, client, code):
+    client.void(code, code, id="first")
+    (entry,) = client.operations.list(account=code)
+    number, settlement = client.account_number(code), messages.Settlement("invoice", "forged")
+    with Client([server], key=client.keys.create(code, allow=["manage", "read"]).secret) as caller:
+
+        def call(message):
+            return caller._wait(caller._async._call(message, object, 5))
+
+        for message in (
+            messages.MetricDelete(AUDIT_CODE),
+            messages.MetricUpdate(msgspec.structs.replace(AUDIT_SCHEMA, retain_raw_days=1)),
+            messages.MetricCreate(MetricSchema(code="copies", source=EventSource(metric=AUDIT_CODE))),
+            messages.FeatureCreate(Feature("copies", [Draw(AUDIT_CODE)])),
+            messages.EventFind(messages.EventName(number, AUDIT_CODE, place=(0, 0))),
+            messages.QueryEvents(number, 0, 1, AUDIT_CODE),
+        ):
+            with pytest.raises(NotAllowedError, match="only the cluster itself"):
+                call(message)
+        with pytest.raises(InvalidRequestError, match="can't be erased"):
+            caller.accounts.erase(NO_ACCOUNT)
+        with pytest.raises(InvalidRequestError, match="names no metric"):
+            call(OperationSubmit(entry.name, messages.SettleRequest({}, number, settlement), 1_000))
+        call(OperationSubmit(entry.name, messages.SettleRequest({code: []}, number, settlement), 1_000))
+    assert [one.kind for one in client.operations.list(account=code)] == ["settle", "void"]
+
+
+def test_a_level_needs_the_right_that_its_event_needs(server, client):
+    client.metrics.create(MetricSchema(code="disk", agg_type=AggType.TIME_SUM, time_unit="hour"))
+    version = client.loads.create("disk", "file").code
+    with Client([server], key=client.keys.create("meter", allow=["ingest", "read"]).secret) as caller:
+        assert caller.set_level(1, "disk", 7) == 7
+        with pytest.raises(NotAllowedError, match="manage"):
+            caller.set_level(1, version, 700)
 
 
 async def _records_at(node):
@@ -201,12 +269,20 @@ def test_older_entries_leave_the_coordinator_and_stay_in_the_log(node, client, a
         page = api("GET", f"/v1/operations?limit=7&cursor={cursor}")[1]
         found, cursor = found + page["operations"], page["next"]
     assert [one["metrics"][0] for one in found[:40]] == codes[::-1]
-    assert len({one["name"] for one in found}) == len(found)
+    assert len({(one["name"], one["requested_at"]) for one in found}) == len(found)
     assert api("GET", "/v1/operations?cursor=x")[0] == 400
 
 
 @pytest.mark.ci
-def test_the_log_names_no_erased_customer(client, data_dir, monkeypatch):
+def test_the_log_names_no_erased_customer(node, client, monkeypatch):
+    """Neither in the coordinator's entries, nor in those that have become events, also of two accounts."""
+    client.keys.create("lovelace's first key", allow=["read"], accounts=["ada lovelace", "lovelace ltd"])
+    with monkeypatch.context() as patch:
+        patch.setattr(audit_log, "KEPT_RECORDS", 0)
+        patch.setattr(audit_log, "_MOVED_AT_ONCE", 1)
+        client.metrics.create(MetricSchema(code="trimmed"))
+        while asyncio.run(_records_at(node)):
+            pass
     client.metrics.create(MetricSchema(code="personal", agg_type=AggType.SUM))
     client.ingest([Event("ada lovelace", "personal", 5, id=one) for one in "ab"])
     client.keys.create("lovelace's key", allow=["read"], accounts=["ada lovelace"])
@@ -215,6 +291,7 @@ def test_the_log_names_no_erased_customer(client, data_dir, monkeypatch):
     client.corrections.apply(preview, "for lovelace", reason="lovelace has written")
     client.corrections.revert("personal", "for lovelace")
     assert "lovelace" in str(list(client.operations.list()))
+    client.accounts.erase("lovelace ltd")
     number = client.accounts.erase("ada lovelace", wait=60).account_id
     assert "lovelace" not in str(list(client.operations.list()))
     assert "erase" in [one.kind for one in client.operations.list(account=number)]

@@ -7,18 +7,20 @@ import { form, live } from "./parts.js";
 
 const COLUMNS = [["when (UTC)", false], ["change", false], ["of", false], ["accounts", false], ["key", false], ["reason", false], ["state", false]];
 
-function stateOf({ state, error, done, total, waits_for: waitsFor }) {
+const BETWEEN = { join: "into", separate: "from" }; // the two accounts
+
+function stateOf({ name, state, error, done, total, waits_for: waitsFor }) {
   if (state === "failed") return [badge("failed", "bad"), ` ${error}`];
   if (state === "done") return "done";
   const text = total ? `${number(done)} of ${number(total)}` : "running";
-  return [h("progress", { max: total || 1, value: total > 0 && String(done), "aria-label": text }), ` ${text}`, waitsFor && `; waits: ${waitsFor}`];
+  return [total > 0 && h("progress", { max: total, value: String(done), "aria-label": text }), ` ${name}: ${text}`, waitsFor && `; waits: ${waitsFor}`];
 }
 
 const rowOf = (one) => [
   moment(one.requested_at, time(one.requested_at, "UTC")),
   one.kind.replaceAll("_", " "),
   [one.metrics.join(", "), one.subject].filter(Boolean).join(": "),
-  h("span", { class: "row" }, one.accounts.map((account) => link(["operations"], account, { account }))),
+  h("span", { class: "row" }, one.accounts.map((account, place) => [place > 0 && BETWEEN[one.kind], link(["operations"], account, { account })])),
   one.key ? link(["operations"], one.key, { key: one.key }) : "–",
   one.reason,
   h("span", {}, stateOf(one)),

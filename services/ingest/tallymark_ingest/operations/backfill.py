@@ -230,7 +230,7 @@ async def _send(client: AsyncClient, batch: list[Event], *, is_again: bool) -> i
             )
         if first.reason == Reason.UNKNOWN_METRIC:
             raise NotFoundError(
-                "another call has given the metric its earlier events meanwhile, or has discarded them"
+                "the metric was deleted meanwhile, or another call has replaced or discarded the load of its earlier events"
             )
         raise ServerError(f"{receipt.n_rejected} events can't be counted again: {first.message}")
     return len(batch) - receipt.n_rejected

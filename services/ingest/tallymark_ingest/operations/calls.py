@@ -32,6 +32,7 @@ from tallymark_protocol.messages import (
     CorrectionsPage,
     CorrectRequest,
     EraseRequest,
+    LoadsRequest,
     OperationRequest,
     OperationsCheck,
     OperationsRevision,
@@ -121,7 +122,13 @@ class OperationCalls:
         )
         if name not in records:
             raise UnavailableError(f"the record of the operation {name} can't be read")
-        return await self._status(records[name], digest)
+        status = await self._status(records[name], digest)
+        covered = [
+            code
+            for code in status.entry.metrics
+            if actor.grants.metrics is None or code in actor.grants.metrics
+        ]
+        return msgspec.structs.replace(status, entry=msgspec.structs.replace(status.entry, metrics=covered))
 
     async def _running_as(self, digest: bytes) -> str:
         """Return the name of an unfinished operation with the same request and caller; "" for none."""
@@ -176,8 +183,13 @@ class OperationCalls:
             reason=reason,
         )
 
-    def erasure(self, name: str, account: int, actor: Actor) -> list[Put]:
-        """Return the changes that submit the operation of an erasure, for the transaction that requests the erasure."""
+    async def erasure(self, name: str, account: int, actor: Actor) -> list[Put]:
+        """Return the changes that submit the operation of an erasure, for the transaction that requests the erasure.
+
+        Raises:
+            UnavailableError: another operation on the account is unfinished. An erased account's correction could be neither ended nor undone.
+        """
+        await self._wait_for(lambda one: one.entry.kind in WITH_HALF_STATES and account in one.entry.accounts)
         entry = actor.entry(name, "erase", self._clock.now_ns(), accounts=[account])
         if (
             sum(isinstance(one.request, EraseRequest) for one in self._catalog.records.values())
@@ -185,6 +197,26 @@ class OperationCalls:
         ):
             return [put_record(OperationRecord(audit.finished(entry, entry.requested_ns)))]
         return [put_record(OperationRecord(entry, request=EraseRequest(account))), Put(VERSION, b"")]
+
+    async def wait_for_loads(self, metric_code: str, name: str) -> None:
+        """Wait until no operation is applying a load together with others. Raises UnavailableError."""
+        await self._wait_for(
+            lambda one: (
+                isinstance(one.request, LoadsRequest)
+                and one.request.name == name
+                and metric_code in one.request.versions
+            )
+        )
+
+    async def _wait_for(self, is_concerned: Callable[[OperationRecord], bool]) -> None:
+        await self._catalog.wait_current()
+        await self._catalog.wait_until(
+            lambda: not any(map(is_concerned, self._catalog.unfinished())), _wait_s(_WAIT_S)
+        )
+        for record in filter(is_concerned, self._catalog.unfinished()):
+            raise UnavailableError(
+                f"the operation {record.entry.name} has to end first: `tallymark operations` shows it"
+            )
 
     async def _status(self, record: OperationRecord, digest: bytes) -> OperationStatus:
         entry = record.entry

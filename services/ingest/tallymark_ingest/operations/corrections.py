@@ -5,6 +5,7 @@ A correction that can't be finished is reverted, so that the totals are the old 
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from collections.abc import Sequence
 from typing import Final
@@ -56,6 +57,7 @@ class _Plan(msgspec.Struct, frozen=True):
     may_undo: bool = False  # whether no earlier call had finished the correction
     load_version: str = ""  # to switch; "": none
     open_ns: int = 0  # from which event time on no period was sealed
+    is_load_due: bool = False  # whether all partitions have the correction
     failure: WireError | None = None  # why the operation undoes its steps
 
 
@@ -66,6 +68,11 @@ async def correct(run: Run, request: CorrectRequest) -> Outcome:
     """Put a correction in force in each partition, then apply its load."""
     plan = run.saved(_Plan)
     if plan is None or plan.failure is None:
+        if (
+            plan is not None and plan.is_load_due
+        ):  # first: an erasure may have taken the correction's name since
+            with contextlib.suppress(InvalidRequestError, NotFoundError):  # the error comes again below
+                await _apply_load(run, request.terms, plan)
         terms, known = await _terms_of(run, request.terms)
         if plan is None:
             plan = await _plan_for(run, terms, known, request.load_version)
@@ -73,6 +80,7 @@ async def correct(run: Run, request: CorrectRequest) -> Outcome:
         try:
             effects = await _in_partitions(run, CorrectionApply, terms)
             if plan.load_version:
+                await run.save(msgspec.structs.replace(plan, is_load_due=True))
                 await _apply_load(run, terms, plan)
         except TallymarkError as error:
             if is_transient(error) or not plan.may_undo:
@@ -106,6 +114,11 @@ async def _terms_of(run: Run, terms: CorrectionTerms) -> tuple[CorrectionTerms, 
         terms = known.terms  # so it covers no event that came after its first preview
     if not terms.until:
         raise InvalidRequestError("the correction covers no event")
+    count = run.partitioning.partition_count
+    if not all(0 <= number < count for number in terms.until) or (
+        terms.choice.account_id is not None and len(terms.until) > 1
+    ):
+        raise InvalidRequestError("`until` is that of the same choice's preview")
     return _after_moves(terms, run.partitioning), known
 
 

@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 from tallymark_ingest.operations import backfill, corrections, erasure, joins, loads, settlements
 from tallymark_ingest.operations.run import Outcome, Run
 from tallymark_protocol.correction_terms import check_name, check_reason, check_settlement, check_terms
+from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.identifiers import check_account_id
 from tallymark_protocol.loads import check_load_name
 from tallymark_protocol.messages import (
@@ -36,8 +37,10 @@ STEPS: Final[dict[type, Callable[[Run, Any], Awaitable[Outcome]]]] = {
     SettleRequest: settlements.settle,
     EraseRequest: erasure.erase,
 }
-# Between two steps of these kinds, totals or credits are neither the old ones nor the new ones.
-WITH_HALF_STATES: Final = frozenset({"correct", "revert", "void", "amend", "join", "separate", "apply_loads"})
+# Between two steps of these kinds, totals or credits are neither the old ones nor the new ones; or, in a backfill, known to lack usage.
+WITH_HALF_STATES: Final = frozenset(
+    {"correct", "revert", "void", "amend", "join", "separate", "apply_loads", "backfill"}
+)
 
 
 class Concerned(NamedTuple):
@@ -83,6 +86,8 @@ def concerned_by(request: OperationRequest) -> Concerned:
             found = Concerned(kind, list(request.ids), _listed(request.account_id), subject)
         case EraseRequest():
             found = Concerned(kind, accounts=[request.account_id])
+    if not found.metrics and not isinstance(request, EraseRequest):
+        raise InvalidRequestError("the request names no metric")
     for code in found.metrics:
         check_metric_code(code)
     for account in found.accounts:

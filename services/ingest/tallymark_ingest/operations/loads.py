@@ -20,10 +20,18 @@ async def apply_loads(run: Run, request: LoadsRequest) -> Outcome:
                     f"the load {request.name!r} of {code!r} was reverted: apply it to that metric alone"
                 )
         is_new = await run.save(not all(counts(infos[code], version) for code, version in versions.items()))
+    failures = []
     for done, (code, version) in enumerate(request.versions.items(), 1):
-        if not _is_reverted(await info_of(run, code, request.name), version):
-            await switch(run, LoadApply(code, request.name, version))
+        try:
+            if not _is_reverted(await info_of(run, code, request.name), version):
+                await switch(run, LoadApply(code, request.name, version))
+        except NotFoundError as error:  # the metric was deleted, or a later version applied: as if that came after this operation
+            failures.append(f"{code!r} ({error.message})")
         run.advance(done, len(request.versions))
+    if failures:
+        raise NotFoundError(
+            f"the load {request.name!r} is applied to all its metrics but {', '.join(failures[:3])}"
+        )
     return Outcome(is_new)
 
 

@@ -87,7 +87,7 @@ class EffectShown(NamedTuple):
             )
         for code in effect.uncorrected:
             output.line(
-                f"{code} has some of the events among its earlier ones: `tallymark metrics backfill {code}` corrects them"
+                f"{code} has some of the events among its earlier ones, and goes on counting them as they were: `tallymark metrics backfill {code}` corrects them"
             )
 
     def adjustments(self, found: Sequence[Adjustment]) -> None:

@@ -17,11 +17,13 @@ class OperationProgress:
     def __init__(self) -> None:
         self._bar: Any = None
         self._told: set[str] = set()
+        self._name = ""  # of the operation that hasn't ended
 
     def show(self, entry: AuditEntry) -> None:
         """Show the answer to a poll. An operation that ends within the first poll shows nothing."""
         from tallymark_node.output import printable
 
+        self._name = "" if entry.finished_ns else entry.name
         if entry.finished_ns:
             self.stop()
             return
@@ -42,9 +44,11 @@ class OperationProgress:
             click.echo(text, err=True)
 
     def stop(self) -> None:
-        """Remove the bar from the terminal."""
+        """Remove the bar from the terminal, and say so if the operation goes on."""
         if self._bar is not None:
             self._bar.stop()
+        if self._name:
+            click.echo(f"{self._name} is not cancelled: `tallymark operations --running` shows it", err=True)
         self._bar, self._told = None, set()
 
 

@@ -44,7 +44,8 @@ async def operations(
             ("when (UTC)", "change", "of", "accounts", "key", "reason", "state"), [*map(_row, found[:limit])]
         )
     else:
-        output.line("no such operation is running" if running else "the audit log has no such entry")
+        such = "" if account is None and key is None else "such "
+        output.line(f"no {such}operation is running" if running else f"the audit log has no {such}entry")
     if len(found) > limit:
         tell("there are older entries: raise --limit")
 
@@ -55,5 +56,6 @@ def _row(one: Operation) -> tuple[str, ...]:
         state = f"{one.name} is running" + (f", {one.done:,} of {one.total:,}" if one.total else "")
         state += f"; waits: {one.waits_for}" if one.waits_for else ""
     subject = ": ".join(filter(None, (", ".join(one.metrics), one.subject)))
+    accounts = {"join": " into ", "separate": " from "}.get(one.kind, ", ").join(one.accounts)
     when = one.requested_at.strftime("%Y-%m-%d %H:%M:%S")
-    return when, one.kind.replace("_", " "), subject, ", ".join(one.accounts), one.key, one.reason, state
+    return when, one.kind.replace("_", " "), subject, accounts, one.key, one.reason, state

@@ -239,6 +239,10 @@ async def _correct(
             output.line("no event is chosen")
         elif not options.as_json:
             shown.preview(preview)
+            if with_load:
+                output.line(
+                    f"the load {output.printable(with_load)} is applied then, and counts on top of these totals"
+                )
         if request.dry_run or not preview.events:
             return None if preview.events else STATUS_REFUSED
         if not request.yes:
