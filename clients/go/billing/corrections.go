@@ -85,6 +85,7 @@ type Preview struct {
 
 	metricCode string
 	choice     json.RawMessage // encoded, because the caller may change its maps
+	period     json.RawMessage // by which the server sees whether a period such as the last month has moved on
 }
 
 // ApplyRequest names a correction.
@@ -154,11 +155,12 @@ type eventChoice struct {
 
 type newCorrection struct {
 	eventChoice
-	Name     string        `json:"name"`
-	Reason   string        `json:"reason,omitempty"`
-	Author   string        `json:"author,omitempty"`
-	WithLoad string        `json:"with_load,omitempty"`
-	Until    map[int]int64 `json:"until"` // also if it is empty: left out, it would cover the events that came after the preview
+	Name      string          `json:"name"`
+	Reason    string          `json:"reason,omitempty"`
+	Author    string          `json:"author,omitempty"`
+	WithLoad  string          `json:"with_load,omitempty"`
+	Until     map[int]int64   `json:"until"` // also if it is empty: left out, it would cover the events that came after the preview
+	Previewed json.RawMessage `json:"previewed,omitempty"`
 }
 
 func (c EventChoice) document(now time.Time) ([]byte, error) {
@@ -194,17 +196,20 @@ func (c *Corrections) Preview(ctx context.Context, choice EventChoice) (Preview,
 	if err != nil {
 		return Preview{}, err
 	}
-	preview := Preview{metricCode: choice.MetricCode, choice: document}
-	if _, err := c.client.call(ctx, http.MethodPost, correctionsPath(choice.MetricCode)+"/preview", nil, preview.choice, &preview.Effect); err != nil {
+	var answer struct {
+		Effect
+		Period json.RawMessage
+	}
+	if _, err := c.client.call(ctx, http.MethodPost, correctionsPath(choice.MetricCode)+"/preview", nil, json.RawMessage(document), &answer); err != nil {
 		return Preview{}, err
 	}
-	return preview, nil
+	return Preview{Effect: answer.Effect, metricCode: choice.MetricCode, choice: document, period: answer.Period}, nil
 }
 
 // Apply puts a correction in force, for the events that were stored up to its preview. It may take longer than the context allows. The
 // error is then a *WriteError: the server goes on by itself, and the same call again, with the error's IdempotencyKey, waits for it.
 func (c *Corrections) Apply(ctx context.Context, preview Preview, request ApplyRequest) (Effect, error) {
-	document := newCorrection{Name: request.Name, Reason: request.Reason, Author: request.Author, WithLoad: request.WithLoad, Until: preview.Until}
+	document := newCorrection{Name: request.Name, Reason: request.Reason, Author: request.Author, WithLoad: request.WithLoad, Until: preview.Until, Previewed: preview.period}
 	if preview.Until == nil || json.Unmarshal(preview.choice, &document.eventChoice) != nil {
 		return Effect{}, fmt.Errorf("%w: Apply takes what Preview has returned", ErrInvalid)
 	}
@@ -214,7 +219,7 @@ func (c *Corrections) Apply(ctx context.Context, preview Preview, request ApplyR
 }
 
 // Revert ends a correction for good: its events count again, unless other corrections cover them. It may take longer than the context
-// allows. The error is then a *WriteError, and the same call again finishes the work.
+// allows. The error is then a *WriteError, and the server goes on by itself.
 func (c *Corrections) Revert(ctx context.Context, request RevertRequest) (Effect, error) {
 	query, err := request.Scope.query()
 	if err != nil {

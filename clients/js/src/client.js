@@ -227,7 +227,7 @@ export class Client {
       // Without `until`, the server would also cover the events that came after the preview.
       if (!isObject(preview?.choice) || !isObject(preview.until)) throw invalid("apply takes what preview has returned");
       segment(name, "name"); // or it could not be reverted
-      const document = { ...choiceDocument(preview.choice), until: preview.until, name, reason, author, withLoad };
+      const document = { ...choiceDocument(preview.choice), until: preview.until, previewed: preview.period, name, reason, author, withLoad };
       return this.#write(correctionsPath(preview.metric), { document }, options);
     },
     revert: async (account, metric, name, options = {}) => this.#write(`${correctionsPath(metric)}/${segment(name, "name")}/revert`, { query: { account: accountText(account) } }, options),

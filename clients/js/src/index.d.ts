@@ -275,6 +275,8 @@ export interface CorrectionEffect {
   examples: StoredEvent[];
   /** For `repeats`: by example, the event that it repeats. */
   firsts: StoredEvent[];
+  /** In which the chosen events are timed. */
+  period: Period;
   /** By partition, the offset below which events are covered. */
   until: Record<string, number>;
   /** False: an earlier call had done all the work. */

@@ -48,6 +48,12 @@ class NewCorrection(EventChoice, frozen=True, forbid_unknown_fields=True, kw_onl
     until: Annotated[
         dict[int, int] | None, Meta(description="Of the preview; null: the events that are stored by now.")
     ] = None
+    previewed: Annotated[
+        Interval | None,
+        Meta(
+            description="The `period` of the preview. Where a period such as `last` has moved on since, the request is refused."
+        ),
+    ] = None
     with_load: Annotated[str, Meta(description="A staged load that is applied in place of the events.")] = ""
 
 
@@ -67,7 +73,7 @@ class ChangeOut(msgspec.Struct, frozen=True, kw_only=True):
 class EffectOut(msgspec.Struct, frozen=True, kw_only=True):
     """What a correction would change, or has changed."""
 
-    period: Annotated[Interval, Meta(description="Send it with `until`: a period such as `last` moves on.")]
+    period: Annotated[Interval, Meta(description="In which the chosen events are timed.")]
     events: int
     out_already: Annotated[
         int, Meta(description="Of these, the events that another correction has taken out.")
@@ -158,6 +164,10 @@ async def _terms(around: Surroundings, code: str, choice: EventChoice) -> Correc
     return terms_of(code, chosen, choice.where, value, choice.factor, choice.properties)
 
 
+def _period_of(terms: CorrectionTerms) -> Interval:
+    return interval(Period(terms.choice.start_ns, terms.choice.end_ns))
+
+
 async def preview(around: Surroundings, call: Call) -> Answer:
     """Say what a correction would change."""
     terms = await _terms(around, call.path["code"], call.document)
@@ -168,6 +178,10 @@ async def apply(around: Surroundings, call: Call) -> Answer:
     """Put a correction in force."""
     new: NewCorrection = call.document
     terms, corrections = await _terms(around, call.path["code"], new), around.client.corrections
+    if new.previewed not in {None, _period_of(terms)}:
+        raise InvalidRequestError(
+            "the period has moved on since the preview: preview again, or name it by from and to"
+        )
     if new.until is not None:
         if not new.until.keys() <= set(await around.client._partitions(None, _TIMEOUT)):
             raise InvalidRequestError("`until` is that of the same choice's preview")
@@ -258,7 +272,7 @@ async def _effect(around: Surroundings, call: Call, effect: CorrectionEffect) ->
     decimals = {code: None if schema is None else schema.places}
     changes = [change for change in effect.changes if covered is None or change.metric_code in covered]
     return EffectOut(
-        period=interval(Period(effect.terms.choice.start_ns, effect.terms.choice.end_ns)),
+        period=_period_of(effect.terms),
         events=effect.events,
         out_already=effect.out_already,
         changes=[ChangeOut(**fields) for fields in await _changes(around, changes)],

@@ -33,6 +33,7 @@ VALUES = {
     "metrics": ["secrets"],
     "period": "all",
     "place": "0:0",
+    "previewed": {"start": PAST, "end": None},
     "report_time": "end",
     "secret": "a secret of enough characters for a test",
     "source": {"metric": "secrets"},

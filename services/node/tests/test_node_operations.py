@@ -144,6 +144,22 @@ def test_an_operation_keeps_the_rights_of_a_revoked_key(server, client, code, he
     assert [row.value.total for row in client.list_billed(code, "month")] == [90]
 
 
+def test_a_correction_over_http_is_that_of_its_preview(client, code, api):
+    """Also where later events couldn't be amended so, and not where the period has moved on."""
+    path, choice = (
+        f"/v1/metrics/{code}/corrections",
+        {"account": code, "period": "month", "factor": "1/100", "load": ""},
+    )
+    preview = api("POST", f"{path}/preview", choice)[1]
+    client.ingest(Event(code, code, 7))
+    document = choice | {"name": "cents", "until": preview["until"], "previewed": preview["period"]}
+    status, problem, _ = api("POST", path, document | {"period": "last-month"})
+    assert (status, "has moved on" in problem["detail"]) == (400, True)
+    answers = [api("POST", path, document, headers={"Idempotency-Key": key})[1] for key in "ab"]
+    assert [one["is_new"] for one in answers] == [True, False]
+    assert client.query(code, code, ALL_TIME).total == 1 + 7
+
+
 def test_a_name_stands_for_one_operation(client, code):
     def submit(metric):
         return client._wait(
