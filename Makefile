@@ -62,7 +62,7 @@ demo: $(VENV)/.server core ## meter a git repository's history, show totals, lea
 # replacement would get a finished file, and wait for ever.
 PYTEST = $(BIN)/python -m pytest --max-worker-restart 0
 BY_FILE = --dist loadfile --no-loadscope-reorder
-.PHONY: ci test-ci test-long test-sim test-slow test-part test-tools catching-seeds
+.PHONY: ci test-ci test-long test-sim test-slow test-timed test-part test-tools catching-seeds
 test: $(VENV)/.test etcd core ## two minutes: units, scenarios, a few seeds of each simulator, a killed server, a small cluster
 	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),3) --tier quick
 
@@ -75,14 +75,19 @@ test-ci: $(VENV)/.test etcd network systemd browser node compiler core ## the ti
 test-long: $(VENV)/.test core compiler ## every test, then new seeds until MINUTES=… are over; ONLY=… names a part
 	@$(BIN)/python -m tests.long_run $(if $(MINUTES),--minutes $(MINUTES)) $(if $(ONLY),--only $(ONLY))
 
-test-all: test test-ci test-sim test-slow ## every test but those of containers
+test-all: test test-ci test-sim test-slow test-timed ## every test but those of containers
 
 # The simulator's tests share no fixtures.
 test-sim: $(VENV)/.test core compiler ## the simulator's fixed seeds, and the deliberate defects
 	$(PYTEST) --maxschedchunk 1 -n $(or $(WORKERS),2) $(or $(TESTS),tests/sim) --tier $(or $(TIER),ci,long)
 
 test-slow: test-tools
-	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),2) --tier long --ignore tests/sim
+	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),2) --tier long --ignore tests/sim --ignore $(TIMED)
+
+# These tests compare seconds with bounds, so no other test runs beside them.
+TIMED = tests/integration/test_body_budgets.py
+test-timed: $(VENV)/.test core
+	$(PYTEST) --tier long $(TIMED)
 
 test-part: $(VENV)/.test etcd core ## all tiers of the tests in TESTS=…
 	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),2) $(TESTS)

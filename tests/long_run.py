@@ -215,6 +215,7 @@ def main() -> int:
             for command in plan.tests:
                 run.passes(command)
         elif run.passes(["make", "test-tools"]):
+            run.passes(["make", "test-timed"])
             run.beside(plan.tests, plan.idle_tests)
         if not plan.searches:
             print("\nThis part has no seeds to search, so it ends with its tests.")

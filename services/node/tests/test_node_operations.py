@@ -106,6 +106,25 @@ def test_a_list_for_invoices_fails_if_an_operation_came_in_between(client, code)
     assert caught.value.code == ErrorCode.CHANGED
 
 
+def test_changes_that_are_no_operations_disturb_no_reader(node, client, code, monkeypatch):
+    """However many there were since the last operation: a sender would never report again."""
+    monkeypatch.setattr(calls, "KEPT_RECORDS", 1)
+    monkeypatch.setattr(audit_log, "KEPT_RECORDS", 0)
+    monkeypatch.setattr(audit_log, "_MOVED_AT_ONCE", 1)
+    client.metrics.create(MetricSchema(code="unrelated"))
+    while asyncio.run(_records_at(node)):
+        pass
+    monkeypatch.setattr(audit_log, "KEPT_RECORDS", 200)
+
+    def check(**fields):
+        asked = messages.OperationsCheck([code], **fields)
+        return client._wait(client._async._call(asked, messages.OperationsRevision, 5)).revision
+
+    revision = check(waits=False)
+    client.metrics.delete("unrelated")
+    assert check(since=revision) > revision
+
+
 def test_the_command_says_what_it_waits_for(client, code, held, tally):
     words = (
         "void",

@@ -261,7 +261,7 @@ class OperationCalls:
         def concerned(records: Iterable[OperationRecord]) -> list[OperationRecord]:
             return [one for one in records if _disturbs(one, metrics, accounts)]
 
-        revision = await self._catalog.wait_current()
+        latest = await self._catalog.wait_current()
         if call.since < 0:
             if call.waits:
                 await self._catalog.wait_until(
@@ -271,14 +271,13 @@ class OperationCalls:
                     raise UnavailableError(
                         f"the operation {record.entry.name} is changing these totals: `tallymark operations` shows it"
                     )
-                revision = self._catalog.revision
-            return OperationsRevision(revision)
+            return OperationsRevision(self._catalog.revision)
         finished = [one for one in self._catalog.records.values() if one.request is None]
         later = [one for one in finished if self._catalog.item_of(one).mod_revision > call.since]
-        may_lack_some = len(later) == len(finished) >= KEPT_RECORDS
+        may_lack_some = latest > call.since and len(later) == len(finished) >= KEPT_RECORDS
         if may_lack_some or concerned([*self._catalog.unfinished(), *later]):
             raise changed("the totals", "were changed by an operation")
-        return OperationsRevision(revision)
+        return OperationsRevision(self._catalog.revision)
 
     async def _read_for(self, codes: Sequence[str]) -> list[str]:
         """Return the metrics whose changes show in a read. The grants and the books of a feature stand for what accounts have used of it."""
