@@ -249,12 +249,15 @@ async def test_bad_bodies_and_sources_are_refused(client, post, address):
         b"[]",
         b"{",
         b'{"resourceMetrics": 7}',
-        b'{"spanId": "no hex"}',
+        b'{"resourceMetrics": [null]}',
         b"[" * 100_000,
         rb'{"\ud800": 1}',
     ):
         status, answer = await post("/otlp/v1/metrics", body)
         assert (status, answer["code"], "no export of metrics" in answer["message"]) == (400, 3, True)
+    spans = b'{"resourceSpans": [{"scopeSpans": [{"spans": [{"spanId": "no hex"}]}]}]}'
+    status, answer = await post("/otlp/v1/traces", spans)
+    assert (status, "no export of trace" in answer["message"]) == (400, True)
     assert (
         "no export of trace"
         in (await post("/otlp/v1/traces", b"\xff\xff", **{"Content-Type": "text/plain"}))[1]["message"]

@@ -25,6 +25,7 @@ pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 ANSWER_SECONDS, OTHERS_SECONDS = 2.0, 0.5
 AT_ONCE = 3
 HOLE = "a hole"
+OTHERS_EVENT = b'{"account":"other","metric":"steady"}'
 # The readers of files have limits of their own, and `test_heavy_requests.py` has their bodies.
 WITH_BODY = [name for name, route in ALL_ROUTES.items() if route.body is not None and route.values_max]
 JSON, PROTOBUF = "application/json", "application/x-protobuf"
@@ -144,6 +145,8 @@ def server(tmp_path_factory):
             for schema in (GB, REQUESTS, *POINTS, MetricSchema(code="secrets"), MetricSchema(code="steady")):
                 client.metrics.create(schema)
             client.features.create(PLAN)
+        # The first event of a server loads modules, which is no body's doing.
+        assert timed(server, "POST", "/v1/events", OTHERS_EVENT, {})[0] == 200
         yield server
 
 
@@ -166,9 +169,7 @@ def send_at_once(server, name, media, body):
 
     def store_events():
         while not waits or not is_over.wait(0.02):
-            status, seconds = timed(
-                server, "POST", "/v1/events", b'{"account":"other","metric":"steady"}', {}
-            )
+            status, seconds = timed(server, "POST", "/v1/events", OTHERS_EVENT, {})
             assert status == 200
             waits.append(seconds)
 

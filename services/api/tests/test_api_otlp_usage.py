@@ -191,6 +191,9 @@ def test_json_may_have_unknown_fields_and_numbers_in_any_form(meter):
     point["asInt"] = "5.5"
     assert meter.post(export)[0] == 400
     assert meter.usage()["total"] == "5"
+    point |= {"asInt": None, "as_int": "7"}  # the names of protobuf
+    assert meter.post({"resource_metrics": export["resourceMetrics"]}) == (200, {})
+    assert meter.usage()["total"] == "12"
 
 
 @pytest.mark.parametrize(("other", "status"), [(100, 200), (30, 400)])

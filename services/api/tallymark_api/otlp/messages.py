@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import base64
 import importlib
-import json
-import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from tallymark_api.body_values import json_values, protobuf_messages
+from tallymark_api.otlp.json_encoding import read_into
 from tallymark_api.problems import Problem, ProblemError, problem
 
 PROTOBUF: Final = "application/x-protobuf"
@@ -48,13 +46,9 @@ class Signal(NamedTuple):
         kind = self._type("Request")
         try:
             if media == JSON:
-                msgspec.json.decode(body, type=_Nothing)  # it refuses all but objects
                 # Through its bytes, so that the bounds of protobuf on depth and texts hold.
-                arguments = json.loads(body, object_pairs_hook=_arguments)
-                try:
-                    body = kind(**arguments).SerializeToString()
-                except ValueError:  # perhaps for an unknown field that has the name of another message's
-                    body = kind(**_known(arguments, kind.DESCRIPTOR)).SerializeToString()
+                read_into(request := kind(), body)
+                body = request.SerializeToString()
             return kind.FromString(body)
         except (message.Error, ValueError, TypeError, OverflowError, RecursionError) as error:
             raise self._malformed(str(error)) from None
@@ -94,66 +88,3 @@ def status_of(found: Problem, headers: Mapping[str, str]) -> tuple[str, bytes]:
     status = METRICS._type("Response")().partial_success
     status.rejected_data_points, status.error_message = code, found.detail
     return PROTOBUF, status.SerializeToString()
-
-
-class _Nothing(msgspec.Struct):
-    """An object whose entries are skipped."""
-
-
-def _whole(given: Any) -> Any:
-    """Return a whole number, which JSON may have as text. Anything else stays, and its message refuses it."""
-    try:
-        number = float(given) if isinstance(given, str) and not given.lstrip("-").isdecimal() else given
-        return (
-            int(number) if type(number) is str or (type(number) is float and number.is_integer()) else number
-        )
-    except ValueError:
-        return given
-
-
-def _double(given: Any) -> Any:
-    """Return a float, which JSON may have as text. The `sum` of a metric is a message, and stays."""
-    return float(given) if isinstance(given, str) else given
-
-
-def _same(given: Any) -> Any:
-    return given
-
-
-_READERS: Final[dict[Callable[[Any], Any], str]] = {
-    _same: "resourceMetrics resourceSpans resource scopeMetrics scopeSpans scope name version metrics spans gauge histogram "
-    "exponentialHistogram summary dataPoints isMonotonic attributes key value stringValue boolValue "
-    "arrayValue kvlistValue values",
-    _whole: "aggregationTemporality intValue asInt count flags startTimeUnixNano timeUnixNano endTimeUnixNano",
-    _double: "doubleValue asDouble sum",
-    bytes.fromhex: "traceId spanId parentSpanId",
-    lambda text: base64.b64decode(text + "==", altchars=b"-_"): "bytesValue",
-}
-# The fields that usage needs, by their names in JSON and in protobuf.
-_FIELDS: Final = {
-    spelling: (field, read)
-    for read, names in _READERS.items()
-    for name in names.split()
-    for field in [re.sub("[A-Z]", r"_\g<0>", name).lower()]
-    for spelling in (name, field)
-}
-
-
-def _arguments(entries: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Return an object of JSON as the arguments of its message. Protobuf's `ParseDict` takes twenty times as long."""
-    arguments = {}
-    for name, given in entries:
-        if name in _FIELDS and given is not None:
-            field, read = _FIELDS[name]
-            arguments[field] = read(given)
-    return arguments
-
-
-def _known(arguments: Any, descriptor: Any) -> Any:
-    """Return the arguments of a message, or a list of them, without the fields that its type lacks."""
-    if isinstance(arguments, list):
-        return [_known(one, descriptor) for one in arguments]
-    if descriptor is None or not isinstance(arguments, dict):
-        return arguments
-    fields = descriptor.fields_by_name
-    return {name: _known(one, fields[name].message_type) for name, one in arguments.items() if name in fields}

@@ -8,7 +8,7 @@ from __future__ import annotations
 import enum
 import functools
 import hashlib
-from collections.abc import Container, Generator, Iterable, Iterator
+from collections.abc import Collection, Container, Generator, Iterable, Iterator
 from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
@@ -92,8 +92,11 @@ class Instrument(NamedTuple):
     data: Any
     origin: Origin
 
-    def points(self, type_name: str, wanted: Container[str]) -> Iterator[Point]:
-        """Iterate over the points, with the `wanted` attributes. `type_name` is the instrument's name as a source has it."""
+    def points(self, type_name: str, wanted: Container[str], accounts: Collection[str]) -> Iterator[Point]:
+        """Iterate over the points, with the `wanted` attributes. `type_name` is the instrument's name as a source has it.
+
+        A point that has nothing at any path in `accounts` can't count, and gets no identity, which is most of the work.
+        """
         kind, data = self.kind, self.data
         is_delta = kind not in {"gauge", "summary"} and data.aggregation_temporality == _DELTA
         form = Form.READING if kind == "gauge" else Form.DELTA if is_delta else Form.CUMULATIVE
@@ -108,17 +111,25 @@ class Instrument(NamedTuple):
                 has_sum = kind == "summary" or point.HasField("sum")
                 numbers = {"value": _value(point.sum) if has_sum else None, "count": point.count}
             start_ns, time_ns, attributes = point.start_time_unix_nano, point.time_unix_nano, point.attributes
-            content = f"{start_ns} {time_ns} {numbers['value']} {numbers.get('count')}".encode()
-            texts = _texts(attributes)
-            yield Point(
-                fields_of(attributes, wanted) | numbers,
-                self.origin,
-                time_ns,
-                digest(self.origin.digest, type_name.encode(), content, *texts),
-                form,
-                digest(*texts) if form is Form.READING else b"",
-                time_ns - start_ns if is_counter and start_ns else None,
+            interval_ns = time_ns - start_ns if is_counter and start_ns else None
+            found = Point(
+                fields_of(attributes, wanted) | numbers, self.origin, time_ns, b"", form, b"", interval_ns
             )
+            if any(found.at(path) is not None for path in accounts):
+                content = f"{start_ns} {time_ns} {numbers['value']} {numbers.get('count')}".encode()
+                texts = _texts(attributes)
+                found = found._replace(
+                    identity=digest(self.origin.digest, type_name.encode(), content, *texts),
+                    series=digest(*texts) if form is Form.READING else b"",
+                )
+            yield found
+
+
+def check_item_count(count: int) -> None:
+    """Raise ProblemError if an export has too many resources, scopes, instruments, points and spans."""
+    if count > limits.EVENTS_MAX:
+        detail = f"the export has over {limits.EVENTS_MAX} points, spans and scopes: export smaller batches"
+        raise problem(413, "too_large", detail)
 
 
 def counted(request: Any, *, is_metrics: bool) -> Generator[None, None, None]:
@@ -128,11 +139,7 @@ def counted(request: Any, *, is_metrics: bool) -> Generator[None, None, None]:
     def taken(items: Any) -> Any:
         nonlocal count
         count += len(items)
-        if count > limits.EVENTS_MAX:
-            detail = (
-                f"the export has over {limits.EVENTS_MAX} points, spans and scopes: export smaller batches"
-            )
-            raise problem(413, "too_large", detail)
+        check_item_count(count)
         return items
 
     for resource in taken(request.resource_metrics if is_metrics else request.resource_spans):
@@ -171,12 +178,13 @@ def fields_of(attributes: Any, wanted: Container[str] | None = None) -> dict[str
     """Return attributes by name, without lists, maps and bytes. Raises ProblemError if they are too many."""
     return {
         one.key: _value(getattr(one.value, kind))
-        for one in _bounded(attributes)
+        for one in bounded(attributes)
         if (wanted is None or one.key in wanted) and (kind := one.value.WhichOneof("value")) in _SCALARS
     }
 
 
-def _bounded(attributes: Any) -> Any:
+def bounded(attributes: Any) -> Any:
+    """Return the attributes of an item. Raises ProblemError if they are too many."""
     if len(attributes) > limits.OTLP_ATTRIBUTES_MAX:
         raise problem(
             413,
@@ -194,7 +202,7 @@ def _value(value: Any) -> Any:
 
 
 def _texts(attributes: Any) -> list[bytes]:
-    return sorted([one.SerializeToString(deterministic=True) for one in _bounded(attributes)])
+    return sorted([one.SerializeToString(deterministic=True) for one in bounded(attributes)])
 
 
 def _joined(parts: Iterable[bytes]) -> bytes:

@@ -94,11 +94,16 @@ class UsageReader:
             schemas, wanted = await self._metrics_of(kind)
             if not schemas:
                 self._notes.add(kind, None, _UNNAMED, len(instrument.data.data_points))
-            for point in instrument.points(kind, wanted) if schemas else ():
+            accounts = {_source(schema).account for schema in schemas}
+            for point in instrument.points(kind, wanted, accounts) if schemas else ():
                 # Points are alike where a collector has dropped attributes, and each counts.
                 seen[point.identity] += 1
                 identifier = f"otlp {point.identity.hex()} {seen[point.identity]}"
-                if not point.time_ns % _MILLISECOND_NS and point.at(twins.INSTANCE) is None:
+                if (
+                    point.identity
+                    and not point.time_ns % _MILLISECOND_NS
+                    and point.at(twins.INSTANCE) is None
+                ):
                     self._anonymous = kind, schemas[0].code
                     if is_javascript and call.connection is not None:
                         twin = self._around.otlp.twins.number_of(point.identity, call.connection, arrived_ns)
