@@ -360,6 +360,12 @@ class Book:
     MARKS: int
     WORDS: int
 
+class History:
+    CHANGED_NS: int
+    MEASURED_NS: int
+    USAGE: int
+    WORDS: int
+
 class Grant:
     ACCOUNT: int
     ID_LO: int
@@ -399,6 +405,10 @@ class Annex:
     BOOK_DUE_NS: int
     BOOK_PERCENT: int
     BOOK_MARKS: int
+    HISTORY: int
+    HISTORY_CHANGED_NS: int
+    HISTORY_MEASURED_NS: int
+    HISTORY_USAGE: int
     WORDS: int
 
 class WholeGrant:
@@ -439,6 +449,10 @@ class WholeGrant:
     ANNEX_BOOK_DUE_NS: int
     ANNEX_BOOK_PERCENT: int
     ANNEX_BOOK_MARKS: int
+    ANNEX_HISTORY: int
+    ANNEX_HISTORY_CHANGED_NS: int
+    ANNEX_HISTORY_MEASURED_NS: int
+    ANNEX_HISTORY_USAGE: int
     WORDS: int
 
 class GrantChange:
@@ -482,6 +496,10 @@ class GrantChange:
     BEFORE_ANNEX_BOOK_DUE_NS: int
     BEFORE_ANNEX_BOOK_PERCENT: int
     BEFORE_ANNEX_BOOK_MARKS: int
+    BEFORE_ANNEX_HISTORY: int
+    BEFORE_ANNEX_HISTORY_CHANGED_NS: int
+    BEFORE_ANNEX_HISTORY_MEASURED_NS: int
+    BEFORE_ANNEX_HISTORY_USAGE: int
     WORDS: int
 
 class Month:
@@ -495,6 +513,7 @@ class Month:
     OVER: int
     OVER_LO: int
     OVER_HI: int
+    HARD: int
     PREPAID: int
     BARE: int
     BARE_START: int
@@ -516,11 +535,47 @@ class MonthChange:
     BEFORE_OVER: int
     BEFORE_OVER_LO: int
     BEFORE_OVER_HI: int
+    BEFORE_HARD: int
     BEFORE_PREPAID: int
     BEFORE_BARE: int
     BEFORE_BARE_START: int
     BEFORE_BARE_END: int
     BEFORE_FEATURE: int
+    WORDS: int
+
+class Usage:
+    ACCOUNT: int
+    PERIOD: int
+    PERIOD_START: int
+    PERIOD_END: int
+    LAST_NS: int
+    COST: int
+    COST_LO: int
+    COST_HI: int
+    OVER: int
+    OVER_LO: int
+    OVER_HI: int
+    FEATURE: int
+    NEXT: int
+    WORDS: int
+
+class UsageChange:
+    OFFSET: int
+    ROW: int
+    BEFORE: int
+    BEFORE_ACCOUNT: int
+    BEFORE_PERIOD: int
+    BEFORE_PERIOD_START: int
+    BEFORE_PERIOD_END: int
+    BEFORE_LAST_NS: int
+    BEFORE_COST: int
+    BEFORE_COST_LO: int
+    BEFORE_COST_HI: int
+    BEFORE_OVER: int
+    BEFORE_OVER_LO: int
+    BEFORE_OVER_HI: int
+    BEFORE_FEATURE: int
+    BEFORE_NEXT: int
     WORDS: int
 
 class Posting:
@@ -552,6 +607,10 @@ class Draw:
     KEY_END: int
     FIRST_PRICE: int
     END_PRICE: int
+    SINCE_NS: int
+    EARLIER: int
+    SOURCE: int
+    IS_STAGED: int
     WORDS: int
 
 class Price:
@@ -576,6 +635,9 @@ class Feature:
     MARKS: int
     PERCENTS: int
     BELOWS: int
+    IS_RECOUNTED: int
+    CHANGED_NS: int
+    UNMEASURED_NS: int
     WORDS: int
 
 class LedgerCounters:
@@ -587,6 +649,10 @@ class LedgerCounters:
     NEED: int
     NEED_NS: int
     DUE_NS: int
+    USAGES: int
+    USAGE_CHANGES: int
+    NEED_SOURCE: int
+    HAS_STALE: int
     WORDS: int
 
 class Unit:

@@ -1,7 +1,7 @@
 """An account's own months: from its billing day to the next one, by the clocks of its time zone. Pure.
 
 An account's **billings** follow each other. The first one cuts the period short that was running by the metric's or the feature's
-calendar, the **base**. Each later one begins where a month of the billing before it ends. So the months of an account have neither
+calendar, the **base**. Each later one begins where a month of the billing before it ends, or cuts that month short: a **restart**. So the months of an account have neither
 gap nor overlap, and no change moves a month that is over.
 """
 
@@ -59,6 +59,10 @@ class AccountMonths:
         number = bisect_right(self._starts, time_ns) - 1
         if number < 0:
             return self.before_billings(base(time_ns))
+        month = self._month_of(number, time_ns)
+        return Period(month.start_ns, min([month.end_ns, *self._starts[number + 1 : number + 2]]))
+
+    def _month_of(self, number: int, time_ns: int) -> Period:
         from_ns, day, zone = self.billings[number]
         month, first = cycle_of(time_ns, day, zone), cycle_of(from_ns, day, zone)
         # Where only the zone has changed, the hours until the day begins there are no month of their own.
@@ -71,13 +75,19 @@ class AccountMonths:
             return Period(from_ns, cycle_of(first.end_ns, day, zone).end_ns)
         return Period(max(month.start_ns, from_ns), month.end_ns)
 
+    def is_restart(self, from_ns: int) -> bool:
+        """Return whether a later billing, given by its start, has cut a month short."""
+        earlier = AccountMonths(self.billings[: self._starts.index(from_ns)])
+        return earlier.month_at(from_ns - 1, lambda _: ALL_TIME).end_ns > from_ns
+
     def day_at(self, time_ns: int, base: Base) -> Period:
         """Return the day that has an instant."""
         billing = self.billing_at(time_ns)
         if billing is None:
             return self.before_billings(base(time_ns))
         day = day_of(time_ns, billing.zone)
-        return Period(max(day.start_ns, billing.from_ns), day.end_ns)
+        later = [start for start in self._starts if start > time_ns][:1]
+        return Period(max(day.start_ns, billing.from_ns), min([day.end_ns, *later]))
 
     def before_billings(self, period: Period) -> Period:
         """Return a period of the base without its part from the first billing on."""

@@ -347,7 +347,10 @@ _SENTENCES: dict[int, str] = {
     Reason.INVALID_METRIC_CODE: "a metric code is 1 to 64 characters of a-z A-Z 0-9 _ . : -",
     Reason.VALUE_TEXT_TOO_LARGE: f"its value is a string of more than {limits.VALUE_TEXT_BYTES_MAX - 1} bytes",
     Reason.TOO_MANY_ACCOUNTS: "its account is new, and the cluster has as many names of accounts as it may have",
-    Reason.INVALID_GRANT: "it is no grant: it has no id, a negative amount or unknown terms, or would be over before it begins",
+    Reason.INVALID_GRANT: (
+        "it is no grant: it has no id, a negative amount or unknown terms, would be over before it begins, or starts amid usage whose raw "
+        "events are past retain_raw_days"
+    ),
     Reason.GRANTED_BEFORE: "the account has this very grant already",
     Reason.GRANT_CONFLICT: "the account has a grant with this id on other terms",
     Reason.UNKNOWN_GRANT: "the account has no grant with the id that it changes",

@@ -237,7 +237,7 @@ def test_a_gift_adds_to_the_free_tier_and_a_plan_takes_its_place(client):
 
 
 def test_a_voided_event_gives_back_what_it_had_used(client):
-    """Overage first, then the grants, by the rate that held when the event came; an amended event uses what is right."""
+    """By the rate of the event's time, which is also that of an amended event."""
     client.metrics.create(MetricSchema(code="minutes", agg_type=AggType.SUM))
     feature = Feature("talk", draws=[Draw("minutes", 2)], default=Allowance(100))
     client.features.create(feature)
@@ -250,7 +250,7 @@ def test_a_voided_event_gives_back_what_it_had_used(client):
     found = client.entitlement("wrong", "talk")
     assert (found.left, found.used, found.overage) == (20, 80, 0)
     client.amend("wrong", "minutes", id="call-1", value=1)
-    assert client.entitlement("wrong", "talk").used == 80 - 2 * 20 + 7
+    assert client.entitlement("wrong", "talk").used == 80 - 2 * 20 + 2
     client.void("wrong", "minutes", id="call-1")
     client.void("wrong", "minutes", id="call-2")
     assert client.entitlement("wrong", "talk").left == 100

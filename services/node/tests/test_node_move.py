@@ -14,6 +14,7 @@ from unittest import mock
 
 import aiohttp
 import msgspec
+import numpy as np
 import pytest
 from click.testing import CliRunner
 
@@ -36,6 +37,7 @@ from tallymark import (
     UnavailableError,
     UniqueType,
 )
+from tallymark_core.layouts import Cell, Counters
 from tallymark_ingest.operations import loads
 from tallymark_node import dev
 from tallymark_node.config import Settings
@@ -55,6 +57,7 @@ from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.moving import Stage, Switch
 from tallymark_runtime.peer import PeerClient
 from tallymark_store.checkpoints import checkpoint
+from tallymark_store.fold.schemas import ROLE_OVERAGE
 
 from .test_node_erasures import BEGIN, KEY, METER, StripeAccount, StripeServer, found_in, until
 
@@ -202,6 +205,13 @@ async def act(client: AsyncClient, rng: random.Random, step: int) -> object:
     return None
 
 
+def usage_cells(fold) -> int:
+    """Return the number of cells without those of overage: the day on which a recount posts a difference depends on when it runs."""
+    cells = fold.state.arrays.cells[: fold.state.counters[Counters.CELLS], Cell.KEY]
+    overage = [slot for slot in range(fold.schemas.count) if fold.schemas.role_of(slot) == ROLE_OVERAGE]
+    return fold.state.cell_count - int(np.isin(cells & 0xFFFFFFFF, overage).sum())
+
+
 async def answers(client: AsyncClient) -> dict[object, object]:
     found: dict[object, object] = {"names": [one.account async for one in client.accounts.list()]}
     for account in ACCOUNTS:
@@ -259,8 +269,8 @@ async def test_a_moved_server_answers_like_a_twin_that_has_stayed(seed: int, tmp
         assert await answers(site.client) == await answers(twin.client)
         await site.restart(site.data)
         assert await answers(site.client) == await answers(twin.client)
-        for count in ("cell_count", "member_count"):
-            moved, stayed = (sum(getattr(fold.state, count) for fold in one.folds) for one in (site, twin))
+        for count in (usage_cells, lambda fold: fold.state.member_count):
+            moved, stayed = (sum(map(count, one.folds)) for one in (site, twin))
             assert moved == stayed
     await verified(site.data)
 

@@ -354,13 +354,15 @@ def test_an_adjustment_stands_for_amended_events_that_a_seal_has_refused(client,
     client.features.create(Feature("late", [Draw(code)]))
     client.grant("acme", "late", 1_000, starts_at=month.start_ns)
     client.ingest([Event("acme", code, value, month.start_ns, id=str(value)) for value in (1, 2, 40)])
-    left = client.entitlement("acme", "late").left
-    assert left == 957
+    assert client.entitlement("acme", "late").left == 957
     terms = client.corrections.preview(code, month, id_prefix="4", factor=10).terms
 
     def billed():
         adjusted = sum(one.change.difference for one in client.adjustments.list(code))
-        assert (total(client, code, period=month), client.entitlement("acme", "late").left) == (3, left)
+        assert (total(client, code, period=month), client.entitlement("acme", "late").left) == (
+            3,
+            997 - adjusted,
+        )
         return 3 + adjusted
 
     for _ in range(2):

@@ -124,7 +124,7 @@ def test_a_void_and_an_amendment_correct_the_overage(client, code):
 
 
 def test_an_amendment_changes_the_invoice_by_its_difference(client, code):
-    """Though the plan is smaller by now, or the event's window is forgotten."""
+    """An amended event draws on the grants of its time, though the plan is smaller by now, or its window is long over."""
     sell(client, code)
     now = client.entitlement(code, code).as_of
     old = now - dt.timedelta(days=5)
@@ -136,7 +136,7 @@ def test_an_amendment_changes_the_invoice_by_its_difference(client, code):
     client.amend(code, code, id="old", value=49)
     client.amend(code, code, id="new", value=803)
     months = list(client.list_feature_usage(code, ALWAYS))
-    assert (sum(month.included for month in months), sum(month.over for month in months)) == (849, 3)
+    assert (sum(month.included for month in months), sum(month.over for month in months)) == (852, 0)
 
 
 def test_a_void_takes_back_overage_that_came_between_two_terms_of_a_plan(client, code):

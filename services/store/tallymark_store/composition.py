@@ -39,6 +39,7 @@ from tallymark_store.copies.loans import Loans
 from tallymark_store.copies.placement import Placement
 from tallymark_store.copies.snapshots import Snapshots
 from tallymark_store.correcting.calls import CorrectionCalls
+from tallymark_store.correcting.ledger_recounts import LedgerRecounts
 from tallymark_store.correcting.work import Tools
 from tallymark_store.engine.pacing import Pace, steps_of
 from tallymark_store.engine.ports import Ports
@@ -80,6 +81,7 @@ class StoreParts(NamedTuple):
     checkpointer: Checkpointer
     purger: Purger
     threshold_watch: ThresholdWatch
+    recounts: LedgerRecounts
     calls: Calls
 
     @property
@@ -259,6 +261,8 @@ def compose(
         aside=read_threads or ports.aside or offload,
     )
     read_calls = ReadCalls(store, reads, definitions.metrics, clock, lease)
+    tools = Tools(store, reads, offload, ports.rng)
+    recounts = LedgerRecounts(tools)
     return StoreParts(
         store=store,
         news=news,
@@ -283,6 +287,7 @@ def compose(
         checkpointer=checkpointer,
         purger=purger,
         threshold_watch=ThresholdWatch(store, reads),
+        recounts=recounts,
         calls=Calls(
             store,
             read_calls,
@@ -296,9 +301,9 @@ def compose(
             StatusCalls(store, checkpointer, pins, opened.disk, node_id=config.node_id, offload=offload),
             backups,
             definitions.sources,
-            EntitlementCalls(store, lease),
+            EntitlementCalls(store, lease, recounts),
             WithdrawalCalls(store, ports.rng),
-            CorrectionCalls(Tools(store, reads, offload, ports.rng), lease),
+            CorrectionCalls(tools, lease),
             ErasureCalls(store, *erasures, purger, partition_count=partition_count),
             SingleChanges(store, read_calls, ports.rng),
         ),

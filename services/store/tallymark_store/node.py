@@ -140,6 +140,7 @@ class StoreNode:
         for work in running_work(config, ports, opened, parts):
             self._background.spawn(work)
         self._background.spawn(self._erase(parts))
+        self._background.spawn(parts.recounts.run())
         for record in self.catalog.all():
             self._watch_thresholds(parts, record)
         if config.replication_factor == 1:

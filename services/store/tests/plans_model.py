@@ -55,7 +55,7 @@ class Grant:
 
 
 class Month:
-    included = over = prepaid = 0
+    included = over = prepaid = hard = 0
     bare = ()  # the numbers of events that came while no grant was in force
 
 
@@ -195,6 +195,66 @@ class Account:
             one.used[start], rest = one.used[start] - part, rest - part
             month.prepaid -= 0 if one.every else part
         self._review(now_ns, arms=False)
+
+
+class RecountedAccount(Account):
+    """An account from rules 12 on: months and balances follow from the events by their own times, whatever the order of their arrival."""
+
+    def __init__(self, feature: Feature, created_ns=0):
+        super().__init__(feature)
+        self.created_ns = created_ns
+        self.events = []  # that count: event time and cost
+        self.changes = defaultdict(list)  # by grant: from when on which amount held
+
+    def recount(self):
+        grants = [*self.grants.values(), *filter(None, [self.default])]
+        for one in grants:
+            one.used.clear()
+            one.beyond.clear()
+        self.months.clear()
+        applies_ns = min([self.created_ns, *(one.starts_ns for one in self.grants.values())])
+        for time_ns, cost in sorted(event for event in self.events if event[0] >= applies_ns):
+            month, in_force, rest = self.months[month_of(time_ns, UTC).start_ns], self.in_force(time_ns), cost
+            for one in in_force:
+                start = one.window(time_ns).start_ns
+                amounts = [
+                    one.amounts[0][1],
+                    *(amount for since, amount in self.changes[one] if since <= time_ns),
+                ]
+                part = min(rest, max(amounts[-1] - one.used[start], 0))
+                one.used[start] += part
+                rest -= part
+            if in_force:
+                keeper = min(in_force, key=lambda one: (not one.every, not one.overage_max))
+                keeper.beyond[keeper.window(time_ns).start_ns] += rest
+            month.included += cost - rest
+            month.over += rest
+            month.hard += 0 if any(one.overage_max for one in in_force) else rest
+
+    def _recount_at(self, now_ns):
+        self.recount()
+        self._review(now_ns, arms=False)
+
+    def grant(self, now_ns, name, grant):
+        super().grant(now_ns, name, grant)
+        self._recount_at(now_ns)
+
+    def change(self, now_ns, name, amount):
+        self.changes[self.grants[name]].append((now_ns, amount))
+        super().change(now_ns, name, amount)
+        self._recount_at(now_ns)
+
+    def use(self, now_ns, time_ns, cost):
+        self.pass_time(now_ns)
+        self._review(now_ns)
+        self.events.append((time_ns, cost))
+        self._recount_at(now_ns)
+
+    def void(self, now_ns, time_ns, cost, _note=None):
+        self.pass_time(now_ns)
+        self._review(now_ns)
+        self.events.remove((time_ns, cost))
+        self._recount_at(now_ns)
 
 
 def alert_of(alert) -> Alert:

@@ -77,7 +77,7 @@ class Account:
     def __init__(self, steps: list[Step]) -> None:
         self.steps = sorted(steps, key=lambda step: step.place)
         self._model = account_model.Account(defaultdict(int, RATES), ALLOWANCE)
-        self._starts_ns = [0]  # of the model's grants
+        self._starts_ns = [0]  # of the model's eras
         self._indexes: dict[Place, int] = {}  # of events in the model
         self.holds = self._model.held
         self.voided: set[Place] = set()
@@ -114,8 +114,8 @@ class Account:
         else:
             self._count(step.metric, step.value, 1)
             self._indexes[step.place] = len(self._model.events)
-            reach = sum(start_ns <= step.time_ns for start_ns in self._starts_ns)
-            self._model.store(step.metric, step.value, reach=reach)
+            era = sum(start_ns <= min(step.time_ns, step.stored_ns) for start_ns in self._starts_ns) - 1
+            self._model.store(step.metric, step.value, era=era)
 
     def _count(self, metric: str, value: int, sign: int) -> None:
         now = self._now[metric]
@@ -132,16 +132,16 @@ class Account:
         self._model.void(index)
 
     def _grant(self, step: Step) -> None:
-        terms, grants = step.properties, self._model.grants
+        terms = step.properties
         if "ends" in terms:
             self.holds.pop(name_of(terms["ends"]), None)
         elif "holds" in terms:
             self.holds[step.id] = int(terms["holds"])
         elif "changes" in terms:
-            index = [grant.name for grant in grants].index(name_of(terms["changes"]))
-            grants[index] = grants[index]._replace(amount=int(terms["amount"]))
+            assert self._model.change(name_of(terms["changes"]), int(terms["amount"]))
+            self._starts_ns.append(step.stored_ns)
         else:
-            grants.append(account_model.Grant(step.id, step.value, step.value))
+            self._model.grant(step.id, step.value)
             self._starts_ns.append(step.stored_ns)
 
 

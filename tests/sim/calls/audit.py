@@ -6,11 +6,13 @@ from typing import Any
 
 from tallymark import AggType, AsyncClient, Event, MetricSchema, PeriodType
 from tallymark_protocol.account_names import encode_name, first_number
+from tallymark_protocol.features import grant_event
 
 from ..world.loop import SimulationError
 from .account_model import is_count
 from .correction_calls import ALWAYS
 from .errands import Errand
+from .load_calls import LOADED_NS, LoadCall
 from .orders import NEVER_NS, Deed, is_explained
 from .scripts import API, JOBS, Kind, Plan
 from .usage_calls import ReadEntitlement, ReadTotal, feature_of
@@ -75,6 +77,12 @@ async def prepare(client: AsyncClient, scripts: list[Script]) -> None:
             schema = MetricSchema(code=code, agg_type=kind, period_type=PeriodType.LIFETIME)
             await client.metrics.create(schema)
         await client.features.create(feature_of(plan.feature, plan.rates))
+    # A feature applies to loads from before its time only where the account has a grant of that time.
+    loading = [one for one in scripts if any(isinstance(errand.call, LoadCall) for errand in one.errands)]
+    grants = [
+        grant_event(one.account, one.kind.plan.feature, 0, starts_at=LOADED_NS, id="early") for one in loading
+    ]
+    await client.ingest(grants, timeout=_TIMEOUT_S)
     begun = [(script.account, script.kind.beginning) for script in scripts if script.kind.beginning]
     events = [Event(account, metric, value, id=name) for account, (metric, value, name) in begun]
     await client.ingest(events, timeout=_TIMEOUT_S)

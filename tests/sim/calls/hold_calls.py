@@ -99,11 +99,7 @@ class ChangeGrant(Call):
         return DONE
 
     def apply(self, account: Account) -> Any:
-        for place, grant in enumerate(account.grants):
-            if grant.name == self.name:
-                account.grants[place] = grant._replace(amount=self.amount)
-                return DONE
-        return NOT_FOUND
+        return DONE if account.change(self.name, self.amount) else NOT_FOUND
 
 
 class ChangeRates(Call):
@@ -121,5 +117,5 @@ class ChangeRates(Call):
         return DONE
 
     def apply(self, account: Account) -> Any:
-        account.rates = self.rates
+        account.set_rates(self.rates)
         return DONE

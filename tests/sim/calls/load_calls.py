@@ -5,10 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from tallymark import AsyncClient, Event, Load, Receipt
+from tallymark_protocol.periods import DAY_NS
 
+from ..world.clock import EPOCH_NS
 from .account_model import ANY, Account
 from .orders import NOTHING
 from .usage_calls import DONE, INVALID, NOT_FOUND, Call
+
+LOADED_NS = EPOCH_NS - DAY_NS  # the time of the loads' events: before the features, and before any call
 
 
 class LoadCall(Call):
@@ -43,7 +47,7 @@ class ReplaceLoad(LoadCall):
     async def fill(self, client: AsyncClient, timeout: float) -> tuple[Load, Receipt]:
         """Begin a version, and store the file's events in it."""
         load = await client.loads.create(self.metric, self.load, replace=True, timeout=timeout)
-        events = [Event(self.account, load.code, value) for value in self.values]
+        events = [Event(self.account, load.code, value, LOADED_NS) for value in self.values]
         return load, await client.ingest(events, timeout=timeout)
 
     async def make(self, client: AsyncClient, timeout: float) -> Any:
@@ -55,6 +59,7 @@ class ReplaceLoad(LoadCall):
 
     def apply(self, account: Account) -> Any:
         account.loads[self.metric] = tuple(self.values)
+        account.recount()
         return DONE
 
 
@@ -80,7 +85,10 @@ class RevertLoad(LoadCall):
 
     def apply(self, account: Account) -> Any:
         # The load may not be there, or have no version that was ever applied.
-        return ANY if account.loads.pop(self.metric, None) is None else DONE
+        if account.loads.pop(self.metric, None) is None:
+            return ANY
+        account.recount()
+        return DONE
 
 
 class DiscardLoad(LoadCall):

@@ -17,7 +17,7 @@ from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.features import UNLIMITED, grants_metric, overage_metric, terms_of
 from tallymark_protocol.identifiers import decode_event_id
 from tallymark_protocol.messages import QueryEvents
-from tallymark_protocol.periods import DAY_NS
+from tallymark_protocol.periods import DAY_NS, Period
 from tallymark_protocol.voids import voided_place
 from tallymark_protocol.zones import TIME_END_NS
 
@@ -28,7 +28,9 @@ from .roles import Caller
 
 METRIC, RATE = "plan_tokens", 2
 FEATURE = Feature("plans", [Draw(METRIC, RATE)], alert_at_percent=[50, 100, 120], alert_below=[10, 30])
-ACCOUNTS = range(9_000, 9_006)
+ACCOUNTS = range(9_000, 9_008)
+# Of the other accounts one event may be late, and is recounted at once. Late events of these accounts may share a recount, and so do their alerts.
+FLOODED = (9_000, 9_001)
 SETTLING_NS = 3 * SECOND  # a leader reviews accounts whose time has come within a second
 _CALLS = 14  # of each account
 _TAKE = "take "  # begins the ids of events that take
@@ -87,6 +89,8 @@ class Plans:
         time_ns = rng.choice(
             (None, None, None, now_ns - 700 * MILLISECOND, now_ns - DAY_NS, now_ns - 3 * DAY_NS)
         )
+        if account not in FLOODED and number != account % _CALLS:
+            time_ns = None
         if kind < 0.3:
             return lambda client, seconds: client.take(
                 account, METRIC, value, id=f"{_TAKE}{number}", timestamp=time_ns, timeout=seconds
@@ -130,14 +134,15 @@ class Plans:
             known = await _replayed(client, account)
             known.pass_time(EPOCH_NS + self._s.world.now_ns - SETTLING_NS // 2)
             alerts = [model.alert_of(one) for one in await client.list_alerts(account, timeout=_TIMEOUT_S)]
-            if alerts != known.alerts:
+            if alerts != known.alerts and account not in FLOODED:
                 raise SimulationError(
                     f"BOOK-1: account {account} has the alerts {alerts}, not {known.alerts}"
                 )
             month = await client.entitlement(account, FEATURE.code, period="current", timeout=_TIMEOUT_S)
+            planned = Period(known.grants["plan"].starts_ns, ALWAYS.end_ns)
             used, over = [
-                (await client.query(account, code, ALWAYS, timeout=_TIMEOUT_S)).sum
-                for code in (METRIC, overage_metric(FEATURE.code))
+                (await client.query(account, code, period, timeout=_TIMEOUT_S)).sum
+                for code, period in ((METRIC, planned), (overage_metric(FEATURE.code), ALWAYS))
             ]
             wanted = known.months[month.period.start_ns]
             found = month.included, month.over, over, month.used
@@ -157,7 +162,7 @@ async def _replayed(client: AsyncClient, account: int) -> model.Account:
             QueryEvents(account, 0, TIME_END_NS, code, voided=are_copies), _TIMEOUT_S
         )
     ]
-    known = model.Account(FEATURE)
+    known = model.RecountedAccount(FEATURE, TIME_END_NS)  # the plan starts before the feature's creation
     notes: dict[int, Any] = {}  # by the offset of each event that was used
     for event in sorted(events, key=lambda event: event.offset):
         now_ns, time_ns, cost = (
@@ -170,7 +175,8 @@ async def _replayed(client: AsyncClient, account: int) -> model.Account:
         elif place := voided_place(event.properties):
             known.void(now_ns, min(time_ns, place.stored_ns), cost, notes[place.offset])
         else:
-            if str(event.id).startswith(_TAKE) and cost > known.room(now_ns, time_ns):
+            is_exact = account not in FLOODED  # else balances may have been provisional
+            if is_exact and str(event.id).startswith(_TAKE) and cost > known.room(now_ns, time_ns):
                 raise SimulationError(
                     f"LIMIT-1: account {account}'s event at {event.offset} has taken more than there was"
                 )

@@ -6,7 +6,7 @@ from typing import Any
 
 from tallymark import Allowance, AsyncClient, Draw, Event, Feature
 
-from .account_model import ANY, Account, Grant
+from .account_model import ANY, Account
 from .orders import PROMISED, WITHDRAWN
 
 ALLOWANCE = 12  # of a feature, for each account
@@ -153,7 +153,7 @@ class MakeGrant(Call):
         for known in account.grants:
             if known.name == self.name:
                 return False if known.terms == self.amount else ID_USED
-        account.grants.append(Grant(self.name, self.amount, self.amount))
+        account.grant(self.name, self.amount)
         return True
 
     def repeated(self, answer: Any) -> Any:

@@ -179,6 +179,8 @@ class CorrectionSimulation(CallSimulation):
             Feature("credits", [Draw("spent")], default=Allowance(INCLUDED, every="month")),
             timeout=TIMEOUT_S,
         )
+        for account in self._accounts:  # so that the feature applies to the events from before its creation
+            await client.grant(account, "credits", 0, starts_at=TODAY_NS, id="early", timeout=TIMEOUT_S)
         events = [self._event(code) for code in METRICS for _ in range(20)]
         for code in ("sum", "latest"):
             load = await client.loads.create(code, "file", timeout=TIMEOUT_S)

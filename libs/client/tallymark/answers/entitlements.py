@@ -149,8 +149,8 @@ def granted(receipt: Receipt, feature: str, *, names_limit: bool = False) -> boo
         raise NotFoundError(message)
     if reason is Reason.INVALID_GRANT and names_limit:
         message = (
-            f"the grant has ended before it begins, or the feature {feature!r} can't have soft limits: no metric draws on it, or an "
-            "older release has created it, so that it has to be updated once"
+            f"the grant has ended before it begins, or starts amid usage whose raw events are past retain_raw_days; or the feature {feature!r} "
+            "can't have soft limits: no metric draws on it, or an older release has created it, so that it has to be updated once"
         )
     raise InvalidRequestError(message)
 

@@ -75,7 +75,7 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
     ) -> Voided:
         """Take an event out of every total of its metric. It stays stored, and is voided once, however often this is called.
 
-        The account gets back what the event had used of its grants. Thresholds go by what was stored, and keep the event.
+        The account's grants are as if the event had never come. Thresholds go by what was stored, and keep the event.
 
         Args:
             account_id: the account, by number or by name.

@@ -113,7 +113,7 @@ class AsyncCorrections:
     ) -> CorrectionEffect:
         """Put a correction in force: each account's totals change in one step, and all have changed once the call returns.
 
-        The accounts get back what the events had used of their grants. No alert is taken back or raised again.
+        The accounts' grants are as if the events had never come. No alert is taken back or raised again.
 
         Args:
             preview: as `preview` has returned it, or its `terms`.

@@ -60,18 +60,18 @@ int64_t tm_earlier_months(const tm_ledger *ledger, int64_t offset, tm_month *mon
 
 /* ---------------------------------------------------------------- postings */
 
-void tm_post_overage(const tm_ledger *ledger, int64_t offset, int64_t month, int64_t time, int64_t value) {
-    const tm_month *of = &ledger->months[month];
+void tm_post_overage(
+    const tm_ledger *ledger, int64_t offset, uint64_t account, int64_t feature, int64_t time, int64_t value) {
     int64_t count = ledger->counters->postings, sum;
     tm_posting *last = &ledger->postings[max_i64(count - 1, 0)];
     bool is_alike = count > 0 && last->offset == offset && last->kind == POSTING_OVERAGE && last->time == time &&
-                    last->account == of->account && last->feature == of->feature;
+                    last->account == account && last->feature == feature;
     if (is_alike && !__builtin_add_overflow(last->value, value, &sum)) {
         last->value = sum;
         return;
     }
     ledger->postings[ledger->counters->postings++] =
-        (tm_posting){.offset = offset, .account = of->account, .time = time, .value = value, .feature = of->feature};
+        (tm_posting){.offset = offset, .account = account, .time = time, .value = value, .feature = (uint32_t)feature};
 }
 
 static void post_alert(const tm_ledger *ledger, const use *event, const standing *found, uint32_t kind, int64_t mark) {

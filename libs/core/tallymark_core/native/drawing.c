@@ -3,6 +3,8 @@
  * Without books, an event draws on the grants that are in force when it is appended. With books it draws on those of its own
  * time, and the account's month gets its cost. Windows follow the calendar, which Python knows: the functions here stop, and
  * say in the counters what they need.
+ *
+ * From rules 12 on, only an event of the running interval draws for good. Any other event makes a recount due (ADR 35).
  */
 #include "ledger.h"
 
@@ -122,10 +124,11 @@ static bool needs_window(const tm_ledger *ledger, int64_t row) {
 
 static bool has_room(const tm_ledger *ledger, int64_t length) {
     const tm_ledger_counters *counters = ledger->counters;
-    /* Each grant changes once. Some change once more: for a new row, window or month, for overage, and for two reviews. */
-    return counters->changes + length + 8 <= ledger->changes_room && counters->grants < ledger->grants_room &&
+    /* Each grant changes once. Some change once more: for a new row, window, month or usage row, for overage, and for two reviews. */
+    return counters->changes + length + 10 <= ledger->changes_room && counters->grants < ledger->grants_room &&
            !is_full(&ledger->index) && counters->months < ledger->months_room &&
-           counters->month_changes + 3 <= ledger->month_changes_room &&
+           counters->month_changes + 3 <= ledger->month_changes_room && counters->usages < ledger->usages_room &&
+           counters->usage_changes + 2 <= ledger->usage_changes_room &&
            counters->postings + 1 + 4 * (int64_t)FEATURE_MARKS_MAX <= ledger->postings_room;
 }
 
@@ -168,9 +171,7 @@ static bool find_chain(const tm_ledger *ledger, const use *event, chain *found) 
     if (!has_room(ledger, length)) return false;
     bool has_default = feature->amount != NOTHING && !(was_replaced && is_replaced);
     if (own < 0 && (has_default || (feature->has_books && found->first < 0))) {
-        tm_grant made = {.account = event->account, .feature = (uint32_t)event->feature, .every = EVERY_DEFAULT};
-        made.expires_ns = TIME_END;
-        own = add_grant(ledger, event->offset, &(tm_whole_grant){.grant = made});
+        own = tm_add_default(ledger, event->account, event->feature, event->offset);
         if (found->first < 0) found->first = own;
     }
     if (!has_default) return true;
@@ -226,7 +227,7 @@ static bool keeps_overage_before(const tm_ledger *ledger, source one, source oth
     return is_before(ledger, one, other);
 }
 
-/* Use up grants, the first one first, and return the rest of a cost. `month` is NULL without books. */
+/* Use up grants, the first one first, and return the rest of a cost. `month` gets the prepaid part, unless it is NULL. */
 static wide draw(const tm_ledger *ledger, const use *event, chain grants, wide cost, tm_month *month) {
     while (cost > 0) {
         source next = {.row = -1}, keeper = {.row = -1}; /* the first grant that has something left; that of overage */
@@ -278,6 +279,63 @@ static void note_amount(const tm_ledger *ledger, const use *event, int64_t own) 
     ledger->grants[own].terms = (uint32_t)feature->rule;
 }
 
+/* Return when a grant of a chain, a window or the default allowance changed last. */
+static int64_t last_change(const tm_ledger *ledger, const use *event, chain grants) {
+    int64_t now = event->append_ns;
+    int64_t found =
+        max_i64(ledger->features[event->feature].changed_ns, ledger->annexes[grants.first].history.changed_ns);
+    for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row)) {
+        const tm_grant *grant = &ledger->grants[row];
+        if (is_default(grant) ? row != grants.own : now < grant->starts_ns) continue;
+        found = max_i64(found, grant->expires_ns <= now ? grant->expires_ns : grant->window_start);
+        found = max_i64(found, grant->starts_ns);
+    }
+    return found;
+}
+
+static bool is_soft(const tm_ledger *ledger, chain grants) {
+    for (int64_t row = grants.first; row >= 0; row = next_grant(ledger, row))
+        if (applies(&ledger->grants[row], row, grants) && overage_max_of(ledger, &ledger->grants[row])) return true;
+    return false;
+}
+
+/* Draw for an event of a feature that is recounted. Return false if the event has to wait, as for `find_chain`. */
+static bool draw_recounted(const tm_ledger *ledger, const use *event, chain grants) {
+    int64_t since = last_change(ledger, event, grants), month_row = -1;
+    if (event->source == 0 && event->time >= since) {
+        if ((month_row = month_of(ledger, event, grants.first)) < 0) return false;
+        tm_interval month = ledger->months[month_row].period;
+        since = event->append_ns < month.end ? max_i64(since, month.start) : TIME_END;
+    }
+    bool is_running = month_row >= 0 && event->time >= since;
+    int64_t row =
+        is_running ? running_usage(ledger, event, grants.first, since) : usage_of(ledger, event, grants.first);
+    if (row < 0) return false;
+    note_amount(ledger, event, grants.own);
+    bool is_stale = ledger->annexes[grants.first].history.is_stale;
+    bool has_marks = ledger->features[event->feature].marks != 0;
+    if (has_marks) review_book(ledger, event, grants.first, true);
+    if (!is_running || is_stale) {
+        add_to_usage(ledger, event, row, 0);
+        if (event->is_staged) return true;
+        make_stale(ledger, event->offset, grants.first);
+        draw(ledger, event, grants, event->cost, NULL); /* so that nobody takes what the event has used */
+        return true;
+    }
+    wide over = draw(ledger, event, grants, event->cost, NULL);
+    add_to_usage(ledger, event, row, over);
+    tm_keep_month(ledger, event->offset, month_row);
+    tm_month *month = &ledger->months[month_row];
+    add_to(&month->included, event->cost - over);
+    if (over) {
+        add_to(&month->over, over);
+        if (!is_soft(ledger, grants)) month->hard = clamped(month->hard + over);
+        tm_post_overage(ledger, event->offset, event->account, event->feature, event->time, (int64_t)over);
+    }
+    if (has_marks) review_book(ledger, event, grants.first, false);
+    return true;
+}
+
 /* Return false if the event has to wait, as for `find_chain`. */
 static bool draw_event(const tm_ledger *ledger, use *event) {
     const tm_feature *feature = &ledger->features[event->feature];
@@ -286,6 +344,7 @@ static bool draw_event(const tm_ledger *ledger, use *event) {
     }
     chain grants;
     if (!find_chain(ledger, event, &grants)) return false;
+    if (feature->is_recounted) return draw_recounted(ledger, event, grants);
     if (!feature->has_books) {
         draw(ledger, event, grants, event->cost, NULL);
         return true;
@@ -301,20 +360,32 @@ static bool draw_event(const tm_ledger *ledger, use *event) {
     if (over) note_if_bare(ledger, event, grants, month);
     add_to(&month->included, event->cost - over);
     add_to(&month->over, over);
-    if (over) tm_post_overage(ledger, event->offset, row, event->time, (int64_t)over);
+    if (over) tm_post_overage(ledger, event->offset, event->account, event->feature, event->time, (int64_t)over);
     if (feature->marks) review_book(ledger, event, grants.first, false);
     return true;
 }
 
 bool tm_draw_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t cost, int64_t time, int64_t place,
     int64_t offset, int64_t append_ns) {
-    return draw_event(ledger, &(use){offset, append_ns, time, account, feature, cost, place});
+    return draw_event(ledger, &(use){offset, append_ns, time, account, feature, cost, place, 0, false});
+}
+
+bool tm_add_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t source, int64_t cost, int64_t time,
+    int64_t offset, int64_t append_ns) {
+    use event = {offset, append_ns, time, account, feature, cost, offset, source, false};
+    chain grants;
+    if (!find_chain(ledger, &event, &grants)) return false;
+    int64_t row = usage_of(ledger, &event, grants.first);
+    if (row < 0) return false;
+    add_to_usage(ledger, &event, row, 0);
+    make_stale(ledger, offset, grants.first);
+    return true;
 }
 
 int64_t tm_review_books(const tm_ledger *ledger, const uint64_t *accounts, int64_t first, int64_t last, int64_t feature,
     int64_t offset, int64_t append_ns, bool arms) {
     for (; first < last; first++) {
-        use event = {offset, append_ns, append_ns, accounts[first], feature, 0, offset};
+        use event = {offset, append_ns, append_ns, accounts[first], feature, 0, offset, 0, false};
         chain grants;
         if (tm_first_grant(ledger, event.account, feature) < 0) continue;
         if (!find_chain(ledger, &event, &grants)) break;
@@ -364,16 +435,20 @@ int64_t tm_draw_events(const uint8_t *data, const tm_columns *columns, const uin
     const tm_ledger *ledger) {
     for (int64_t i = first; i < last; i++) {
         if (verdicts && verdicts[i] != ACCEPTED) continue;
-        const tm_draw *rule = &ledger->draws[slots[metric_of(data, columns, i)]];
+        const tm_draw *newest = &ledger->draws[slots[metric_of(data, columns, i)]], *rule = newest;
+        int64_t time = time_of(data, columns, i, append_ns);
+        while (time < rule->since_ns) rule = &ledger->draws[rule->earlier];
         if (rule->feature < 0) continue;
         use event = {
             .offset = base_offset,
             .append_ns = append_ns,
-            .time = time_of(data, columns, i, append_ns),
+            .time = time,
             .account = account_of(data, columns, i),
             .feature = rule->feature,
             .cost = (wide)rate_of(data, columns, i, rule, ledger) * (rule->counts ? 1 : value_of(data, columns, i)),
             .place = base_offset + i,
+            .source = newest->source,
+            .is_staged = newest->is_staged,
         };
         if (event.cost > 0 && ledger->features[rule->feature].has_books)
             event.cost = clamped(event.cost) - (kept ? kept[i] : 0);

@@ -56,6 +56,11 @@ int64_t add_grant(const tm_ledger *ledger, int64_t offset, const tm_whole_grant 
     return row;
 }
 
+int64_t tm_add_default(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset) {
+    tm_grant made = {.account = account, .feature = (uint32_t)feature, .every = EVERY_DEFAULT, .expires_ns = TIME_END};
+    return add_grant(ledger, offset, &(tm_whole_grant){.grant = made});
+}
+
 /* ---------------------------------------------------------------- granting */
 
 static inline bool makes_grant(const uint8_t *data, const tm_columns *columns, int64_t event) {
@@ -103,7 +108,7 @@ int64_t tm_make_grants(const uint8_t *data, const tm_columns *columns, const int
     int64_t done, int64_t count, const tm_whole_grant *patterns, int64_t base_offset, const tm_ledger *ledger) {
     const tm_ledger_counters *counters = ledger->counters;
     for (; done < count; done++) {
-        if (counters->grants >= ledger->grants_room || counters->changes + 2 > ledger->changes_room) break;
+        if (counters->grants >= ledger->grants_room || counters->changes + 3 > ledger->changes_room) break;
         if (is_full(&ledger->index)) break;
         if (!makes_grant(data, columns, events[done])) continue;
         tm_whole_grant made = patterns[pattern_of[done]];
@@ -118,6 +123,11 @@ int64_t tm_make_grants(const uint8_t *data, const tm_columns *columns, const int
         }
         if (made.annex.past_ns) made.annex.past_amount = grant->amount;
         add_grant(ledger, base_offset, &made);
+        const tm_feature *feature = &ledger->features[grant->feature];
+        if (!feature->is_recounted) continue;
+        int64_t first = tm_first_grant(ledger, grant->account, grant->feature);
+        if (grant->starts_ns < feature->unmeasured_ns || tm_has_usage_from(ledger, first, grant->starts_ns))
+            make_stale(ledger, base_offset, first);
     }
     return done;
 }

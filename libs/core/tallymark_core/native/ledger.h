@@ -1,4 +1,5 @@
-/* What the parts of the ledger share: `ledger.c` has the grants, `drawing.c` uses them up, `books.c` has months and marks. */
+/* What the parts of the ledger share: `ledger.c` has the grants, `drawing.c` uses them up, `books.c` has months and marks,
+ * `usage.c` what a recount replays. */
 #ifndef TM_LEDGER_H
 #define TM_LEDGER_H
 
@@ -16,7 +17,9 @@ typedef struct {
     uint64_t account;
     int64_t feature;
     wide cost;
-    int64_t place; /* the event's own offset */
+    int64_t place;  /* the event's own offset */
+    int64_t source; /* as in `tm_draw`, like the next field */
+    bool is_staged;
 } use;
 
 /* What an account has of a feature at an instant. */
@@ -64,5 +67,17 @@ int64_t month_of(const tm_ledger *ledger, const use *event, int64_t first);
 
 /* Do the work of `tm_review_books` for a chain whose windows all have the append time. */
 void review_book(const tm_ledger *ledger, const use *event, int64_t first, bool arms);
+
+/* Return the usage row that accepts an event; -1 if the caller has to add it (`counters->need`). */
+int64_t usage_of(const tm_ledger *ledger, const use *event, int64_t first);
+
+/* Return the usage row for an event of the running interval, which has begun at `since`. */
+int64_t running_usage(const tm_ledger *ledger, const use *event, int64_t first, int64_t since);
+
+/* Add an event's cost, of which some is overage, to a usage row. */
+void add_to_usage(const tm_ledger *ledger, const use *event, int64_t row, wide over);
+
+/* There is room for a change. */
+void make_stale(const tm_ledger *ledger, int64_t offset, int64_t first);
 
 #endif

@@ -770,7 +770,7 @@ TM_LONG int64_t tm_check_references(const tm_fold *fold, int64_t metrics, int64_
 /* Write a shard anew from its old entries. */
 TM_LONG void tm_fill_index_shard(uint64_t *entries, int64_t capacity, const uint64_t *old, int64_t old_capacity);
 
-/* ---------------------------------------------------------------- what accounts may use: ledger.c, drawing.c, books.c */
+/* ---------------------------------------------------------------- the ledger: ledger.c, drawing.c, books.c, usage.c */
 
 #define UNLIMITED (-1ll) /* an amount */
 #define NOTHING (-2ll)
@@ -800,6 +800,14 @@ typedef struct {
     uint32_t month;        /* the row of the newest month, plus one */
 } tm_book;
 
+/* What a recount needs of an account and a feature as a whole. The first grant of their chain has it. */
+typedef struct {
+    int64_t changed_ns;  /* when a grant was changed last */
+    int64_t measured_ns; /* events from before the feature are in the usage rows from this event time on; 0: none are */
+    uint32_t usage;      /* the first usage row, plus one */
+    uint32_t is_stale;   /* whether a recount is due: until then balances are provisional, and months lack usage */
+} tm_history;
+
 /* A grant. */
 typedef struct {
     uint64_t account;
@@ -825,6 +833,7 @@ typedef struct {
     int64_t past_amount;
     tm_use past;
     tm_book book;
+    tm_history history;
 } tm_annex;
 
 typedef struct {
@@ -845,8 +854,11 @@ typedef struct {
     tm_interval period;
     tm_total included; /* usage that grants have covered */
     tm_total over;     /* all other usage */
-    int64_t prepaid;   /* the part of `included` that grants have covered which come once */
-    tm_interval bare;  /* the offsets between which events lie that came while no grant was in force */
+    union {
+        int64_t hard;    /* the part of `over` that came under a hard limit */
+        int64_t prepaid; /* before rules 12: the part of `included` that grants have covered which come once */
+    };
+    tm_interval bare; /* before rules 12: the offsets between which events lie that came while no grant was in force */
     uint32_t feature;
     uint32_t next; /* the row of another month of the account and the feature, plus one */
 } tm_month;
@@ -857,6 +869,26 @@ typedef struct {
     int64_t row;
     tm_month before;
 } tm_month_change;
+
+/* The cost of an account's events within an interval in which no grant, window or month changes. A recount replays these rows. */
+typedef struct {
+    uint64_t account;
+    tm_interval period; /* of event times that the row accepts; empty: none */
+    int64_t last_ns;    /* no event of the row is timed later; below `period.start`: the row is free */
+    tm_total cost;
+    tm_total over; /* as posted */
+    uint32_t feature;
+    uint32_t source; /* 0: the metrics' own events; else the slot of a load, plus one */
+    uint32_t next;   /* the row of further usage of the account and the feature, plus one */
+    uint32_t unused;
+} tm_usage;
+
+/* A usage row before a record changed it, as in `tm_grant_change`. */
+typedef struct {
+    int64_t offset;
+    int64_t row;
+    tm_usage before;
+} tm_usage_change;
 
 enum { POSTING_OVERAGE, POSTING_PERCENT, POSTING_BELOW };
 
@@ -889,7 +921,7 @@ typedef struct {
     uint64_t seed;
 } tm_billings;
 
-/* What an event of a metric uses; by the metric's slot. */
+/* What an event of a metric uses; by the metric's slot. Earlier rates follow the rows of all slots. */
 typedef struct {
     int64_t feature;   /* -1: nothing */
     int64_t rate;      /* of an event that no price is for */
@@ -898,6 +930,10 @@ typedef struct {
     int64_t key_end;
     int64_t first_price; /* [first_price, end_price): by the length of their values, then by the bytes */
     int64_t end_price;
+    int64_t since_ns; /* events of an earlier time go by the row `earlier` */
+    int64_t earlier;
+    int64_t source;    /* as in `tm_usage` */
+    int64_t is_staged; /* whether the events are those of a load that doesn't count */
 } tm_draw;
 
 /* The rate of events that have a value of a dimension. */
@@ -920,6 +956,9 @@ typedef struct {
     int64_t marks;                       /* stands for the marks and the allowance; 0: there is no mark */
     int64_t percents[FEATURE_MARKS_MAX]; /* rising, and 0 behind the last one */
     int64_t belows[FEATURE_MARKS_MAX];   /* falling */
+    int64_t is_recounted;                /* whether the ledger keeps usage rows of the feature */
+    int64_t changed_ns;                  /* when the feature began, or its default allowance changed */
+    int64_t unmeasured_ns;               /* usage rows may lack events that were stored before this instant */
 } tm_feature;
 
 typedef struct {
@@ -931,6 +970,10 @@ typedef struct {
     int64_t need; /* the grant that needs its next window, or the first grant of a chain that needs a month; -1: none */
     int64_t need_ns; /* an instant of that month; -1: a window is needed */
     int64_t due_ns;  /* no book is due earlier */
+    int64_t usages;  /* rows in use, as in the next field */
+    int64_t usage_changes;
+    int64_t need_source; /* a usage row of this source is needed, in place of a month; -1: none */
+    int64_t has_stale;   /* whether some account may be due for a recount; the leader clears it */
 } tm_ledger_counters;
 
 typedef struct {
@@ -946,6 +989,10 @@ typedef struct {
     int64_t month_changes_room;
     tm_posting *postings;
     int64_t postings_room;
+    tm_usage *usages;
+    int64_t usages_room;
+    tm_usage_change *usage_changes;
+    int64_t usage_changes_room;
     const tm_billings *billings; /* NULL: no account has a billing day */
     const tm_draw *draws;
     const tm_price *prices;
@@ -964,6 +1011,20 @@ TM_LONG int64_t tm_draw_events(const uint8_t *data, const tm_columns *columns, c
 /* Use up a cost as an event of some time does that is stored in a record. Return false where `tm_draw_events` would stop. */
 TM_QUICK bool tm_draw_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t cost, int64_t time,
     int64_t place, int64_t offset, int64_t append_ns);
+/* Add a cost, which may be below 0, to an account's usage rows, and make its recount due. Return as `tm_draw_cost` does. */
+TM_QUICK bool tm_add_cost(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t source, int64_t cost,
+    int64_t time, int64_t offset, int64_t append_ns);
+/* Make the recounts of the chains due that the grants `firsts[done:count]` begin. Return the place to go on with once there is room. */
+TM_LONG int64_t tm_make_stale(
+    const tm_ledger *ledger, const int64_t *firsts, int64_t done, int64_t count, int64_t offset);
+/* Add the row of an account's default allowance, and return it. There is room for a grant, and for two changes. */
+TM_QUICK int64_t tm_add_default(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t offset);
+/* Add a free usage row to the chain that a grant begins, and return the row. There is room for it, and for two changes of each kind. */
+TM_QUICK int64_t tm_add_usage(const tm_ledger *ledger, int64_t offset, int64_t first);
+/* Return whether a usage row of the chain that a grant begins has, or accepts, events of an instant or later. */
+TM_QUICK bool tm_has_usage_from(const tm_ledger *ledger, int64_t first, int64_t time);
+/* Remember a usage row as `tm_keep_grant` does a grant. */
+TM_QUICK void tm_keep_usage(const tm_ledger *ledger, int64_t offset, int64_t row);
 /* Compare what the accounts [first, last) have of a feature with its marks, and post an alert for each mark that is reached.
  * Without `arms`, no mark is armed again. Return the account to go on with, as `tm_draw_events` does. */
 TM_LONG int64_t tm_review_books(const tm_ledger *ledger, const uint64_t *accounts, int64_t first, int64_t last,
@@ -995,7 +1056,8 @@ TM_QUICK int64_t tm_find_month(const tm_ledger *ledger, int64_t first, int64_t t
 /* Add a month to the chain that a grant begins, and return its row. There is room for it, and for two changes of each kind. */
 TM_QUICK int64_t tm_add_month(const tm_ledger *ledger, int64_t offset, int64_t first, int64_t start, int64_t end);
 /* Post overage, which may be below 0. There is room for a posting. */
-TM_QUICK void tm_post_overage(const tm_ledger *ledger, int64_t offset, int64_t month, int64_t time, int64_t value);
+TM_QUICK void tm_post_overage(
+    const tm_ledger *ledger, int64_t offset, uint64_t account, int64_t feature, int64_t time, int64_t value);
 /* Write the rows of an account's billing days, in no order, as far as there is room. Return how many the account has. */
 TM_QUICK int64_t tm_find_billings(const tm_billings *billings, uint64_t account, int64_t *rows, int64_t room);
 /* Index the billing days [row, end), as `tm_reindex_values` does. */
@@ -1009,6 +1071,8 @@ TM_LONG void tm_take_back_grants(const tm_ledger *ledger, int64_t offset);
 TM_LONG int64_t tm_earlier_grants(const tm_ledger *ledger, int64_t offset, tm_grant *copy);
 /* Do the same in the months, or in a copy of them. */
 TM_LONG int64_t tm_earlier_months(const tm_ledger *ledger, int64_t offset, tm_month *months);
+/* Do the same in the usage rows, or in a copy of them. */
+TM_LONG int64_t tm_earlier_usages(const tm_ledger *ledger, int64_t offset, tm_usage *usages);
 /* Return a digest that depends on no order. */
 TM_LONG uint64_t tm_digest_grants(const tm_grant *grants, int64_t count);
 

@@ -4,7 +4,7 @@ Two accounts may lie in different partitions, so no record can take from the one
 which counts once, whoever repeats it:
 
 1. The amount of the grant becomes 0. Its usage stays granted, so nothing is left.
-2. The other account gets a grant of what the first step has taken. The id of that grant is used once for ever.
+2. The other account gets a grant of what the first step has taken, from the time of that step on. The id of that grant is used once for ever.
 3. The amount of the grant becomes what stayed granted. Usage that a correction takes out then comes back to the grant, and pays for
    the amended event, or for the event that a revert puts back.
 
@@ -163,7 +163,7 @@ async def _move(source: _Grants, offset: int, target: _Grants, name: str) -> Sto
     assert made.id is not None, "`made_at` has looked"
     closing = change_event(source.account, feature, made.id, amount=0, id=f"{name}/out")
     granted(await client.ingest(closing, timeout=timeout), feature)
-    had = await _amount_before(source, made, f"{name}/out")
+    had, closed_ns = await _amount_before(source, made, f"{name}/out")
     balance = await source.balance(offset)
     if balance is None:
         return None
@@ -173,7 +173,7 @@ async def _move(source: _Grants, offset: int, target: _Grants, name: str) -> Sto
         target.account,
         feature,
         None if had == UNLIMITED else rest,
-        starts_at=rfc3339(min(balance.starts_ns, balance.expires_ns - 1)),
+        starts_at=rfc3339(min(max(balance.starts_ns, closed_ns), balance.expires_ns - 1)),
         expires_at=None if balance.expires_ns >= TIME_END_NS else rfc3339(balance.expires_ns),
         id=name,
     )
@@ -186,13 +186,13 @@ async def _move(source: _Grants, offset: int, target: _Grants, name: str) -> Sto
     return arrived
 
 
-async def _amount_before(grants: _Grants, made: StoredEvent, closing: str) -> int:
-    """Return the amount that a grant had before the first event with an id: others may have changed the grant a moment earlier."""
+async def _amount_before(grants: _Grants, made: StoredEvent, closing: str) -> tuple[int, int]:
+    """Return the amount that a grant had before the first event with an id, and when that event was stored."""
     assert made.id is not None, "a grant has an id"
     amount, grant_id = int(made.value), encode_event_id(made.id)
     async for event in grants.client._events(grants.question(made.offset), grants.timeout):
         if event.id == closing:
-            return amount
+            return amount, event.stored_at_ns
         terms = terms_of(int(event.value), event.properties)
         if (
             terms is not None

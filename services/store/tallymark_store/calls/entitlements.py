@@ -5,14 +5,22 @@ Each answer is of the log's end, and is told once that is committed.
 
 from __future__ import annotations
 
+import asyncio
 import functools
+from contextlib import suppress
 from typing import Final
 
 import msgspec
 
 from tallymark_protocol import int128
 from tallymark_protocol.account_months import NO_BILLINGS, AccountMonths, base_of
-from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError, UnavailableError
+from tallymark_protocol.errors import (
+    BackpressureError,
+    ErrorCode,
+    InvalidRequestError,
+    NotFoundError,
+    UnavailableError,
+)
 from tallymark_protocol.features import EVERY, EVERY_ADDED, EVERY_DEFAULT
 from tallymark_protocol.messages import (
     BillingGet,
@@ -36,6 +44,7 @@ from tallymark_protocol.period_names import OWN_KINDS, check_billing_day
 from tallymark_protocol.periods import Period, month_of, resolve
 from tallymark_protocol.zones import UTC, transitions
 from tallymark_runtime.lease import LeaseKeeper
+from tallymark_store.correcting.ledger_recounts import LedgerRecounts
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import PLANS
 from tallymark_store.partition.bookkeeping import billing_change
@@ -45,6 +54,7 @@ from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition
 
 _MONTHS_MAX: Final = 12  # calendar months that a list of all accounts with billing days may span
+_RECOUNT_S: Final = 1.0  # after which an answer has provisional balances
 _zone_of: Final = functools.lru_cache(maxsize=1_024)(transitions)
 
 
@@ -54,9 +64,11 @@ class EntitlementCalls:
     Args:
         store: whose partitions.
         lease: of this store.
+        recounts: of the ledger.
     """
 
-    def __init__(self, store: Store, lease: LeaseKeeper) -> None:
+    def __init__(self, store: Store, lease: LeaseKeeper, recounts: LedgerRecounts) -> None:
+        self._recounts = recounts
         self._store = store
         self._lease = lease
 
@@ -93,6 +105,8 @@ class EntitlementCalls:
         match call:
             case BillingSet():
                 await self._store.features.catch_up()
+                places = range(len(partition.judged.ledger.features))
+                await self._recounts.catch_up(partition, [(call.account_id, place) for place in places])
                 self._set_billing(self._store.appends.leading(partition.partition), call)
                 return self._billing(partition, call.account_id)
             case BillingGet():
@@ -172,6 +186,14 @@ class EntitlementCalls:
             raise InvalidRequestError(
                 f"the feature {call.feature!r} is from a release that kept no months: update it once, if only to what it is"
             )
+        chains = (
+            [(call.account_id, place)]
+            if isinstance(call, FeatureMonths)
+            else []
+            if call.cursor
+            else ledger.stale()
+        )
+        await self._recounts.catch_up(partition, chains)
         if isinstance(call, FeatureMonths):
             return months_of_account(ledger, call.account_id, place, call.period, now_ns)
         return months_with_usage(ledger, place, call.period, now_ns, call.cursor)
@@ -192,6 +214,10 @@ class EntitlementCalls:
     async def _entitlement(self, partition: Partition, call: StoreEntitlement) -> EntitlementResult:
         """Return an account's grants of a feature."""
         place = await self._place_of(partition, call.feature)
+        if partition.judged.ledger.is_stale(call.account_id, place):
+            with suppress(TimeoutError, BackpressureError):  # an application's request may be waiting
+                async with asyncio.timeout(_RECOUNT_S):
+                    await self._recounts.catch_up(partition, [(call.account_id, place)])
         ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
         held = ledger.reservations.total(call.account_id, place, now_ns)
         balances = ledger.balances(call.account_id, place, now_ns)

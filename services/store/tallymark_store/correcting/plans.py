@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import compress
@@ -19,8 +20,9 @@ from tallymark_protocol.messages import Amendment, CorrectionTerms, EventRecord
 from tallymark_protocol.model import Event, OperationType
 from tallymark_protocol.voids import id_of_amended
 from tallymark_store.correcting.metrics import Concerned, Held
+from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.cells import signed
-from tallymark_store.fold.correction_steps import Ints, SealedValue, Use
+from tallymark_store.fold.correction_steps import Charged, Ints, SealedValue, Use
 from tallymark_store.fold.corrections import (
     NO_OFFSETS,
     Correction,
@@ -30,6 +32,7 @@ from tallymark_store.fold.corrections import (
     without,
 )
 from tallymark_store.fold.rules import LogRules
+from tallymark_store.partition.ledger import Ledger
 from tallymark_store.partition.ledger.given_back import cost_at
 
 
@@ -55,6 +58,18 @@ class Standing(NamedTuple):
     def out(self) -> set[int]:
         """Return the offsets of the events that count in no way."""
         return set(self.skipped.tolist()) - {row[SealedValue.OFFSET] for row in self.values}
+
+
+class Counting:
+    """Says with which value stored events count by a standing."""
+
+    def __init__(self, standing: Standing) -> None:
+        self._skipped = set(standing.skipped.tolist())
+        self._values = {row[SealedValue.OFFSET]: row[SealedValue.VALUE] for row in standing.values}
+
+    def value_of(self, event: EventRecord) -> int | None:
+        """Return the value of an event with a number; None where the event doesn't count."""
+        return self._values.get(event.offset) if event.offset in self._skipped else int(event.value)
 
 
 class Plan(NamedTuple):
@@ -289,7 +304,53 @@ def check_amended(terms: CorrectionTerms, events: Sequence[Held]) -> None:
         raise InvalidRequestError(f"an amended event can't be stored: {bad.message}")
 
 
-def uses_of(
+def standing_of(corrections: Corrections) -> Standing:
+    """Return how events count by some corrections."""
+    return _standing(wanted_out(corrections), _covered_by(corrections), _values_of(corrections))
+
+
+class Charging:
+    """Says what a plan changes in the ledger. It has the features as of its making, and threads may use it.
+
+    Attributes:
+        versions: of the features.
+    """
+
+    def __init__(self, ledger: Ledger, schemas: SchemaTable, plan: Plan) -> None:
+        self.versions = ledger.versions
+        self._slots = ledger.usage_slots(schemas)
+        self._features = list(ledger.feature_log)
+        self._recounted = set(ledger.beginnings)
+        self._plan = plan
+
+    @functools.cached_property
+    def _countings(self) -> list[tuple[Counting, int]]:
+        return [(Counting(self._plan.before), -1), (Counting(self._plan.after), 1)]
+
+    def charged(self, events: Iterable[Held]) -> Ints:
+        """Return the table of `Charged` for events of the plan."""
+        rows, uids = [], list({record.uid: None for _, record in self._features})
+        for slot, event in events:
+            if slot not in self._slots:
+                continue
+            values = [(counting.value_of(event), sign) for counting, sign in self._countings]
+            for value, sign in values if values[0][0] != values[1][0] else ():
+                usage = None if value is None else self._slots[slot].usage_of(event, value)
+                if usage is not None and (charge := self.versions.charge_of(usage)) is not None:
+                    place, source, time_ns, cost, precedes = charge
+                    rows.append(
+                        (signed(event.account_id), uids[place], source, time_ns, precedes, sign * cost)
+                    )
+        return np.array(rows, np.int64).reshape(-1, Charged.WORDS)
+
+    def uses(self, events: Iterable[Held], metrics: Concerned) -> Ints:
+        """Return the table of `Use` for events, as far as they have used features that aren't recounted."""
+        rows = _uses_of(events, metrics, self._features)
+        found: Ints = rows[~np.isin(rows[:, Use.FEATURE], list(self._recounted))]
+        return found
+
+
+def _uses_of(
     events: Iterable[Held], metrics: Concerned, features: Sequence[tuple[int, FeatureRecord]]
 ) -> Ints:
     """Return the table of `Use` for events; `features` has each change of a feature with its offset."""

@@ -24,7 +24,6 @@ from tallymark_protocol.errors import (
     Reason,
     UnavailableError,
 )
-from tallymark_protocol.features import FeatureRecord
 from tallymark_protocol.messages import (
     CorrectionApply,
     CorrectionEffect,
@@ -38,7 +37,7 @@ from tallymark_protocol.payload import payload_of_chunk
 from tallymark_protocol.voids import id_of_amended
 from tallymark_store.correcting.choosing import Chooser, id_text
 from tallymark_store.correcting.metrics import Concerned, Held
-from tallymark_store.correcting.plans import Change, Plan, Planner, amended, check_amended, left_of, uses_of
+from tallymark_store.correcting.plans import Change, Charging, Plan, Planner, amended, check_amended, left_of
 from tallymark_store.correcting.reading import Reader, StoreReads, account_of, times_of
 from tallymark_store.correcting.recounts import Recount, recounts_of, tables_of
 from tallymark_store.correcting.totals import changes_of
@@ -274,13 +273,14 @@ class Work:
         skipped = without(merged(partition.fold.corrections.out, _offsets(taken)), _offsets(back))
         recounts = await recounts_of(reader, taken + back, skipped)
         counted, batches = reader.end, list(_batches(plan.changes))
+        charging = Charging(partition.judged.ledger, partition.judged.schemas, plan)
         for accounts in batches:
             own = [plan.changes[account] for account in accounts]
-            step = await reader.offload(
-                self._step, reader, plan, accounts, changes, list(partition.judged.ledger.feature_log)
-            )
+            step = await reader.offload(self._step, reader, plan, accounts, changes, charging)
             events = [held for change in own for held in change.events]
             counted = await self._reach_log_end(reader, recounts, events, counted)
+            if partition.judged.ledger.versions is not charging.versions:
+                raise _DisturbedError
             cells, members = tables_of(recounts, accounts, partition.log_end)
             step = msgspec.structs.replace(
                 step, cells=packed(cells), members=packed(members), is_last=accounts is batches[-1]
@@ -307,7 +307,7 @@ class Work:
         plan: Plan,
         accounts: list[int],
         changes: list[tuple[int, TotalChange]],
-        features: list[tuple[int, FeatureRecord]],
+        charging: Charging,
     ) -> Step:
         """Return the step of some accounts, without the recount."""
         own, metrics = [plan.changes[account] for account in accounts], reader.metrics
@@ -336,8 +336,9 @@ class Work:
             adjustments=[
                 (uid, change) for uid, change in changes if change.is_sealed and change.account_id in chosen
             ],
-            given_back=packed(uses_of(taken, metrics, features)),
-            used_again=packed(uses_of(back, metrics, features)),
+            charged=packed(charging.charged(events)),
+            given_back=packed(charging.uses(taken, metrics)),
+            used_again=packed(charging.uses(back, metrics)),
         )
 
     async def _reach_log_end(
@@ -447,7 +448,7 @@ class Work:
     ) -> tuple[Step, list[Held]]:
         """Add adjustments to a step for the amended events that a seal has refused. Also return the events that the adjustments stand for.
 
-        The accounts end as if the correction had come after the seal: they have used of their grants what the covered events had used.
+        The accounts end as if the correction had come after the seal.
         """
         reader = await self._begin()
         if reader is None:
@@ -456,12 +457,13 @@ class Work:
             (await self._planner(reader, link.terms)).sealed_meanwhile, refused, copies
         )
         events = [held for change in plan.changes.values() for held in change.events]
-        features = list(self._partition.judged.ledger.feature_log)
+        charging = Charging(self._partition.judged.ledger, self._partition.judged.schemas, plan)
         link = msgspec.structs.replace(
             link,
             values=packed([row for change in plan.changes.values() for row in change.values]),
             adjustments=await changes_of(reader, plan),
-            used_again=packed(await reader.offload(uses_of, events, reader.metrics, features)),
+            charged=packed(await reader.offload(charging.charged, events)),
+            used_again=packed(await reader.offload(charging.uses, events, reader.metrics)),
         )
         return link, events
 

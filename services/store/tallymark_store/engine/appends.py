@@ -289,9 +289,9 @@ class Appends:
             self._store.replicating.grown[number] = None
             if not self._flush_due:
                 self.sync_soon()
-            if partition.judged.ledger.features and partition.judged.ledger.postings:
+            if partition.judged.ledger.features and partition.judged.ledger.has_work:
                 # The answer waits for the overage and the alerts, so whoever has it can read them.
-                self._store.bookkeeper.post(partition)
+                self._store.bookkeeper.post(partition, base)
                 prepared = msgspec.structs.replace(prepared, commit_offset=index.log_end)
         count_judged(self._store.counters, prepared, n)
         outcomes = prepared.answer.chunks

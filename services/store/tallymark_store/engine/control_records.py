@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 _OLDER_STORE = "a store of the cluster runs an older release: go on with the upgrade"
+_CHANGING_TERMS = frozenset({RecordKind.FEATURE, RecordKind.RULES})
 _NO_EVENTS: Bytes = np.zeros(0, dtype=np.uint8)
 _NO_COLUMNS: Ints = np.zeros(0, dtype=np.int64)
 
@@ -64,7 +65,8 @@ class ControlRecords:
     ) -> None:
         """Append a control record of this leadership, and take what it changes into the partition's state."""
         number, offset = partition.partition, partition.log_end
-        append_ns = partition.judged.stamp(self._store.appends.wall_ns(number))
+        stamp = partition.judged.later_stamp if kind in _CHANGING_TERMS else partition.judged.stamp
+        append_ns = stamp(self._store.appends.wall_ns(number))
         meta = RecordMeta(number, kind, epoch, offset, 1, append_ns, append_ns, append_ns)
         self._store.wal.append(meta, [payload])
         item = FoldItem(offset + 1, offset, append_ns, _NO_EVENTS, _NO_COLUMNS, None, change)
@@ -88,6 +90,8 @@ class ControlRecords:
             record = msgspec.structs.replace(record, zone_from_ns=last_ns + 1)
         record = self._with_counting_parts(partition, record)
         self._write(partition, RecordKind.SCHEMA, partition.epoch, encode_record(record), record)
+        if partition.judged.ledger.urgent:  # a load was applied or reverted
+            self._store.bookkeeper.post(partition)
 
     def _with_counting_parts(self, partition: Partition, record: MetricRecord) -> MetricRecord:
         """Return a metric's record with the ranges of time in which its parts count in a partition.

@@ -30,6 +30,13 @@ class Use:
     WORDS = 7
 
 
+class Charged:
+    """The columns of a table of changes of what accounts have used of recounted features: see `ledger.versions.Charge`."""
+
+    ACCOUNT, FEATURE, SOURCE, TIME, PRECEDES_FEATURE, COST = range(6)
+    WORDS = 6
+
+
 class SealedValue:
     """The columns of a table of the values that a correction gives events of sealed periods."""
 
@@ -62,7 +69,8 @@ class Step(msgspec.Struct, frozen=True, tag="step", forbid_unknown_fields=True, 
     cells: bytes = b""  # `layouts.Cell`
     members: bytes = b""  # `layouts.CountedMember`
     adjustments: list[tuple[int, TotalChange]] = []  # each with the uid of its metric
-    # What becomes of grants: see `partition.ledger.corrected_uses`.
+    charged: bytes = b""  # `Charged`
+    # What becomes of the grants of features that aren't recounted: see `partition.ledger.corrected_uses`.
     given_back: bytes = b""  # `Use`
     used_again: bytes = b""  # `Use`
     refunded: Charges = []  # the accounts' entries of `Corrections.refunded`

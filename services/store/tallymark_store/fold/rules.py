@@ -19,7 +19,7 @@ depend on a dimension. From that of version 9 on, a SCHEMA record may have retir
 (`partition.ledger`), and the log may have LEDGER records. From that of version 10 on it may have CORRECTION records
 (`fold.correction_steps`), and a NAMES record may erase accounts (`fold.erased`). From that of version 11 on a metric may have the
 aggregations from MIN on, the log may have THRESHOLDS records (`fold.reached_totals`), and a correction may give a sealed value to an
-event that it has covered (`correcting.plans`).
+event that it has covered (`correcting.plans`). From that of version 12 on features with books are recounted (`partition.ledger.versions`).
 
 When an earlier state of a log was restored, the log begins a new **history** (`engine.histories`): its alerts get
 names and positions that no alert of the lost part had. After the restore of a backup, the periods that were open at
@@ -58,7 +58,8 @@ ERASURES: Final = 10  # the first version that knows erasures
 AMOUNTS: Final = 11  # the first version that knows minima, averages and amounts over time
 # The first version by which adjustments stand for amended events that a seal has refused.
 LATE_AMENDMENTS: Final = 11
-VERSION: Final = 11  # the newest rules that this software knows
+BILLS: Final = 12  # the first version that recounts the ledger, and knows bills
+VERSION: Final = 12  # the newest rules that this software knows
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
 
 

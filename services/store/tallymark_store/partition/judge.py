@@ -192,6 +192,9 @@ def prepare(
     base = index.log_end
     append_ns = max(now_ns, partition.judged.last_append_ns)
     ledger = partition.judged.ledger
+    has_grants = ledger.has_grants(partition.judged.schemas, slots)
+    if has_grants:
+        append_ns = partition.judged.later_stamp(now_ns)
     if partition.judged.schemas.sealed_carrying_slots:
         moved = _with_moved_changes(partition, index, payload, columns, slots, append_ns)
         if moved is not None:
@@ -202,7 +205,6 @@ def prepare(
             fresh = prepare_fresh(partition, index, payload.tobytes(), checksum, now_ns, room)
             if fresh is not None:
                 return fresh
-    has_grants = ledger.has_grants(partition.judged.schemas, slots)
     chunks = chunk_words(payload, columns)
     counts = counts_of(chunks)
     firsts = counts.cumsum()  # the offset of each chunk's first event
@@ -226,7 +228,7 @@ def prepare(
 
         def judge_new(found: Bytes, *, stores: bool) -> tuple[Ints, int]:
             if has_grants:
-                judge_grants(ledger, payload, columns, slots, append_ns, found)
+                judge_grants(ledger, payload, columns, partition.judged.schemas, slots, append_ns, found)
             return _judge_each_event(
                 partition, index, payload, columns, slots, append_ns, found, stores=stores
             )

@@ -94,21 +94,25 @@ class JudgedState:
         """Return the append time for a record that is written now: log time never decreases."""
         return max(now_ns, self.last_append_ns)
 
+    def later_stamp(self, now_ns: int) -> int:
+        """Return the append time for a record that changes grants or rates: no earlier event may be timed at the change."""
+        return max(now_ns, self.last_append_ns + any(record.books for record in self.ledger.features))
+
     def take_control(self, item: FoldItem) -> None:
         """Take a control record of this leadership into the judge's state: it is in the log's buffer."""
         assert item.base_offset == self.end, "a leader judges at the log's end"
         if isinstance(item.control, MetricRecord):
-            self.schemas.put(item.control, item.base_offset)
+            self._take_schema(item.control, item.base_offset)
         elif isinstance(item.control, NamesChange):
             self._take_names(item.control, item.base_offset)
         elif isinstance(item.control, FeatureRecord):
-            self.ledger.put_feature(item.control, item.base_offset)
+            self.ledger.put_feature(item.control, item.base_offset, item.append_ns, self.rules.version)
         elif isinstance(item.control, LedgerChange):
             self.ledger.take_change(item.control, item.base_offset, item.append_ns)
         elif isinstance(item.control, CorrectionChange):
             self._take_correction(item.control, item.base_offset, item.append_ns)
         elif isinstance(item.control, rules.Change):
-            self.rules = self.rules.after(item.control, item.base_offset, item.append_ns)
+            self._take_rules(item.control, item.base_offset, item.append_ns)
         self.last_append_ns = item.append_ns
         self.end = item.end_offset
 
@@ -120,20 +124,33 @@ class JudgedState:
         if view is not None:
             self._take_batch(view, columns, meta, index)
         elif meta.kind == RecordKind.SCHEMA:
-            self.schemas.put(shared_record(body.tobytes()), meta.base_offset)
+            self._take_schema(shared_record(body.tobytes()), meta.base_offset)
         elif meta.kind == RecordKind.RULES:
-            change = rules.decode_change(body.tobytes())
-            self.rules = self.rules.after(change, meta.base_offset, meta.append_ns)
+            self._take_rules(rules.decode_change(body.tobytes()), meta.base_offset, meta.append_ns)
         elif meta.kind == RecordKind.NAMES:
             self._take_names(decode_names(body.tobytes()), meta.base_offset)
         elif meta.kind == RecordKind.FEATURE:
-            self.ledger.put_feature(decode_feature(body.tobytes()), meta.base_offset)
+            self.ledger.put_feature(
+                decode_feature(body.tobytes()), meta.base_offset, meta.append_ns, self.rules.version
+            )
         elif meta.kind == RecordKind.LEDGER:
             self.ledger.take_change(decode_ledger_change(body.tobytes()), meta.base_offset, meta.append_ns)
         elif meta.kind == RecordKind.CORRECTION:
             self._take_correction(decode_correction(body.tobytes()), meta.base_offset, meta.append_ns)
         self.last_append_ns = max(self.last_append_ns, meta.append_ns)
         self.end = meta.base_offset + meta.count
+
+    def _take_schema(self, record: MetricRecord, offset: int) -> None:
+        ledger = self.ledger
+        switches = bool(ledger.versions.rates) and ledger.learn(self.schemas)
+        before = ledger.sources
+        self.schemas.put(record, offset)
+        if switches:
+            ledger.take_schema(self.schemas, before, offset)
+
+    def _take_rules(self, change: rules.Change, offset: int, append_ns: int) -> None:
+        self.rules = self.rules.after(change, offset, append_ns)
+        self.ledger.take_rules(offset, append_ns, self.rules.version)
 
     def _take_correction(self, change: CorrectionChange, offset: int, append_ns: int) -> None:
         if isinstance(change, Step):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
 from tallymark_protocol.errors import RemoteProtocolError
@@ -31,7 +33,72 @@ class DropPostings(msgspec.Struct, frozen=True, tag="drop", forbid_unknown_field
     end: int
 
 
-LedgerChange = SetBilling | Review | DropPostings
+_Wide = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]  # a number of 128 bits
+_Word = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
+
+
+class WindowUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A grant in one window."""
+
+    start_ns: _Word
+    end_ns: _Word
+    amount: _Word
+    used: _Wide
+    beyond: _Wide
+
+
+class GrantUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The windows that a grant remembers."""
+
+    grant: int  # the offset of the event that made it; -1: the default allowance
+    present: WindowUse
+    past: WindowUse | None
+
+
+class RowUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A usage row. The other fields are those of the core's `tm_usage`."""
+
+    position: Annotated[int, msgspec.Meta(ge=0)]  # in the chain
+    start_ns: _Word
+    end_ns: _Word
+    last_ns: _Word
+    source: Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
+    cost: _Wide
+    over: _Wide
+
+
+class MonthUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An account's month."""
+
+    start_ns: _Word
+    end_ns: _Word
+    included: _Wide
+    over: _Wide
+    hard: _Word
+    keeps_former: bool  # a grace time has closed the month, so its figures until now get a note
+
+
+class AccountRecount(msgspec.Struct, frozen=True, array_like=True):
+    """An account's use of a feature, counted again. Of usage rows and months it has those that change."""
+
+    account: Annotated[int, msgspec.Meta(ge=0)]
+    grants: list[GrantUse]
+    row_count: int  # of the chain, to whose front the rows are added that it lacks
+    rows: list[RowUse]
+    months: list[MonthUse]
+    postings: list[tuple[_Word, _Word]]  # changes of the overage: event time and value
+    measured_ns: _Word  # as in the core's `tm_history`
+    is_final: bool  # False: raw events have yet to be read, and another recount is due
+
+
+class Recount(msgspec.Struct, frozen=True, tag="recount", forbid_unknown_fields=True):
+    """The leader has counted again what some accounts have used of a feature."""
+
+    feature: int  # its uid
+    accounts: list[AccountRecount]
+
+
+LedgerChange = SetBilling | Review | DropPostings | Recount
 
 encode_ledger_change = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(LedgerChange).decode

@@ -16,6 +16,7 @@ from tallymark_protocol.features import UNLIMITED, hold_of, terms_of
 from tallymark_protocol.layout import ABSENT, TIME_ABSENT
 from tallymark_protocol.messages import Appended, ChunkOutcome, RefusalRow
 from tallymark_protocol.payload import C_TIME_ENCODING, parse_properties
+from tallymark_protocol.periods import DAY_NS
 from tallymark_protocol.single_events import SingleEvent, read_event, taking_columns
 from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
@@ -50,14 +51,33 @@ def answer_with_rooms(chunks: list[ChunkOutcome] | None, base_offset: int, rooms
 
 
 def judge_grants(
-    ledger: Ledger, data: Bytes, columns: Ints, slots: Ints, append_ns: int, verdicts: Bytes
+    ledger: Ledger,
+    data: Bytes,
+    columns: Ints,
+    schemas: SchemaTable,
+    slots: Ints,
+    append_ns: int,
+    verdicts: Bytes,
 ) -> None:
     """Refuse the accepted events of a payload that are no grants, or that an account has already."""
     found = ledger.grant_events(data, columns, slots, verdicts, append_ns)
     ledger.judge_new(data, columns, found, verdicts)
+    for number, (place, starts_ns) in enumerate(found.patterns[["feature", "starts_ns"]].tolist()):
+        if starts_ns < append_ns and starts_ns < _raw_events_ns(ledger, schemas, place, append_ns):
+            for event in found.events[found.pattern_of == number].tolist():
+                account = read_event(data, columns, event).account
+                if verdicts[event] == _ACCEPTED and ledger.needs_raw_events(account, place, starts_ns):
+                    verdicts[event] = int(Reason.INVALID_GRANT)
     for other in np.flatnonzero(found.pattern_of < 0).tolist():
         event = int(found.events[other])
         verdicts[event] = _judge_other(ledger, read_event(data, columns, event), int(found.places[other]))
+
+
+def _raw_events_ns(ledger: Ledger, schemas: SchemaTable, place: int, now_ns: int) -> int:
+    """Return the instant from which on the metrics of a feature keep all raw events."""
+    slots = [slot for slot in map(schemas.slot_of_uid, ledger.features[place].metrics) if slot >= 0]
+    days = [schemas.record(slot).schema.retain_raw_days for slot in slots]
+    return max((now_ns - count * DAY_NS for count in days if count is not None), default=0)
 
 
 def _judge_other(ledger: Ledger, event: SingleEvent, place: int) -> int:
@@ -144,6 +164,8 @@ def judge_takes(
         if drawing is None:
             cost, until_ns = _reserved(ledger, read_event(data, columns, event), place, append_ns, verdict)
         else:
+            if TIME_ABSENT != sent_ns < append_ns:
+                drawing = ledger.drawing_at(int(slots[metric]), sent_ns)
             cost, until_ns = _cost(drawing, data, columns, event, value), -1
         time_ns = append_ns if sent_ns == TIME_ABSENT else sent_ns
         standing = (

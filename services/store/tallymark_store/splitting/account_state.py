@@ -14,6 +14,7 @@ from tallymark_store.fold import Fold
 from tallymark_store.fold.correction_steps import SealedValue
 from tallymark_store.fold.corrections import Correction, Corrections
 from tallymark_store.partition.account_names import AccountNames, Table
+from tallymark_store.partition.ledger.notes import Notes
 from tallymark_store.partition.ledger.tables import Rows
 from tallymark_store.partition.prepared import Ints
 from tallymark_store.splitting.successors import UNKNOWN, Mask, Owners, Successors
@@ -96,6 +97,13 @@ class AccountState:
             annexes = own["ledger.annexes"] = annexes[is_own["ledger.grants"][annexes["row"]]]
             annexes["row"] = is_own["ledger.grants"].cumsum()[annexes["row"]] - 1
             _renumber(annexes, "month", is_own["ledger.months"])
+        if "ledger.usages" in own:
+            _renumber(own["ledger.usages"], "next", is_own["ledger.usages"])
+            _renumber(own["ledger.annexes"], "usage", is_own["ledger.usages"])
+            notes = Notes(bytes(parts["ledger.notes"])).all
+            own["ledger.notes"] = msgspec.msgpack.encode(
+                [one for one in notes if self._is_of(place, one.account)]
+            )
         return own
 
     def _reservations_of(self, place: int) -> bytes:
@@ -159,7 +167,9 @@ class AccountState:
 
 
 # The ledger's tables that name accounts.
-_OF_ACCOUNTS: Final = frozenset({"grants", "months", "postings", "billings"})
+_OF_ACCOUNTS: Final = frozenset(
+    {"grants", "months", "usages", "postings", "billings", "opening_grants", "opening_months"}
+)
 
 
 def _renumber(rows: Rows, field: str, is_kept: Mask) -> None:

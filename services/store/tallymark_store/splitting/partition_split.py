@@ -59,6 +59,7 @@ _FLUSH_OFFSETS: Final = 4 * SLICE_EVENTS  # bounds the ids in memory, and the lo
 # The parts of a checkpoint that every successor gets as they are. A part that is in no list would be lost or doubled.
 _COMMON: Final = (
     "windows", "outcomes", "times", "keeps-chunks", "fold.fold_schemas", "ledger.features", "ledger.posted", "ledger.zones",
+    "ledger.versions",
 )  # fmt: skip
 
 

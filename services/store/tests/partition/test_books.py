@@ -1,4 +1,7 @@
-"""Features with books beside a plain model: months, overage and alerts, through checkpoints, crashes and lost leaderships."""
+"""Features with books beside a plain model: months, overage and alerts, through checkpoints, crashes and lost leaderships.
+
+The log follows the rules before 12, as those of released stores do. `test_recounts.py` has the rules from 12 on.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +34,7 @@ from tallymark_protocol.voids import copy_properties
 from tallymark_protocol.zones import TIME_END_NS, UTC, transitions
 from tallymark_store.fold.account_totals import period_stats
 from tallymark_store.fold.correction_steps import Step, encode_correction, packed
+from tallymark_store.fold.rules import BILLS
 from tallymark_store.partition import judge
 from tallymark_store.partition.bookkeeping import billing_change, due_review, posting_record
 from tallymark_store.partition.ledger import ledger_digest, ledger_parts, restored_ledger
@@ -66,7 +70,7 @@ def feature_of(default):
 class Run:
     """A leader with a feature, and a model of each account."""
 
-    def __init__(self, seed, default, *, has_books=True):
+    def __init__(self, seed, default, *, has_books=True, version=BILLS - 1):
         self.rng, self.driver, self.now = random.Random(seed), Driver(seed=seed), BASE
         self.feature = feature_of(default) if has_books else Feature("api", [Draw("tokens", RATE)], default)
         self.accounts = [model.Account(self.feature) for _ in ACCOUNTS]
@@ -75,7 +79,7 @@ class Run:
         books = [make_record(uid, schema) for uid, schema in enumerate(books_schemas(self.feature, None), 4)]
         self.codes = {key: record.schema.code for key, record in enumerate(books)}
         voids = Part(VOIDS.uid, "", subtracts=True, spans=[0, TIME_END_NS])
-        self.driver.raise_rules(0, BASE)
+        self.driver.raise_rules(0, BASE, version)
         for record in (
             VOIDS,
             msgspec.structs.replace(TOKENS, parts=[voids]),
@@ -114,6 +118,7 @@ class Run:
             partition, partition.index, data, columns, checksum, metrics, self.now, read, takes=takes
         )
         self.driver.take(0, prepared)
+        self.now = prepared.item.append_ns  # a record with grants is later than the record before
         return 0 if prepared.item.verdicts is None else prepared.item.verdicts[0]
 
     def write(self, change):

@@ -14,9 +14,20 @@ import numpy as np
 
 from tallymark_core.library import core
 from tallymark_protocol.features import decode_feature, encode_feature
+from tallymark_store.partition.ledger.notes import Notes
+from tallymark_store.partition.ledger.openings import Openings
 from tallymark_store.partition.ledger.postings import Postings
 from tallymark_store.partition.ledger.state import Ledger
-from tallymark_store.partition.ledger.tables import KEPT_ANNEX, MONTH, POSTING, Rows
+from tallymark_store.partition.ledger.tables import (
+    EARLIER_ANNEX,
+    KEPT_ANNEX,
+    MONTH,
+    POSTING,
+    USAGE,
+    Rows,
+    with_fields,
+)
+from tallymark_store.partition.ledger.versions import Beginning
 
 
 def ledger_parts(ledger: Ledger, applied: int, last_ns: int) -> dict[str, Rows | bytes]:
@@ -37,11 +48,29 @@ def _books_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
     if not any(record.books for offset, record in ledger.feature_log if offset < applied):
         return {}
     posted, waiting = ledger.postings.earlier(applied)
+    recounted, annexes = _recount_parts(ledger, applied), ledger.tables.earlier_annexes(applied)
     return {
-        "ledger.annexes": ledger.tables.earlier_annexes(applied),
+        "ledger.annexes": annexes if recounted else with_fields(annexes, EARLIER_ANNEX),
         "ledger.months": ledger.tables.earlier_months(applied),
         "ledger.postings": waiting,
         "ledger.posted": posted.to_bytes(8, "little"),
+        **recounted,
+    }
+
+
+def _recount_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
+    """Return the parts of recounted features; none where there is none, so that digests are those of older releases."""
+    beginnings = {uid: one for uid, one in ledger.beginnings.items() if one.offset < applied}
+    if not beginnings:
+        return {}
+    times = {offset: time_ns for offset, time_ns in ledger.feature_times.items() if offset < applied}
+    openings = ledger.openings.only([ledger.place_of(uid) for uid in beginnings])
+    return {
+        "ledger.versions": msgspec.msgpack.encode((times, beginnings)),
+        "ledger.usages": ledger.tables.earlier_usages(applied),
+        "ledger.notes": ledger.notes.encode(applied),
+        "ledger.opening_grants": openings.grants,
+        "ledger.opening_months": openings.months,
     }
 
 
@@ -56,12 +85,23 @@ def restored_ledger(parts: Mapping[str, Any], salt: int) -> Ledger:
     ledger.billings.load(parts)
     if "ledger.features" not in parts:
         return ledger
-    for offset, data in msgspec.msgpack.decode(bytes(parts["ledger.features"]), type=list[tuple[int, bytes]]):
-        ledger.put_feature(decode_feature(data), offset)
+    log = msgspec.msgpack.decode(bytes(parts["ledger.features"]), type=list[tuple[int, bytes]])
+    if "ledger.versions" in parts:
+        ledger.feature_times, ledger.beginnings = msgspec.msgpack.decode(
+            bytes(parts["ledger.versions"]), type=tuple[dict[int, int], dict[int, Beginning]]
+        )
+        ledger.notes = Notes(bytes(parts["ledger.notes"]))
+        ledger.openings = Openings(
+            *(np.array(parts[f"ledger.opening_{name}"]) for name in ("grants", "months"))
+        )
+    ledger.restore_features([(offset, decode_feature(data)) for offset, data in log])
+    usages = np.asarray(parts.get("ledger.usages", np.zeros(0, USAGE)))
     annexes = np.asarray(parts.get("ledger.annexes", np.zeros(0, KEPT_ANNEX)))
     months = np.asarray(parts.get("ledger.months", np.zeros(0, MONTH)))
     postings = np.asarray(parts.get("ledger.postings", np.zeros(0, POSTING)))
-    ledger.tables.fill(np.asarray(parts["ledger.grants"]), annexes, months, postings, len(ledger.features))
+    ledger.tables.fill(
+        np.asarray(parts["ledger.grants"]), annexes, months, usages, postings, len(ledger.features)
+    )
     ledger.postings = Postings(ledger.tables, int.from_bytes(parts.get("ledger.posted", b""), "little"))
     ledger.reservations.load(bytes(parts["ledger.reservations"]))
     return ledger

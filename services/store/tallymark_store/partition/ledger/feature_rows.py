@@ -13,6 +13,7 @@ from tallymark_protocol.features import FeatureRecord
 from tallymark_protocol.periods import month_of
 from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.fold.cells import signed
+from tallymark_store.partition.ledger.versions import Versions
 from tallymark_store.partition.ledger.windows import NOTHING, DefaultAllowance, GrantWindows
 from tallymark_store.partition.prepared import Ints
 
@@ -35,7 +36,7 @@ class FeatureRows:
         array: the rows. Their windows and months are those of the last call of `move_to`.
     """
 
-    def __init__(self, features: Sequence[FeatureRecord]) -> None:
+    def __init__(self, features: Sequence[FeatureRecord], versions: Versions) -> None:
         self.array: Ints = np.zeros((len(features), Feature.WORDS), np.int64)
         self._features = features
         self._from_ns = self._until_ns = 0  # all windows and months have these instants
@@ -52,6 +53,9 @@ class FeatureRows:
             )
             row[Feature.PERCENTS : Feature.PERCENTS + len(percents)] = percents
             row[Feature.BELOWS : Feature.BELOWS + len(belows)] = belows
+        for place, beginning in versions.beginnings.items():
+            changed_ns = max(beginning.append_ns, versions.allowances(place)[-1][0])
+            self.array[place, [Feature.IS_RECOUNTED, Feature.CHANGED_NS]] = 1, changed_ns
 
     def move_to(self, now_ns: int) -> None:
         """Have the windows of default allowances, and the months, contain an instant."""

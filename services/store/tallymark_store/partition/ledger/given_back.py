@@ -1,7 +1,8 @@
 """Voided events of metrics that draw on features: what each had used, which its account gets back.
 
 Such an event is a copy of the voided one, and names its place in the log and when it was stored. The event's cost is that of the
-feature as it was there.
+feature as it was there. Giving back is the way of features that aren't recounted (`versions`): those of logs before rules 12, and those
+without books.
 """
 
 from __future__ import annotations
@@ -213,7 +214,7 @@ def give_back_with_books(
         int128.to_words(over - less_over),
     )
     if less_over:
-        core.post_overage(tables.ready(), offset, month_row, time_ns, -less_over)
+        core.post_overage(tables.ready(), offset, voided.account, int(month["feature"]), time_ns, -less_over)
     return kept
 
 

@@ -1,13 +1,16 @@
-"""Which metrics of a partition draw on a feature, void such events, or have a feature's grants."""
+"""Which metrics of a partition draw on a feature, are loads of such a metric, void its events, or have a feature's grants."""
 
 from __future__ import annotations
 
 from typing import Final, NamedTuple
 
 from tallymark_protocol.features import FeatureRecord
+from tallymark_protocol.loads import part_prefix
+from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.cell_stats import aggregation
-from tallymark_store.partition.ledger.draws import Drawing
+from tallymark_store.partition.ledger.draws import Drawing, SlotDraws
+from tallymark_store.partition.ledger.versions import Versions
 from tallymark_store.partition.prepared import Ints
 
 _REMEMBERED_MAX: Final = 1_024  # metric tables of payloads
@@ -23,12 +26,21 @@ class Uses(NamedTuple):
     is_complete: bool  # all draw, or are grants
 
 
+class Sources(NamedTuple):
+    """The loads of the metrics that draw on recounted features, as the sources of usage rows."""
+
+    applied: frozenset[int] = frozenset()
+    deleted: frozenset[int] = frozenset()
+
+
 class MetricUses:
     """The features of a partition's metrics, by the slots of the metrics.
 
     Attributes:
         schema_changes: the count of changes of metrics that the tables know; -1 if the tables are out of date.
         drawing: how a metric's events use a feature up.
+        draws: the same by event time, also for loads.
+        sources: the loads among these.
         holders: the place of the feature whose grants are a metric's events.
         voids: for the voided events of a metric that has ever drawn, the slot of that metric.
     """
@@ -36,12 +48,18 @@ class MetricUses:
     def __init__(self) -> None:
         self.schema_changes = -1
         self.drawing: dict[int, Drawing] = {}
+        self.draws: dict[int, SlotDraws] = {}
+        self.sources = Sources()
         self.holders: dict[int, int] = {}
         self.voids: dict[int, int] = {}
         self._of_payloads: dict[bytes, Uses] = {}
 
     def learn(
-        self, features: list[FeatureRecord], all_versions: list[FeatureRecord], schemas: SchemaTable
+        self,
+        features: list[FeatureRecord],
+        all_versions: list[FeatureRecord],
+        versions: Versions,
+        schemas: SchemaTable,
     ) -> None:
         """Fill the tables anew."""
         self.schema_changes = schemas.changes
@@ -61,6 +79,27 @@ class MetricUses:
             for one in schemas.parts_of(slot)
             if one.part.subtracts
         }
+        self._learn_rates(versions, schemas)
+
+    def _learn_rates(self, versions: Versions, schemas: SchemaTable) -> None:
+        self.draws = {
+            slot: SlotDraws([(0, place, draw)], counts)
+            for slot, (place, draw, counts) in self.drawing.items()
+            if place not in versions.beginnings
+        }
+        applied, deleted = set(), set()
+        for uid, rates in versions.rates.items():
+            if (slot := schemas.slot_of_uid(uid)) < 0 or slot in self.draws:
+                continue
+            self.draws[slot] = own = SlotDraws(rates, not aggregation(schemas, slot).has_values)
+            counting = {one.slot for one in schemas.parts_of(slot) if one.part.spans[-1:] == [TIME_END_NS]}
+            for load in loads_of(schemas, slot):
+                self.draws[load] = own._replace(source=load + 1, is_staged=load not in counting)
+                if load in counting:
+                    applied.add(load + 1)
+                elif schemas.record(load).deleted:
+                    deleted.add(load + 1)
+        self.sources = Sources(frozenset(applied), frozenset(deleted))
 
     def of_payload(self, schemas: SchemaTable, slots: Ints) -> Uses:
         """Return what the events of a payload's metrics do."""
@@ -69,7 +108,7 @@ class MetricUses:
         if found is None:
             known = [slot for slot in slots.tolist() if slot >= 0]
             found = Uses(
-                draws=not self.drawing.keys().isdisjoint(known),
+                draws=not self.draws.keys().isdisjoint(known),
                 gives_back=not self.voids.keys().isdisjoint(known),
                 has_grants=not self.holders.keys().isdisjoint(known),
                 posts=any(map(schemas.role_of, known)),
@@ -79,3 +118,22 @@ class MetricUses:
                 self._of_payloads.clear()
             self._of_payloads[key] = found
         return found
+
+
+def loads_of(schemas: SchemaTable, slot: int) -> list[int]:
+    """Return the slots of a metric's loads, whether they count or not."""
+    prefix, voids = part_prefix(schemas.record(slot).schema.code), schemas.voids_slots
+    # The code may have been another metric's before, and afterwards.
+    own = schemas.record(slot)
+    records = map(schemas.record, range(schemas.count))
+    end = min(
+        (one.uid for one in records if one.schema.code == own.schema.code and one.uid > own.uid),
+        default=2**64,
+    )
+    return [
+        other
+        for other in range(schemas.count)
+        if schemas.record(other).schema.code.startswith(prefix)
+        and other not in voids
+        and own.uid < schemas.record(other).uid < end
+    ]

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from functools import partial
 
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_core.layouts import LedgerCounters
+from tallymark_core.layouts import Feature, LedgerCounters
 from tallymark_core.library import core
+from tallymark_protocol import limits
 from tallymark_protocol.features import (
+    EVERY_DEFAULT,
     FeatureRecord,
     Terms,
     ended_by,
@@ -26,9 +29,11 @@ from tallymark_protocol.single_events import (
     read_event,
     read_time,
 )
+from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
-from tallymark_store.fold.correction_steps import Charges, Step
-from tallymark_store.fold.rules import EXACT_GIVING_BACK, GIVING_BACK, VERSION
+from tallymark_store.fold.cell_stats import aggregation
+from tallymark_store.fold.correction_steps import Charged, Charges, Step, unpacked
+from tallymark_store.fold.rules import BILLS, EXACT_GIVING_BACK, GIVING_BACK, VERSION
 from tallymark_store.partition.ledger.balances import PRESENT, Balance, Standing, balances_of, standing_of
 from tallymark_store.partition.ledger.billings import Billings
 from tallymark_store.partition.ledger.corrected_uses import CorrectedUses
@@ -45,12 +50,17 @@ from tallymark_store.partition.ledger.given_back import (
     voided_events,
 )
 from tallymark_store.partition.ledger.grant_events import GrantEvents, read_grants
-from tallymark_store.partition.ledger.metric_uses import MetricUses, Uses
+from tallymark_store.partition.ledger.metric_uses import MetricUses, Sources, Uses, loads_of
+from tallymark_store.partition.ledger.notes import FormerTerms, KeptWindow, Notes
+from tallymark_store.partition.ledger.openings import Openings
 from tallymark_store.partition.ledger.postings import PRODUCER, Postings
 from tallymark_store.partition.ledger.reservations import Held, Reservations
-from tallymark_store.partition.ledger.tables import Tables
+from tallymark_store.partition.ledger.tables import HARD, Tables, number_of
+from tallymark_store.partition.ledger.terms import DEFAULT
+from tallymark_store.partition.ledger.usage_rows import make_usage_row, take_recount, usage_rows
+from tallymark_store.partition.ledger.versions import OWN, Beginning, Charge, Usage, UsageSlot, Versions
 from tallymark_store.partition.ledger.windows import GrantWindows
-from tallymark_store.partition.ledger_changes import LedgerChange, Review, SetBilling
+from tallymark_store.partition.ledger_changes import LedgerChange, Recount, Review, SetBilling
 from tallymark_store.partition.prepared import Bytes, Ints
 
 
@@ -63,6 +73,12 @@ class Ledger:
     Attributes:
         features: by their places. A deleted feature keeps its place.
         feature_log: each FEATURE record, with its offset.
+        feature_times: by the offset of each of these records under rules 12, its append time.
+        beginnings: by the uid of each feature that is recounted.
+        versions: of the features, by event time.
+        openings: the balances behind which no recount goes.
+        notes: what else a recount needs.
+        urgent: the accounts and features whose recounts the leader writes right behind the last record.
         reservations: of the accounts.
         billings: of the accounts.
         tables: grants, months and postings; from the first feature on, as `postings`.
@@ -73,13 +89,19 @@ class Ledger:
     def __init__(self, salt: int = 0) -> None:
         self.features: list[FeatureRecord] = []
         self.feature_log: list[tuple[int, FeatureRecord]] = []
+        self.feature_times: dict[int, int] = {}
+        self.beginnings: dict[int, Beginning] = {}
+        self.versions = Versions()
+        self.openings = Openings()
+        self.notes = Notes()
+        self.urgent: dict[tuple[int, int], None] = {}
         self.reservations = Reservations()
         self.billings = Billings(salt)
         self.tables: Tables
         self.postings: Postings
         self.is_unreviewed = False
         self._salt = salt
-        self._rows = FeatureRows([])
+        self._rows = FeatureRows([], self.versions)
         self._metrics = MetricUses()
         self._room: Ints = np.zeros(4, np.int64)  # what the core writes about one account
 
@@ -94,20 +116,70 @@ class Ledger:
         """Return the place of a feature, -1 if the partition has none with this uid."""
         return next((place for place, known in enumerate(self.features) if known.uid == uid), -1)
 
-    def put_feature(self, record: FeatureRecord, offset: int) -> None:
-        """Take the FEATURE record at an offset."""
+    def put_feature(self, record: FeatureRecord, offset: int, append_ns: int, version: int) -> None:
+        """Take the FEATURE record at an offset; `version` is that of the log's rules there."""
+        is_new = self.place_of(record.uid) < 0
+        if version >= BILLS:
+            self.feature_times[offset] = append_ns
+            if is_new and record.books is not None:
+                self.beginnings[record.uid] = Beginning(offset, append_ns, has_opening=False)
+        self.restore_features([(offset, record)])
+        self.take_rules(offset, append_ns, version)
+
+    def restore_features(self, records: list[tuple[int, FeatureRecord]]) -> None:
+        """Add FEATURE records with their offsets, whose other effects the ledger has."""
         if not self.feature_log:
             self.tables = Tables(self._salt)
             self.postings = Postings(self.tables)
-        self.feature_log.append((offset, record))
+        self.feature_log += records
+        self._use_features()
+
+    def take_rules(self, offset: int, append_ns: int, version: int) -> None:
+        """Begin to recount the features with books, if the log's rules from an offset on say so. What they have is their opening balance."""
+        places = [
+            place
+            for place, record in enumerate(self.features)
+            if record.books is not None and not record.deleted and record.uid not in self.beginnings
+        ]
+        if version < BILLS or not places:
+            return
+        self.openings = self.openings.plus(self.tables, places)
+        months = self.tables.months
+        for row in np.flatnonzero(np.isin(months["feature"], places) & (months["prepaid"] != 0)).tolist():
+            self.tables.keep_month(offset, row)[HARD] = 0
+        self.beginnings |= {
+            self.features[place].uid: Beginning(offset, append_ns, has_opening=True) for place in places
+        }
         self._use_features()
 
     def _use_features(self) -> None:
         self.features = list({record.uid: record for _, record in self.feature_log}.values())
-        self._rows = FeatureRows(self.features)
+        self.versions = Versions(self.feature_log, self.feature_times, self.beginnings)
+        self._rows = FeatureRows(self.features, self.versions)
         self.tables.use(features=self._rows.array, billings=self.billings.native)
         self._metrics.schema_changes = -1
         self.is_unreviewed = True
+
+    def take_schema(self, schemas: SchemaTable, before: Sources, offset: int) -> None:
+        """Make recounts due for the loads that the SCHEMA record at an offset has applied or reverted; `before` is `sources` without it."""
+        self.learn(schemas)
+        self.urgent = {}
+        if switched := before.applied ^ self.sources.applied:
+            usages = self.tables.usages
+            usages = usages[np.isin(usages["source"], list(switched))]
+            chains = zip(usages["account"].tolist(), usages["feature"].tolist(), strict=True)
+            self.urgent = dict.fromkeys(chains)
+            firsts = [core.first_grant(self.tables.native, account, place) for account, place in self.urgent]
+            self.tables.make_stale(offset, np.array(firsts, np.int64))
+
+    @property
+    def sources(self) -> Sources:
+        """The loads, as of the last call of `learn`."""
+        return self._metrics.sources
+
+    def unmeasured_ns(self, place: int) -> int:
+        """Return the instant before which events may have been stored that a feature's usage rows lack, as of the last call of `learn`."""
+        return int(self._rows.array[place, Feature.UNMEASURED_NS])
 
     def _look(self, schemas: SchemaTable, slots: Ints) -> Uses:
         self.learn(schemas)
@@ -122,9 +194,26 @@ class Ledger:
     def learn(self, schemas: SchemaTable) -> bool:
         """Know all metrics of the partition; return whether there is any feature."""
         if self.features and self._metrics.schema_changes != schemas.changes:
-            self._metrics.learn(self.features, [record for _, record in self.feature_log], schemas)
-            self.tables.use(**draw_tables(self._metrics.drawing, schemas.count)._asdict())
+            self._metrics.learn(
+                self.features, [record for _, record in self.feature_log], self.versions, schemas
+            )
+            self.tables.use(**draw_tables(self._metrics.draws, schemas.count)._asdict())
+            for place, beginning in self.versions.beginnings.items():
+                has_earlier = not beginning.has_opening and any(
+                    schemas.offsets_of(slot)[0] < beginning.offset
+                    for slot in self.usage_slots(schemas, place)
+                )
+                self._rows.array[place, Feature.UNMEASURED_NS] = beginning.append_ns if has_earlier else 0
         return bool(self.features)
+
+    def usage_slots(self, schemas: SchemaTable, place: int | None = None) -> dict[int, UsageSlot]:
+        """Return the metrics that have ever drawn on a recounted feature, or on any, and their loads, by slot."""
+        found = {}
+        for uid, rates in self.versions.rates.items():
+            if any(place in {None, rate.place} for rate in rates) and (slot := schemas.slot_of_uid(uid)) >= 0:
+                found[slot] = own = UsageSlot(uid, OWN, aggregation(schemas, slot).has_values)
+                found |= {load: own._replace(source=load + 1) for load in loads_of(schemas, slot)}
+        return found
 
     def lacks_feature(self, schemas: SchemaTable, slots: Ints) -> bool:
         """Say whether one of a payload's metrics neither draws on a feature that is known here, nor has its grants."""
@@ -133,6 +222,14 @@ class Ledger:
     def drawing(self, slot: int) -> Drawing | None:
         """Return how a metric's events use a feature up; None if they don't."""
         return self._metrics.drawing.get(slot)
+
+    def drawing_at(self, slot: int, time_ns: int) -> Drawing:
+        """Return `drawing` of a metric that draws, with the rate that held at an instant if that was one of the same feature."""
+        present = self._metrics.drawing[slot]
+        _, place, draw = next(
+            rate for rate in reversed(self._metrics.draws[slot].rates) if rate[0] <= max(time_ns, 0)
+        )
+        return present._replace(draw=draw) if place == present.place and draw is not None else present
 
     def holder_of(self, slot: int) -> int:
         """Return the feature whose grants are a metric's events, -1 for another metric."""
@@ -186,6 +283,35 @@ class Ledger:
             time_ns, partial(month_of, zone=self.features[place].zone)
         )
 
+    def months_of(self, first: int) -> Iterator[tuple[int, int, int, int, int]]:
+        """Yield the months of the chain that a grant begins: start, end, included, over, and the overage under a hard limit."""
+        row = int(self.tables.annexes[first]["month"]) - 1
+        while row >= 0:
+            _, start_ns, end_ns, included, over, hard, _, _, _, following = self.tables.months[row].item()
+            yield start_ns, end_ns, number_of(included), number_of(over), hard
+            row = following - 1
+
+    @property
+    def has_work(self) -> bool:
+        """Whether the leader may have postings or recounts to write. There is a feature."""
+        return bool(self.postings or self.tables.counters.item(LedgerCounters.HAS_STALE))
+
+    def is_stale(self, account: int, place: int) -> bool:
+        """Return whether the recount of an account's feature is due."""
+        first = core.first_grant(self.tables.native, account, place)
+        return (
+            first >= 0 and place in self.versions.beginnings and bool(self.tables.annexes[first]["is_stale"])
+        )
+
+    def stale(self) -> list[tuple[int, int]]:
+        """Return all accounts whose recounts are due, each with the place of the feature."""
+        if not self.features or not self.tables.counters[LedgerCounters.HAS_STALE]:
+            return []
+        grants = self.tables.grants[np.flatnonzero(self.tables.annexes["is_stale"])]
+        grants = grants[np.isin(grants["feature"], list(self.versions.beginnings))]
+        self.tables.counters[LedgerCounters.HAS_STALE] = len(grants) > 0
+        return list(zip(grants["account"].tolist(), grants["feature"].tolist(), strict=True))
+
     def grant_events(
         self,
         data: Bytes,
@@ -207,6 +333,15 @@ class Ledger:
         events, pattern_of = found.events[new], found.pattern_of[new]
         core.judge_grants(
             data, columns, events, pattern_of, len(events), found.patterns, self.tables.native, verdicts
+        )
+
+    def needs_raw_events(self, account: int, place: int, starts_ns: int) -> bool:
+        """Return whether the recount for a grant that starts at an instant would have to measure the usage of that time."""
+        if starts_ns < min(self.unmeasured_ns(place), self.measured_ns(account, place) or TIME_END_NS):
+            return True
+        first = core.first_grant(self.tables.native, account, place)
+        return first >= 0 and any(
+            row.start_ns < starts_ns <= row.last_ns for row in usage_rows(self.tables, first)
         )
 
     def find(self, account: int, place: int, key: npt.NDArray[np.uint64]) -> int:
@@ -234,6 +369,7 @@ class Ledger:
         `version` is that of the log's rules there: see `fold.rules`.
         """
         slots = schemas.metrics_of(data, columns).slots
+        self.urgent = {}
         draws, has_voids, has_grants, posts, _ = self._look(schemas, slots)
         if posts and verdicts is None:
             producer, sequence, *_ = CHUNK_ENTRY.unpack_from(data.data, int(columns[C_CHUNK_TABLE]))
@@ -248,6 +384,8 @@ class Ledger:
         if kept is not None:
             # First: an event that is amended in this record may use what it gives back.
             for voided in voided_events(data, columns, slots, verdicts, self._metrics.voids):
+                if self._take_void(voided, schemas, base_offset, append_ns):
+                    continue
                 amended = self._amended(voided, data, columns, slots, append_ns)
                 cost = cost_of(voided, self.feature_log, schemas)
                 stays = self._give_back(voided, cost, amended, base_offset, append_ns, is_exact=is_exact)
@@ -281,6 +419,17 @@ class Ledger:
         self._rows.move_to(append_ns)
         if isinstance(change, SetBilling):
             self._set_billing(change, offset, append_ns)
+        elif isinstance(change, Recount):
+            if (place := self.place_of(change.feature)) in self.versions.beginnings:
+                for recount in change.accounts:
+                    take_recount(self, place, recount, offset)
+                self._review(
+                    [one.account for one in change.accounts if one.is_final],
+                    place,
+                    offset,
+                    append_ns,
+                    arms=False,
+                )
         elif not isinstance(change, Review):
             if self.features:
                 self.postings.note_posted(offset, change.end)
@@ -289,9 +438,14 @@ class Ledger:
 
     def take_correction(self, step: Step, offset: int, append_ns: int) -> Charges:
         """Take the step of a correction at an offset. Return the changes of `Step.refunded`."""
-        if not step.given_back and not step.used_again:
+        self.urgent = {}
+        if not step.given_back and not step.used_again and not step.charged:
             return []
         self._rows.move_to(append_ns)
+        for account, uid, source, time_ns, precedes, cost in unpacked(step.charged, Charged.WORDS).tolist():
+            if (place := self.place_of(uid)) in self.versions.beginnings and 0 <= time_ns <= append_ns:
+                charge = Charge(place, source, time_ns, cost, bool(precedes))
+                self._add_cost(account & limits.ACCOUNT_ID_MAX, charge, offset, append_ns)
 
         def give_back(event: Voided, cost: Cost) -> None:
             self._give_back(event, cost, None, offset, append_ns, is_exact=True)
@@ -316,15 +470,65 @@ class Ledger:
 
         return CorrectedUses(self, offset, append_ns, give_back, draw).take(step)
 
+    def _take_void(self, voided: Voided, schemas: SchemaTable, offset: int, append_ns: int) -> bool:
+        """Take a voided event's cost out of the usage rows. Return False where the event has used a feature that isn't recounted."""
+        value = voided.value if aggregation(schemas, voided.slot).has_values else 1
+        uid, times = int(schemas.uids[voided.slot]), (voided.time_ns, voided.stored_ns)
+        charge = self.versions.charge_of(Usage(uid, OWN, voided.offset, *times, value, voided.properties))
+        if charge is not None:
+            self._add_cost(voided.account, charge._replace(cost=-charge.cost), offset, append_ns)
+        earlier = cost_of(voided, self.feature_log, schemas)
+        return earlier is None or earlier.uid in self.beginnings
+
+    def _add_cost(self, account: int, charge: Charge, offset: int, append_ns: int) -> None:
+        place, source, time_ns, cost, precedes_feature = charge
+        if precedes_feature and not 0 < self.measured_ns(account, place) <= max(time_ns, 1):
+            return
+        if (account, place) not in self.urgent:
+            self._review([account], place, offset, append_ns)
+        while not core.add_cost(self.tables.native, account, place, source, cost, time_ns, offset, append_ns):
+            self._serve_need(offset, append_ns)
+        self.urgent[account, place] = None
+
+    def measured_ns(self, account: int, place: int) -> int:
+        """Return from which event time on an account's usage rows have the events that were stored before a feature; 0: they have none."""
+        first = core.first_grant(self.tables.native, account, place)
+        return 0 if first < 0 else int(self.tables.annexes[first]["measured_ns"])
+
     def _set_billing(self, change: SetBilling, offset: int, append_ns: int) -> None:
         account, is_first = change.account, not self.billings.rows_of(change.account)
         self.billings.add(change, offset)
+        self.urgent = {}
         if self.features:
             self.tables.use(billings=self.billings.native)
         for place, record in enumerate(self.features):
-            if is_first and record.books is not None and (rows := list(self.tables.chain(account, place))):
+            if record.books is None or not (rows := list(self.tables.chain(account, place))):
+                continue
+            if is_first:
                 move_to_billing(self.tables, rows, self.windows(account, place), change.from_ns, offset)
+            if place in self.versions.beginnings:
+                self._note_windows(rows if is_first else [], change.from_ns, offset)
+                self._make_stale(rows[0], offset)
+            if is_first:
                 self._review([account], place, offset, append_ns)
+
+    def _note_windows(self, rows: Iterable[int], from_ns: int, offset: int) -> None:
+        """Note the windows of some grants that have kept their ends, though the account's first billing begins before these."""
+        for grant in map(self.tables.grant, rows):
+            account, place = int(grant["account"]), int(grant["feature"])
+            start_ns, end_ns = int(grant["window_start"]), int(grant["window_end"])
+            if (
+                self.windows(account, place).every_of(grant) in {"day", "month"}
+                and start_ns < from_ns < end_ns
+            ):
+                made = DEFAULT if grant["every"] == EVERY_DEFAULT else int(grant["offset"])
+                self.notes.add(KeptWindow(offset, account, place, made, start_ns, end_ns))
+
+    def _make_stale(self, first: int, offset: int) -> None:
+        self.tables.make_stale(offset, np.array([first], np.int64))
+        self.urgent[int(self.tables.grants[first]["account"]), int(self.tables.grants[first]["feature"])] = (
+            None
+        )
 
     def _draw(
         self,
@@ -362,12 +566,15 @@ class Ledger:
             self._serve_need(offset, append_ns)
 
     def _serve_need(self, offset: int, append_ns: int) -> None:
-        """Make the window, the month or the room for which the core has stopped."""
+        """Make the window, the month, the usage row or the room for which the core has stopped."""
         tables = self.tables
         row, time_ns = tables.counters[LedgerCounters.NEED : LedgerCounters.NEED_NS + 1].tolist()
-        tables.counters[LedgerCounters.NEED] = -1
+        source = int(tables.counters[LedgerCounters.NEED_SOURCE])
+        tables.counters[[LedgerCounters.NEED, LedgerCounters.NEED_SOURCE]] = -1
         if row < 0:
             tables.enlarge()
+        elif source >= 0:
+            make_usage_row(self, row, source, time_ns, offset, append_ns)
         elif time_ns < 0:
             self._renew(row, offset, append_ns)
         else:
@@ -496,6 +703,7 @@ class Ledger:
     def _change(self, row: int, terms: Terms, offset: int, append_ns: int, *, is_exact: bool) -> None:
         if append_ns >= self.tables.grants[row]["window_end"]:
             self._renew(row, offset, append_ns)
+        self._note_terms(row, offset, append_ns)
         grant = self.tables.keep_grant(offset, row)
         if terms.amount is not None:
             grant["amount"] = terms.amount
@@ -505,6 +713,19 @@ class Ledger:
             # Events used the grant until now, also where the change names an earlier end: a voided one gives back to this grant alone.
             was_until_ns = min(int(grant["expires_ns"]), append_ns)
             grant["expires_ns"] = max(terms.expires_ns, was_until_ns) if is_exact else terms.expires_ns
+
+    def _note_terms(self, row: int, offset: int, append_ns: int) -> None:
+        """Note the terms of a grant that is about to change, for recounts."""
+        grant = self.tables.grant(row)
+        account, place = int(grant["account"]), int(grant["feature"])
+        if place not in self.versions.beginnings:
+            return
+        terms = (int(grant[name]) for name in ("amount", "overage_max", "expires_ns"))
+        self.notes.add(FormerTerms(offset, account, place, int(grant["offset"]), append_ns, *terms))
+        first = core.first_grant(self.tables.native, account, place)
+        self.tables.keep_grant(offset, first)["changed_ns"] = append_ns
+        if core.has_usage_from(self.tables.native, first, append_ns):  # of this very record
+            self._make_stale(first, offset)
 
     # ------------------------------------------------------------ committed records, and lost leaderships
 
@@ -524,7 +745,14 @@ class Ledger:
         self.postings.take_back(applied)
         self.tables.take_back(applied)
         self.feature_log = [(offset, record) for offset, record in self.feature_log if offset < applied]
+        self.feature_times = {
+            offset: time_ns for offset, time_ns in self.feature_times.items() if offset < applied
+        }
+        self.beginnings = {uid: one for uid, one in self.beginnings.items() if one.offset < applied}
+        self.notes.take_back(applied)
+        self.urgent = {}
         self._use_features()
+        self.openings = self.openings.only([self.place_of(uid) for uid in self.beginnings])
 
 
 def key_of(account: int, uid: int, identifier: bytes) -> npt.NDArray[np.uint64]:

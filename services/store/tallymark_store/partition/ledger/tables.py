@@ -1,6 +1,6 @@
-"""The rows of the ledger that the core changes: grants, months and postings.
+"""The rows of the ledger that the core changes: grants, months, usage and postings.
 
-Each row of a grant or a month is kept as it was before an uncommitted record changed it, so that a store that stops leading can take
+Each row of a grant, a month or usage is kept as it was before an uncommitted record changed it, so that a store that stops leading can take
 the change back, and so that checkpoints and digests can be of the folded offset.
 """
 
@@ -44,10 +44,13 @@ ANNEX: Final = np.dtype(
         *_fields("<u8", "past_used past_beyond", 2),
         *_fields("<i8", "left period_start left_low due_ns"),
         *_fields("<u4", "percent percent_high marks month"),
+        *_fields("<i8", "changed_ns measured_ns"),
+        *_fields("<u4", "usage is_stale"),
     ]
 )
 WHOLE_GRANT: Final = np.dtype([*GRANT.descr, *ANNEX.descr])
 KEPT_ANNEX: Final = np.dtype([("row", "<i8"), *ANNEX.descr])  # checkpoints have the annexes that aren't 0
+EARLIER_ANNEX: Final = np.dtype(KEPT_ANNEX.descr[:-4])  # of a ledger that recounts no feature
 MONTH: Final = np.dtype(
     [
         ("account", "<u8"),
@@ -55,6 +58,14 @@ MONTH: Final = np.dtype(
         *_fields("<u8", "included over", 2),
         *_fields("<i8", "prepaid bare_start bare_end"),
         *_fields("<u4", "feature next"),
+    ]
+)
+USAGE: Final = np.dtype(
+    [
+        ("account", "<u8"),
+        *_fields("<i8", "start_ns end_ns last_ns"),
+        *_fields("<u8", "cost over", 2),
+        *_fields("<u4", "feature source next unused"),
     ]
 )
 POSTING: Final = np.dtype(
@@ -66,6 +77,8 @@ POSTING: Final = np.dtype(
         *_fields("<i8", "used included left start_ns end_ns"),
     ]
 )
+
+HARD: Final = "prepaid"  # the field of a month that has `hard` once its feature is recounted
 
 _ANNEX_FIELDS: Final = list(ANNEX.names or ())
 _OF_ANNEX: Final = frozenset(_ANNEX_FIELDS)
@@ -102,6 +115,16 @@ def _are_set(annexes: Rows) -> npt.NDArray[np.bool_]:
     )
 
 
+def with_fields(rows: Rows, kind: np.dtype[Any]) -> Rows:
+    """Return rows with more fields, which are 0, or with fewer."""
+    found, common = (
+        np.zeros(len(rows), kind),
+        [name for name in kind.names or () if name in (rows.dtype.names or ())],
+    )
+    found[common] = rows[common]
+    return found
+
+
 def _change_of(row: np.dtype[Any]) -> np.dtype[Any]:
     return np.dtype([("offset", "<i8"), ("row", "<i8"), ("before", row)])
 
@@ -118,14 +141,17 @@ class Tables:
 
     def __init__(self, salt: int) -> None:
         self.counters: Ints = np.zeros(LedgerCounters.WORDS, np.int64)
-        self.counters[[LedgerCounters.NEED, LedgerCounters.DUE_NS]] = -1, TIME_END_NS
+        self.counters[[LedgerCounters.NEED, LedgerCounters.NEED_SOURCE]] = -1
+        self.counters[LedgerCounters.DUE_NS] = TIME_END_NS
         self._grants = Arena(GRANT, reserve_rows=_ROWS_RESERVED)
         self._annexes = Arena(ANNEX, reserve_rows=_ROWS_RESERVED)
         self._months = Arena(MONTH, reserve_rows=_ROWS_RESERVED)
+        self._usages = Arena(USAGE, reserve_rows=_ROWS_RESERVED)
         self._index = Index()
         self._list_arenas = {  # by their counters
             LedgerCounters.CHANGES: Arena(_change_of(WHOLE_GRANT), reserve_rows=_LISTED_RESERVED),
             LedgerCounters.MONTH_CHANGES: Arena(_change_of(MONTH), reserve_rows=_LISTED_RESERVED),
+            LedgerCounters.USAGE_CHANGES: Arena(_change_of(USAGE), reserve_rows=_LISTED_RESERVED),
             LedgerCounters.POSTINGS: Arena(POSTING, reserve_rows=_LISTED_RESERVED),
         }
         self._lists = {counter: arena.array[:_FIRST_ROOM] for counter, arena in self._list_arenas.items()}
@@ -150,6 +176,11 @@ class Tables:
     def months(self) -> Rows:
         """The months."""
         return self._months.array[: self.counters[LedgerCounters.MONTHS]]
+
+    @property
+    def usages(self) -> Rows:
+        """The usage rows."""
+        return self._usages.array[: self.counters[LedgerCounters.USAGES]]
 
     @property
     def postings(self) -> Rows:
@@ -177,9 +208,14 @@ class Tables:
     def native(self) -> Structure:
         """The ledger for the core, which may lack room."""
         if self._native is None:
-            changes, month_changes, postings = self._lists.values()
-            arrays = {"grants": self._grants.array, "months": self._months.array}
-            arrays |= {"changes": changes, "month_changes": month_changes, "postings": postings}
+            changes, month_changes, usage_changes, postings = self._lists.values()
+            arrays = {
+                "grants": self._grants.array,
+                "months": self._months.array,
+                "usages": self._usages.array,
+            }
+            arrays |= {"changes": changes, "month_changes": month_changes, "usage_changes": usage_changes}
+            arrays |= {"postings": postings}
             self._native = core.structures["ledger"](
                 **arrays,
                 **{f"{name}_room": len(rows) for name, rows in arrays.items()},
@@ -209,7 +245,11 @@ class Tables:
             if counts[counter] + _SLACK > len(rows):
                 self._double(counter)
                 was_short = True
-        for counter, arena in ((LedgerCounters.GRANTS, self._grants), (LedgerCounters.MONTHS, self._months)):
+        for counter, arena in (
+            (LedgerCounters.GRANTS, self._grants),
+            (LedgerCounters.MONTHS, self._months),
+            (LedgerCounters.USAGES, self._usages),
+        ):
             if counts[counter] >= len(arena.array):
                 arena.ensure(counts[counter] + 1)
                 self._native, was_short = None, True
@@ -239,11 +279,29 @@ class Tables:
         core.keep_month(self.ready(), offset, row)
         return self._months.array[row]
 
+    def keep_usage(self, offset: int, row: int) -> Row:
+        """Return a usage row that the record at an offset is about to change."""
+        core.keep_usage(self.ready(), offset, row)
+        return self._usages.array[row]
+
+    def made_stale(self, offset: int) -> Rows:
+        """Return the first grants of the chains whose recounts the records from an offset on have made due. These records aren't committed."""
+        rows = self._used(LedgerCounters.CHANGES)[self._below(LedgerCounters.CHANGES, offset) :]["row"]
+        rows = rows[rows >= 0]
+        found: Rows = self.grants[np.unique(rows[self.annexes["is_stale"][rows] != 0])]
+        return found
+
+    def make_stale(self, offset: int, firsts: Ints) -> None:
+        """Make the recounts of the chains due that some grants begin."""
+        done = 0
+        while done < len(firsts):
+            done = core.make_stale(self.ready(), firsts, done, len(firsts), offset)
+
     # ------------------------------------------------------------ committed records, and lost leaderships
 
     def settle(self, end_offset: int) -> None:
         """Forget, now or later, how rows were before the records below an offset, which are committed."""
-        for counter in (LedgerCounters.CHANGES, LedgerCounters.MONTH_CHANGES):
+        for counter in (LedgerCounters.CHANGES, LedgerCounters.MONTH_CHANGES, LedgerCounters.USAGE_CHANGES):
             count = self.counters.item(counter)
             # Committed changes do no harm, so they stay until few others have to be moved for them.
             if count and 4 * (done := self._below(counter, end_offset)) >= 3 * count:
@@ -265,7 +323,9 @@ class Tables:
         """Take back what records from an offset on have changed."""
         core.take_back_grants(self.native, applied)
         self.counters[LedgerCounters.MONTHS] = core.earlier_months(self.native, applied, self._months.array)
-        for counter in (LedgerCounters.MONTH_CHANGES, LedgerCounters.POSTINGS):
+        self.counters[LedgerCounters.USAGES] = core.earlier_usages(self.native, applied, self._usages.array)
+        self.counters[LedgerCounters.HAS_STALE] = 1
+        for counter in (LedgerCounters.MONTH_CHANGES, LedgerCounters.USAGE_CHANGES, LedgerCounters.POSTINGS):
             self.counters[counter] = self._below(counter, applied)
 
     # ------------------------------------------------------------ checkpoints
@@ -295,24 +355,48 @@ class Tables:
         copy = self.months.copy()
         return copy[: core.earlier_months(self.native, applied, copy)]
 
-    def fill(self, grants: Rows, annexes: Rows, months: Rows, postings: Rows, feature_count: int) -> None:
+    def earlier_usages(self, applied: int) -> Rows:
+        """Return a copy of the usage rows as of the folded offset."""
+        copy = self.usages.copy()
+        return copy[: core.earlier_usages(self.native, applied, copy)]
+
+    def fill(
+        self, grants: Rows, annexes: Rows, months: Rows, usages: Rows, postings: Rows, feature_count: int
+    ) -> None:
         """Take the rows of a checkpoint. Raises ValueError where they don't fit together."""
-        if (grants.dtype, annexes.dtype, months.dtype, postings.dtype) != (GRANT, KEPT_ANNEX, MONTH, POSTING):
+        if annexes.dtype == EARLIER_ANNEX:
+            annexes = with_fields(annexes, KEPT_ANNEX)
+        if [rows.dtype for rows in (grants, annexes, months, usages, postings)] != [
+            GRANT,
+            KEPT_ANNEX,
+            MONTH,
+            USAGE,
+            POSTING,
+        ]:
             raise ValueError("the rows have other fields")
-        if any((rows["feature"] >= feature_count).any() for rows in (grants, months, postings)):
+        if any((rows["feature"] >= feature_count).any() for rows in (grants, months, usages, postings)):
             raise ValueError("the grants are not those of these features")
         if (annexes["month"] > len(months)).any() or (months["next"] > len(months)).any():
             raise ValueError("a row refers to a missing month")
+        if (annexes["usage"] > len(usages)).any() or (usages["next"] > len(usages)).any():
+            raise ValueError("a row refers to missing usage")
         if ((annexes["row"] < 0) | (annexes["row"] >= len(grants))).any():
             raise ValueError("an annex is that of no grant")
         self._grants.fill(grants)
         self._grow_annexes()
         self._annexes.array[annexes["row"]] = annexes[_ANNEX_FIELDS]
         self._months.fill(months)
+        self._usages.fill(usages)
         self._lengthen(LedgerCounters.POSTINGS, len(postings) + _FIRST_ROOM)
         self._lists[LedgerCounters.POSTINGS][: len(postings)] = postings
-        counted = [LedgerCounters.GRANTS, LedgerCounters.MONTHS, LedgerCounters.POSTINGS]
-        self.counters[counted] = len(grants), len(months), len(postings)
+        counted = [
+            LedgerCounters.GRANTS,
+            LedgerCounters.MONTHS,
+            LedgerCounters.USAGES,
+            LedgerCounters.POSTINGS,
+        ]
+        self.counters[counted] = len(grants), len(months), len(usages), len(postings)
+        self.counters[LedgerCounters.HAS_STALE] = 1
         self._native, row = None, 0
         while row < len(grants):
             row = core.index_grants(self.ready(), row)

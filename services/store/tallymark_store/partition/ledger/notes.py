@@ -1,0 +1,80 @@
+"""Facts about single accounts that a recount needs, and that the rows of grants and months don't keep.
+
+Notes are only added, each with the offset of its record. So the notes of uncommitted records are the last ones.
+"""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+import msgspec
+
+
+class _Note(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    offset: int  # of the record
+    account: int
+    place: int  # of the feature
+
+
+class FormerTerms(_Note, frozen=True, tag="terms"):
+    """What a grant was until it was changed."""
+
+    grant: int  # the offset of the event that made it
+    until_ns: int
+    amount: int
+    overage_max: int
+    expires_ns: int
+
+
+class KeptWindow(_Note, frozen=True, tag="window"):
+    """A window that was drawn on when the account got its first billing day, and has kept its end."""
+
+    grant: int  # as in `FormerTerms`; -1: the default allowance
+    start_ns: int
+    end_ns: int
+
+
+class SealedMonth(_Note, frozen=True, tag="sealed"):
+    """A month as it was when a grace time closed it. Only a month that a recount has changed since has this note."""
+
+    start_ns: int
+    included: bytes  # 16 bytes, as the next field
+    over: bytes
+    hard: int
+
+
+Note = FormerTerms | KeptWindow | SealedMonth
+N = TypeVar("N", FormerTerms, KeptWindow, SealedMonth)
+
+
+class Notes:
+    """The notes of one ledger."""
+
+    def __init__(self, encoded: bytes = b"") -> None:
+        """Begin with what `encode` has returned. Raises msgspec.DecodeError for other bytes."""
+        self.all: list[Note] = []
+        self._by_chain: dict[tuple[int, int], list[Note]] = {}
+        for note in msgspec.msgpack.decode(encoded, type=list[Note]) if encoded else ():
+            self.add(note)
+
+    def add(self, note: Note) -> None:
+        """Add a note of the log's last record."""
+        self.all.append(note)
+        self._by_chain.setdefault((note.account, note.place), []).append(note)
+
+    def of(self, account: int, place: int, kind: type[N]) -> list[N]:
+        """Return an account's notes of one kind about a feature, the oldest first."""
+        return [note for note in self._by_chain.get((account, place), ()) if isinstance(note, kind)]
+
+    def take_back(self, applied: int) -> None:
+        """Take back the notes of the records from an offset on."""
+        while self.all and self.all[-1].offset >= applied:
+            note = self.all.pop()
+            self._by_chain[note.account, note.place].pop()
+
+    def encode(self, applied: int) -> bytes:
+        """Return the notes as of the folded offset."""
+        end = len(self.all)
+        while end and self.all[end - 1].offset >= applied:
+            end -= 1
+        return msgspec.msgpack.encode(self.all[:end])

@@ -1,0 +1,139 @@
+"""Usage rows as Python reads and writes them, and the record of a recount on its way into a ledger."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from tallymark_core.library import core
+from tallymark_protocol import int128
+from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_protocol.features import EVERY_DEFAULT
+from tallymark_protocol.periods import Period
+from tallymark_store.partition.ledger.notes import SealedMonth
+from tallymark_store.partition.ledger.tables import HARD, Tables, number_of
+from tallymark_store.partition.ledger.terms import DEFAULT, AccountTerms
+from tallymark_store.partition.ledger.windows import Window, Windows
+from tallymark_store.partition.ledger_changes import AccountRecount, GrantUse, MonthUse, RowUse, WindowUse
+
+if TYPE_CHECKING:
+    from tallymark_store.partition.ledger.state import Ledger
+
+
+class UsageRow(NamedTuple):
+    """The core's `tm_usage`."""
+
+    start_ns: int
+    end_ns: int
+    last_ns: int
+    source: int
+    cost: int
+    over: int = 0
+
+
+FREE: Final = UsageRow(0, 0, -1, 0, 0)
+
+
+def _chain(tables: Tables, first: int) -> Iterator[int]:
+    row, following = int(tables.annexes[first]["usage"]) - 1, tables.usages["next"]
+    while row >= 0:
+        yield row
+        row = int(following[row]) - 1
+
+
+def usage_rows(tables: Tables, first: int) -> list[UsageRow]:
+    """Return the usage rows of the chain that a grant begins, by position."""
+    found = []
+    for row in _chain(tables, first):
+        _, start_ns, end_ns, last_ns, cost, over, _, source, _, _ = tables.usages[row].item()
+        found.append(UsageRow(start_ns, end_ns, last_ns, source, number_of(cost), number_of(over)))
+    return found
+
+
+def _write(tables: Tables, offset: int, row: int, usage: UsageRow) -> None:
+    stored = tables.keep_usage(offset, row)
+    stored["start_ns"], stored["end_ns"], stored["last_ns"], stored["source"] = usage[:4]
+    stored["cost"], stored["over"] = int128.to_words(usage.cost), int128.to_words(usage.over)
+
+
+def make_usage_row(
+    ledger: Ledger, first: int, source: int, time_ns: int, offset: int, append_ns: int
+) -> None:
+    """Have a usage row of the chain that a grant begins accept an instant, and as much of its interval as has passed."""
+    tables = ledger.tables
+    terms = AccountTerms(ledger, int(tables.grants[first]["account"]), int(tables.grants[first]["feature"]))
+    interval = terms.interval_at(time_ns, terms.month_at(time_ns))
+    start_ns, end_ns = interval.start_ns, min(interval.end_ns, append_ns + 1)
+    rows = list(zip(_chain(tables, first), usage_rows(tables, first), strict=True))
+    for row, usage in rows:
+        if usage.source == source and start_ns <= usage.start_ns < usage.end_ns <= end_ns:
+            _write(tables, offset, row, usage._replace(start_ns=start_ns, end_ns=end_ns))
+            return
+    free = next((row for row, usage in rows if usage == FREE), None)
+    row = core.add_usage(tables.ready(), offset, first) if free is None else free
+    _write(tables, offset, row, UsageRow(start_ns, end_ns, time_ns, source, 0))
+
+
+def take_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: int) -> None:
+    """Put an account's recounted rows in place of the ledger's. Raises RemoteProtocolError where the account lacks a grant."""
+    tables, account = ledger.tables, recount.account
+    rows = {
+        DEFAULT if tables.grants[row]["every"] == EVERY_DEFAULT else int(tables.grants[row]["offset"]): row
+        for row in tables.chain(account, place)
+    }
+    if not rows or any(use.grant not in rows and use.grant != DEFAULT for use in recount.grants):
+        raise RemoteProtocolError(f"the recount at offset {offset} names a grant that isn't in the log")
+    first = next(iter(rows.values()))
+    windows = ledger.windows(account, place)
+    for use in recount.grants:
+        row = (
+            rows[use.grant] if use.grant in rows else core.add_default(tables.ready(), account, place, offset)
+        )
+        windows.write(tables.keep_grant(offset, row), _windows_of(use))
+    _take_rows(tables, first, recount.row_count, recount.rows, offset)
+    for month in recount.months:
+        _take_month(ledger, first, month, offset)
+    for time_ns, value in recount.postings:
+        core.post_overage(tables.ready(), offset, account, place, time_ns, value)
+    head = tables.keep_grant(offset, first)
+    head["measured_ns"], head["is_stale"] = recount.measured_ns, not recount.is_final
+
+
+def _take_rows(tables: Tables, first: int, count: int, changed: list[RowUse], offset: int) -> None:
+    chain = list(_chain(tables, first))
+    if not len(chain) <= count <= len(chain) + len(changed) or any(one.position >= count for one in changed):
+        raise RemoteProtocolError(f"the recount at offset {offset} names a usage row that isn't in the log")
+    chain[:0] = reversed([core.add_usage(tables.ready(), offset, first) for _ in range(count - len(chain))])
+    for one in changed:
+        cost, over = int128.from_bytes(one.cost), int128.from_bytes(one.over)
+        _write(
+            tables,
+            offset,
+            chain[one.position],
+            UsageRow(one.start_ns, one.end_ns, one.last_ns, one.source, cost, over),
+        )
+
+
+def _take_month(ledger: Ledger, first: int, month: MonthUse, offset: int) -> None:
+    tables = ledger.tables
+    row = core.find_month(tables.native, first, max(month.start_ns, 0))
+    if row < 0:
+        row = core.add_month(tables.ready(), offset, first, month.start_ns, month.end_ns)
+    stored = tables.keep_month(offset, row)
+    if month.keeps_former:
+        included, over = (int128.to_bytes(number_of(stored[name])) for name in ("included", "over"))
+        whose = offset, int(stored["account"]), int(stored["feature"])
+        ledger.notes.add(SealedMonth(*whose, month.start_ns, included, over, int(stored[HARD])))
+    stored["end_ns"], stored[HARD] = month.end_ns, month.hard
+    stored["included"], stored["over"] = (
+        int128.to_words(int128.from_bytes(one)) for one in (month.included, month.over)
+    )
+
+
+def _windows_of(use: GrantUse) -> Windows:
+    def window(one: WindowUse) -> Window:
+        return Window(
+            Period(one.start_ns, one.end_ns), one.amount, *map(int128.from_bytes, (one.used, one.beyond))
+        )
+
+    return Windows(window(use.present), None if use.past is None else window(use.past))
