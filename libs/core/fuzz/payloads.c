@@ -66,7 +66,8 @@ static uint64_t run(const uint8_t *data, int64_t size) {
     uint64_t digest = digest_events(data, &columns);
     digest = join(digest, (uint64_t)tm_judge_events(data, &columns, slots, &schemas, APPEND_NS, verdicts));
     digest = join_bytes(digest, verdicts, n);
-    digest = join(digest, (uint64_t)tm_sealed_events(data, &columns, slots, &schemas, APPEND_NS, verdicts, sealed));
+    digest =
+        join(digest, (uint64_t)tm_sealed_events(data, &columns, slots, &schemas, NULL, APPEND_NS, verdicts, sealed));
     int64_t range[2];
     tm_time_range(data, &columns, APPEND_NS, verdicts, range);
     digest = join_bytes(digest, range, sizeof range);

@@ -114,5 +114,5 @@ void fold_payload(totals *state, const uint8_t *data, const tm_columns *columns,
     memset(memo, 0xFF, (size_t)memo_length * sizeof *memo);
     for (int64_t next = 0; next < columns->events; make_room_in_indexes(state))
         next = tm_fold_events(data, columns, verdicts, next, base_offset, append_ns, slots, &state->schemas,
-            &state->dimensions, &state->fold, memo, memo_length);
+            &state->dimensions, &state->fold, NULL, memo, memo_length);
 }

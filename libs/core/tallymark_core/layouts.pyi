@@ -49,6 +49,7 @@ class Metric:
     THRESHOLDS: int
     GRACE_NS: int
     ROLE: int
+    MONTHS: int
     PERIOD: int
     PERIOD_KIND: int
     PERIOD_FIRST: int
@@ -137,27 +138,6 @@ class SentChunk:
     FIRST_SENT_NS: int
     WORDS: int
 
-class Moment:
-    BASE_OFFSET: int
-    APPEND_NS: int
-    SEALING_NS: int
-    FLOOR_OFFSET: int
-    KEEP_OFFSET: int
-    WORDS: int
-
-class Judge:
-    CHUNKS: int
-    IDS: int
-    COLUMNS: int
-    TIMES: int
-    WORDS: int
-
-class PayloadMetrics:
-    SLOTS: int
-    SCHEMAS: int
-    CALENDAR: int
-    WORDS: int
-
 class Cell:
     ACCOUNT: int
     START: int
@@ -228,6 +208,35 @@ class Counters:
     ORDERED_SINCE: int
     CHANGES_FROM: int
     CHANGES: int
+    WORDS: int
+
+class Billing:
+    ACCOUNT: int
+    OFFSET: int
+    FROM_NS: int
+    ZONE: int
+    SET_NS: int
+    WORDS: int
+
+class Moment:
+    BASE_OFFSET: int
+    APPEND_NS: int
+    SEALING_NS: int
+    FLOOR_OFFSET: int
+    KEEP_OFFSET: int
+    WORDS: int
+
+class Judge:
+    CHUNKS: int
+    IDS: int
+    COLUMNS: int
+    TIMES: int
+    WORDS: int
+
+class PayloadMetrics:
+    SLOTS: int
+    SCHEMAS: int
+    CALENDAR: int
     WORDS: int
 
 class UnitBlock:
@@ -590,13 +599,6 @@ class Posting:
     PERIOD: int
     PERIOD_START: int
     PERIOD_END: int
-    WORDS: int
-
-class Billing:
-    ACCOUNT: int
-    OFFSET: int
-    FROM_NS: int
-    ZONE: int
     WORDS: int
 
 class Draw:

@@ -72,17 +72,6 @@ class Signatures:
         keys_hi: Pointer,
         /,
     ) -> None: ...
-    def sealed_events(
-        self,
-        data: Pointer,
-        columns: Pointer,
-        slots: Pointer,
-        schemas: Pointer,
-        sealing_ns: int,
-        verdicts: Pointer,
-        sealed: Pointer,
-        /,
-    ) -> int: ...
     def time_range(
         self, data: Pointer, columns: Pointer, append_ns: int, verdicts: Pointer, range: Pointer, /
     ) -> None: ...
@@ -211,8 +200,31 @@ class Signatures:
     ) -> int: ...
     def refill_chunks(self, table: Pointer, number: int, entries: Pointer, count: int, /) -> int: ...
     def digest_chunks(self, entries: Pointer, count: int, sums: Pointer, /) -> None: ...
+    def find_billings(self, billings: Pointer, account: int, rows: Pointer, room: int, /) -> int: ...
+    def index_billings(self, billings: Pointer, row: int, end: int, /) -> int: ...
+    def unindex_billings(self, billings: Pointer, row: int, end: int, /) -> None: ...
+    def sealed_events(
+        self,
+        data: Pointer,
+        columns: Pointer,
+        slots: Pointer,
+        schemas: Pointer,
+        billings: Pointer,
+        sealing_ns: int,
+        verdicts: Pointer,
+        sealed: Pointer,
+        /,
+    ) -> int: ...
+    def own_month(self, billings: Pointer, account: int, time: int, bounds: Pointer, /) -> bool: ...
     def judge_fresh(
-        self, judge: Address, metrics: Address, moment: Address, payload: Address, length: int, /
+        self,
+        judge: Address,
+        metrics: Address,
+        moment: Address,
+        billings: Address,
+        payload: Address,
+        length: int,
+        /,
     ) -> int: ...
     def find_value(self, dimensions: Pointer, text: Pointer, length: int, owner: int, /) -> int: ...
     def find_combination(
@@ -238,6 +250,7 @@ class Signatures:
         schemas: Pointer,
         dimensions: Pointer,
         fold: Pointer,
+        billings: Pointer,
         memo: Pointer,
         memo_length: int,
         /,
@@ -258,6 +271,7 @@ class Signatures:
         schemas: Pointer,
         dimensions: Pointer,
         fold: Pointer,
+        billings: Pointer,
         /,
     ) -> int: ...
     def place_run(
@@ -278,6 +292,7 @@ class Signatures:
         schemas: Pointer,
         dimensions: Pointer,
         fold: Pointer,
+        billings: Pointer,
         memo: Pointer,
         memo_length: int,
         /,
@@ -383,9 +398,6 @@ class Signatures:
     def post_overage(
         self, ledger: Pointer, offset: int, account: int, feature: int, time: int, value: int, /
     ) -> None: ...
-    def find_billings(self, billings: Pointer, account: int, rows: Pointer, room: int, /) -> int: ...
-    def index_billings(self, billings: Pointer, row: int, end: int, /) -> int: ...
-    def unindex_billings(self, billings: Pointer, row: int, end: int, /) -> None: ...
     def index_grants(self, ledger: Pointer, row: int, /) -> int: ...
     def take_back_grants(self, ledger: Pointer, offset: int, /) -> None: ...
     def earlier_grants(self, ledger: Pointer, offset: int, copy: Pointer, /) -> int: ...
@@ -512,6 +524,7 @@ class Signatures:
     def running_total(
         self, fold: Address, schemas: Address, metric: int, account: int, time: int, found: Address, /
     ) -> bool: ...
+    def period_cell(self, fold: Address, metric: int, account: int, start: int, found: Address, /) -> int: ...
     def running_amount(
         self,
         fold: Address,

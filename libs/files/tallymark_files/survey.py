@@ -16,7 +16,7 @@ from tallymark_files.planning import Plan
 from tallymark_files.sums import sum_of
 from tallymark_files.tables import BadRow, Table
 from tallymark_files.times import months_of
-from tallymark_protocol.join_spans import open_since
+from tallymark_protocol.account_months import NO_BILLINGS
 from tallymark_protocol.model import MetricSchema
 from tallymark_protocol.zones import transitions
 
@@ -74,7 +74,7 @@ class Look(msgspec.Struct):
 def open_times(schemas: Iterable[MetricSchema], now_ns: int) -> dict[str, int]:
     """Return by metric the earliest time that its events can have, for the metrics that refuse events of sealed periods."""
     return {
-        schema.code: open_since(schema, transitions(schema.time_zone), now_ns)
+        schema.code: NO_BILLINGS.open_since(schema, transitions(schema.time_zone), now_ns)
         for schema in schemas
         if schema.grace_seconds is not None and not schema.carries_over
     }

@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from tallymark_protocol.instants import Period
+from tallymark_protocol import limits
+from tallymark_protocol.instants import SECOND_NS, Period
 from tallymark_protocol.model import MetricSchema, PeriodType
 from tallymark_protocol.period_names import OWN_KINDS, PeriodKind, PeriodSpec
 from tallymark_protocol.periods import (
@@ -40,6 +41,9 @@ class Billing(NamedTuple):
     from_ns: int
     day: int  # 1 to 31; in a shorter month the last day
     zone: ZoneTable
+    # When it was set, if the account had usage in its months by then; else 0. Months that begin earlier have no cells, and periods of the base
+    # that were sealed by then stay so.
+    set_ns: int = 0
 
 
 class AccountMonths:
@@ -63,7 +67,7 @@ class AccountMonths:
         return Period(month.start_ns, min([month.end_ns, *self._starts[number + 1 : number + 2]]))
 
     def _month_of(self, number: int, time_ns: int) -> Period:
-        from_ns, day, zone = self.billings[number]
+        from_ns, day, zone, _ = self.billings[number]
         month, first = cycle_of(time_ns, day, zone), cycle_of(from_ns, day, zone)
         # Where only the zone has changed, the hours until the day begins there are no month of their own.
         if (
@@ -74,6 +78,49 @@ class AccountMonths:
         ):
             return Period(from_ns, cycle_of(first.end_ns, day, zone).end_ns)
         return Period(max(month.start_ns, from_ns), month.end_ns)
+
+    def period_at(self, schema: MetricSchema, zone: ZoneTable, time_ns: int) -> Period:
+        """Return the account's billing period of a metric that has an instant."""
+        base = base_of(schema, zone) if self.billings else None
+        if base is None:
+            return period_of(time_ns, schema.period_type, schema.billing_cycle_day, zone)
+        return self.month_at(time_ns, base)
+
+    def open_since(self, schema: MetricSchema, zone: ZoneTable, sealing_ns: int) -> int:
+        """Return from which instant on the account's events of a metric aren't sealed, at a time of the log."""
+        if schema.grace_seconds is None:
+            return 0
+        # A period is sealed once its end is further back.
+        end_ns = sealing_ns - schema.grace_seconds * SECOND_NS
+        if end_ns <= 0:
+            return 0
+        billing = self.billing_at(end_ns - 1)
+        floor_ns = (
+            0 if billing is None else NO_BILLINGS.open_since(schema, zone, min(billing.set_ns, sealing_ns))
+        )
+        return max(self.period_at(schema, zone, end_ns - 1).start_ns, floor_ns)
+
+    def sealed_after(self, schema: MetricSchema, zone: ZoneTable, end_ns: int) -> int:
+        """Return the time of the log after which the account's events before an instant are sealed, for a metric with a grace time."""
+        grace_ns = (schema.grace_seconds or 0) * SECOND_NS
+        own, base = (one.period_at(schema, zone, end_ns - 1).end_ns + grace_ns for one in (self, NO_BILLINGS))
+        return base if base < own and self.open_since(schema, zone, base + 1) >= end_ns else own
+
+    def cell_month(self, time_ns: int) -> Period | None:
+        """Return the account's own month that has an instant, if the fold keeps a cell for the month."""
+        billing = self.billing_at(time_ns)
+        month = None if billing is None else self.month_at(time_ns, lambda _: ALL_TIME)
+        return (
+            month if billing is not None and month is not None and month.start_ns >= billing.set_ns else None
+        )
+
+    def has_whole_cell(self, start_ns: int, end_ns: int) -> bool:
+        """Return whether a range is a month whose cell has all its events, and no others: events may be stored ahead of their times."""
+        billing, following = self.billing_at(start_ns), self.billing_at(end_ns)
+        if billing is None or following is None or following.set_ns > billing.set_ns:
+            return False
+        is_early = billing.set_ns and start_ns <= billing.set_ns + limits.TIME_FUTURE_NS_MAX
+        return not is_early and self.cell_month(start_ns) == Period(start_ns, end_ns)
 
     def is_restart(self, from_ns: int) -> bool:
         """Return whether a later billing, given by its start, has cut a month short."""
@@ -151,9 +198,14 @@ class AccountMonths:
 NO_BILLINGS: Final = AccountMonths()
 
 
+def is_monthly(schema: MetricSchema) -> bool:
+    """Return whether an account's own months take the place of a metric's billing periods."""
+    return schema.period_type in _MONTHLY
+
+
 def base_of(schema: MetricSchema, zone: ZoneTable) -> Base | None:
     """Return a metric's billing periods as a base; None where they are days, years or a lifetime, which no billing day moves."""
-    if schema.period_type not in _MONTHLY:
+    if not is_monthly(schema):
         return None
     return partial(
         period_of, period_type=schema.period_type, billing_cycle_day=schema.billing_cycle_day, zone=zone

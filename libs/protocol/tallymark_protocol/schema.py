@@ -50,6 +50,9 @@ class Part(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
     # Only in a log: the ranges of event time in which the part counts, as start, end, start, end. A period keeps the parts that
     # counted when it was sealed.
     spans: list[int] = []
+    # Only in a log whose accounts have billing days, and seal their months at other times: when the part began to count, ended, began
+    # again, and so on. Each is the time by which periods were sealed then, or ~ a bound of `spans`. Empty: `spans` holds for all accounts.
+    switches: list[int] = []
 
 
 class MetricRecord(msgspec.Struct, frozen=True):

@@ -12,11 +12,13 @@ import bisect
 import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple
 
+from tallymark_protocol.account_months import NO_BILLINGS, AccountMonths, Base
 from tallymark_protocol.instants import DAY_S, SECOND_NS
 from tallymark_protocol.model import MetricSchema, TimeUnit
-from tallymark_protocol.periods import day_of, month_of, period_of
+from tallymark_protocol.periods import day_of, month_of
 from tallymark_protocol.quotients import NOTHING_HELD, Held
 from tallymark_protocol.zones import TIME_END_NS, ZoneTable
 
@@ -82,6 +84,7 @@ class Timeline:
         now_ns: time that lies ahead doesn't count.
         times: a half-open range outside of which no change is timed.
         cuts: further instants at which pieces begin: the bounds of all spans that `totals` gets.
+        months: of the account, whose billing periods these are.
         by_period: whether each billing period begins a piece, even where amounts go on.
 
     Attributes:
@@ -98,15 +101,17 @@ class Timeline:
         *,
         times: tuple[int, int] = ALWAYS,
         cuts: Sequence[int] = (),
+        months: AccountMonths = NO_BILLINGS,
         by_period: bool = False,
     ) -> None:
         self._buckets, self._now_ns = buckets, now_ns
         first_ns, end_ns = (min(max(bound, 0), TIME_END_NS) for bound in (buckets[0][0], buckets[-1][1]))
         first_ns = min(first_ns, TIME_END_NS - 1)
-        origin_ns = _period(schema, zone, first_ns)[0] if schema.ends_with_period else 0
+        period_at = partial(months.period_at, schema, zone)
+        origin_ns = max(period_at(first_ns).start_ns, 0) if schema.ends_with_period else 0
         periods = []
         if schema.ends_with_period or by_period:
-            periods = _period_bounds(schema, zone, max(origin_ns, times[0]), min(end_ns, times[1]))
+            periods = _period_bounds(period_at, max(origin_ns, times[0]), min(end_ns, times[1]))
         runs = unit_runs(schema.time_unit, zone, max(first_ns, times[0]), min(end_ns, now_ns + 1))
         self._divisor = math.lcm(*(length for _, length in runs))
         # A change at this very instant is part of the amount.
@@ -183,14 +188,9 @@ def plus(one: Total, other: Total, sign: int = 1) -> Total:
     )
 
 
-def _period(schema: MetricSchema, zone: ZoneTable, time_ns: int) -> tuple[int, int]:
-    found = period_of(time_ns, schema.period_type, schema.billing_cycle_day, zone)
-    return max(found.start_ns, 0), found.end_ns
-
-
-def _period_bounds(schema: MetricSchema, zone: ZoneTable, start_ns: int, end_ns: int) -> list[int]:
+def _period_bounds(period_at: Base, start_ns: int, end_ns: int) -> list[int]:
     """Return the bounds of the billing periods that overlap a range."""
-    bounds = [_period(schema, zone, start_ns)[0]] if start_ns < end_ns else []
+    bounds = [max(period_at(start_ns).start_ns, 0)] if start_ns < end_ns else []
     while bounds and bounds[-1] < end_ns:
-        bounds.append(_period(schema, zone, bounds[-1])[1])
+        bounds.append(period_at(bounds[-1]).end_ns)
     return bounds

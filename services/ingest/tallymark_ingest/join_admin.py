@@ -19,7 +19,7 @@ from tallymark_ingest.account_names import AccountNames, Ask
 from tallymark_ingest.node_releases import ALL_ROLES, check_nodes
 from tallymark_protocol import joins
 from tallymark_protocol.access import EVERYTHING, Grants, covers_feature
-from tallymark_protocol.account_months import base_of
+from tallymark_protocol.account_months import NO_BILLINGS, base_of
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -28,7 +28,6 @@ from tallymark_protocol.errors import (
     UnavailableError,
 )
 from tallymark_protocol.identifiers import check_account_id, partition_of
-from tallymark_protocol.join_spans import open_since
 from tallymark_protocol.joins import Bounds, JoinRecord
 from tallymark_protocol.messages import (
     AccountJoin,
@@ -197,7 +196,8 @@ class JoinAdmin:
         now_ns = self._clock.now_ns()
         return {
             metric.uid: max(
-                open_since(metric.schema, metric.zone, log_ns), _running_since(metric, billings, now_ns)
+                NO_BILLINGS.open_since(metric.schema, metric.zone, log_ns),
+                _running_since(metric, billings, now_ns),
             )
             for metric in metrics
         }

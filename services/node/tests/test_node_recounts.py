@@ -1,9 +1,8 @@
 """Overage after whatever reaches into the past, on a server with the SDK."""
 
-import datetime as dt
-
 import msgspec
 import pytest
+from tests.months import at
 
 from tallymark import (
     AggType,
@@ -17,16 +16,7 @@ from tallymark import (
     MetricSchema,
     PeriodType,
 )
-from tallymark_protocol.periods import ALL_TIME, from_ns
-from tallymark_runtime.clock import RealClock
-
-NOW = from_ns(RealClock().now_ns())
-
-
-def at(months, day=1):
-    """Return a day of the month that lies some months from the present one."""
-    year, month = divmod(NOW.year * 12 + NOW.month - 1 + months, 12)
-    return dt.datetime(year, month + 1, day, tzinfo=dt.UTC)
+from tallymark_protocol.periods import ALL_TIME
 
 
 @pytest.fixture(scope="module")

@@ -60,6 +60,7 @@ class Reading(NamedTuple):
             ordered={answer.partition: answer.ordered for answer in counted if answer.ordered is not None},
             loads=sorted({name for answer in answers for name in answer.loads}),
             log_ns=min([own.log_ns, *(answer.log_ns for answer in answers)]),
+            sealed_ns=max([own.sealed_ns, *(answer.sealed_ns for answer in answers)]),
             shares=None if self.total is None else {share.account_id: share.pieces for share in self.shares},
             total=self.total,
         )

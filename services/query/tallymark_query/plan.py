@@ -222,6 +222,7 @@ def totals_result(
         decimals=record.schema.decimals,
         loads=answer.loads,
         log_ns=answer.log_ns,
+        sealed_ns=answer.sealed_ns,
         metric_uid=record.uid,
         counting=answer.counting,
     )

@@ -91,7 +91,7 @@ def _check_sealed(record: MetricRecord, result: QueryResult, now_ns: int) -> Non
     if result.end_ns <= result.start_ns:
         raise InvalidRequestError("the period is empty")
     last = period_of(result.end_ns - 1, schema.period_type, schema.billing_cycle_day, record.zone)
-    sealed_ns = last.end_ns + schema.grace_seconds * 10**9
+    sealed_ns = result.sealed_ns or last.end_ns + schema.grace_seconds * 10**9
     if not result.log_ns:
         raise UnavailableError(
             "a node runs an older release, which makes no statements: go on with the upgrade"

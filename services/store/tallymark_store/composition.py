@@ -301,7 +301,7 @@ def compose(
             StatusCalls(store, checkpointer, pins, opened.disk, node_id=config.node_id, offload=offload),
             backups,
             definitions.sources,
-            EntitlementCalls(store, lease, recounts),
+            EntitlementCalls(store, lease, recounts, reads),
             WithdrawalCalls(store, ports.rng),
             CorrectionCalls(tools, lease),
             ErasureCalls(store, *erasures, purger, partition_count=partition_count),

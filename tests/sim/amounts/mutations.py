@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from tallymark_protocol.account_months import AccountMonths
 from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.calls import threshold_watch
 from tallymark_store.fold import snapshots
@@ -30,7 +31,7 @@ def _refuse_late_changes() -> list[Patch]:
 
 
 def _count_late_changes_from_their_arrival() -> list[Patch]:
-    return [(sealed_changes, "open_since", lambda _schema, _zone, sealing_ns: sealing_ns)]
+    return [(AccountMonths, "open_since", lambda _months, _schema, _zone, sealing_ns: sealing_ns)]
 
 
 def _add_voided_changes() -> list[Patch]:

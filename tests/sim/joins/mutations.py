@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -35,7 +36,7 @@ def _add_sets_up() -> list[Patch]:
 
 
 def _join_sealed_periods() -> list[Patch]:
-    return [(join_admin, "open_since", lambda *_: 0)]
+    return [(join_admin, "NO_BILLINGS", SimpleNamespace(open_since=lambda *_: 0))]
 
 
 def _tell_no_query_node() -> list[Patch]:

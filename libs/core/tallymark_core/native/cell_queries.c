@@ -28,6 +28,13 @@ static const tm_cell *period_cell(
     return file < 0 ? NULL : record_of(&fold->files[file], row);
 }
 
+int64_t tm_period_cell(const tm_fold *fold, int64_t metric, uint64_t account, int64_t start, int64_t *found) {
+    bool is_damaged = false;
+    const tm_cell *cell = period_cell(fold, metric, account, start, &is_damaged);
+    if (cell) memcpy(found, &cell->count, sizeof *cell - offsetof(tm_cell, count));
+    return is_damaged ? -1 : cell != NULL;
+}
+
 bool tm_running_amount(const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account, int64_t time,
     bool carries_over, int64_t *found) {
     const tm_calendar *calendar = &schemas->metrics[metric].period;

@@ -8,6 +8,8 @@
 #include "defects.h"
 #include "units.h"
 
+#define OWN_MONTH_NS_MAX (35 * 86400 * 1000000000ll)
+
 /* Whether a unit whose interval ends at `ends` may leave memory. `touched` is the offset that last changed it. */
 static bool is_cold(const tm_cut *cut, bool is_set, int64_t ends, int64_t touched) {
     bool is_over = ends <= cut->log_time;
@@ -17,6 +19,10 @@ static bool is_cold(const tm_cut *cut, bool is_set, int64_t ends, int64_t touche
 }
 
 static tm_interval interval_of(const tm_schemas *schemas, const tm_cell *cell) {
+    if (cell->combination == PERIOD && cell->start < OWN_MONTH / 2) { /* the end matters only roughly */
+        int64_t start = cell->start & INT64_MAX;
+        return (tm_interval){start, min_i64(start, TIME_END - OWN_MONTH_NS_MAX) + OWN_MONTH_NS_MAX};
+    }
     if (cell->combination == PERIOD) return period_of(schemas, cell->metric, cell->start);
     return day_of(schemas, cell->metric, cell->start);
 }

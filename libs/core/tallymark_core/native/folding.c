@@ -6,6 +6,7 @@
  *
  * The pass stops between two events if an index is due to grow, or if a unit has to come back from a file first.
  */
+#include "billings.h"
 #include "calendar.h"
 #include "defects.h"
 #include "dimensions.h"
@@ -26,6 +27,9 @@ typedef struct {
     uint64_t day_hash;
     int64_t period_row; /* of the cells if they existed before the block, else -1 */
     int64_t day_row;
+    tm_interval month; /* the account's own one, if that has a cell; else empty */
+    uint64_t month_hash;
+    int64_t month_row;
 } planned;
 
 /* What the steps of a pass share. */
@@ -37,6 +41,7 @@ typedef struct {
     const tm_schemas *schemas;
     const tm_dimensions *dimensions;
     const tm_fold *fold;
+    const tm_billings *billings; /* NULL: no account has a billing day */
     tm_memo *memo;
     int64_t memo_mask;
     int64_t base_offset;
@@ -94,6 +99,19 @@ static uint64_t head_hash(const pass *p, const planned *event) {
     return cell_hash(event->account, event->day_start, cell_key(event->metric, HEAD_KEY), p->fold->seed);
 }
 
+static inline bool has_month(const planned *event) {
+    return event->month.start < event->month.end;
+}
+
+static void plan_month(const pass *p, planned *event, int64_t time) {
+    own_month own = month_at(p->billings, event->account, time);
+    if (!has_cell(own)) return;
+    event->month = own.month;
+    event->month_hash =
+        cell_hash(event->account, own.month.start | OWN_MONTH, cell_key(event->metric, PERIOD), p->fold->seed);
+    prefetch_entry(&p->fold->cell_index, event->month_hash);
+}
+
 /* Work out the cells of the events [first, first + count), and ask for their memory. */
 static void plan_block(const pass *p, int64_t first, int64_t count, planned *block) {
     const tm_fold *fold = p->fold;
@@ -118,6 +136,9 @@ static void plan_block(const pass *p, int64_t first, int64_t count, planned *blo
         event->period = s.period;
         event->period_hash = account_hash(event->account, s.period_hash, fold->seed);
         prefetch_entry(&fold->cell_index, event->period_hash);
+        event->month = (tm_interval){0, 0};
+        event->month_row = -1;
+        if (p->billings && p->schemas->metrics[s.metric].months != MONTHS_IGNORED) plan_month(p, event, time);
         event->combination = -1;
         if (s.aggregation == AGGREGATION_COUNT_UNIQUE) continue;
         event->day_start = s.day_start;
@@ -136,6 +157,7 @@ static void plan_block(const pass *p, int64_t first, int64_t count, planned *blo
         planned *event = &block[j];
         if (event->metric < 0) continue;
         event->period_row = guess_cell(fold, event->period_hash);
+        if (has_month(event)) event->month_row = guess_cell(fold, event->month_hash);
         event->day_row = event->combination >= 0 ? guess_cell(fold, event->day_hash) : -1;
         bool is_new = event->combination >= 0 && event->day_row < 0;
         if (is_new && p->schemas->metrics[event->metric].dimensions > 0) /* a new cell joins the chain of its day */
@@ -246,6 +268,23 @@ static bool fetch_cells(const pass *p, int64_t i, planned *event) {
     return true;
 }
 
+/* Put the row of the cell of an event's own month into its plan, as `fetch_cells` does the others. */
+static bool fetch_month(const pass *p, planned *event) {
+    const tm_fold *fold = p->fold;
+    int64_t start = event->month.start | OWN_MONTH, key = cell_key(event->metric, PERIOD);
+    if (event->month_row >= 0 && is_cell(&fold->cells[event->month_row], event->account, start, key)) return true;
+    if (is_any_full(p)) return false;
+    int64_t row = find_cell(fold, event->month_hash, event->account, start, key);
+    if (row < 0 && fold->file_count > 0) {
+        tm_unit_name unit = {event->metric << 1 | 1, event->account, start};
+        if (!bring_unit(fold, p->dimensions, unit, event->aggregation == AGGREGATION_COUNT_UNIQUE)) return false;
+        if (is_any_full(p)) return false;
+        row = find_cell(fold, event->month_hash, event->account, start, key);
+    }
+    event->month_row = row >= 0 ? row : new_cell(fold, event->month_hash, event->account, start, key);
+    return true;
+}
+
 /* Whether an event's cells are in memory at their guessed rows: most are, and need no search. */
 static inline bool are_cells_here(const tm_fold *fold, const planned *event) {
     if (event->period_row < 0) return false;
@@ -283,19 +322,27 @@ static inline void update_cells(const pass *p, int64_t i, const planned *event) 
     const tm_fold *fold = p->fold;
     tm_cell *cell = &fold->cells[event->period_row];
     tm_cell *day = event->day_row >= 0 ? &fold->cells[event->day_row] : NULL; /* NULL: its combination has no cell */
+    tm_cell *month = event->month_row >= 0 ? &fold->cells[event->month_row] : NULL;
     int64_t offset = p->base_offset + i;
     if (event->aggregation == AGGREGATION_COUNT) {
         add_count(cell, event->time, offset, p->order);
         if (day) add_count(day, event->time, offset, p->order);
+        if (month) add_count(month, event->time, offset, p->order);
     } else if (event->aggregation == AGGREGATION_COUNT_UNIQUE) {
         tm_key value = unique_value(p->data, p->columns, i, p->schemas->uids[event->metric]);
         int64_t operation = operation_of(p->data, p->columns, i);
         cell->lo += (uint64_t)apply_operation(fold, event->period_row, value, event->time, offset, operation, p->order);
         cell->count++;
+        if (month) {
+            month->lo +=
+                (uint64_t)apply_operation(fold, event->month_row, value, event->time, offset, operation, p->order);
+            month->count++;
+        }
     } else if (is_over_time(event->aggregation)) {
         int64_t value = value_of(p->data, p->columns, i);
         add_change(cell, value, event->time, offset, p->order);
         if (day) add_change(day, value, event->time, offset, p->order);
+        if (month) add_change(month, value, event->time, offset, p->order);
         fold->counters->changes_from = min_i64(fold->counters->changes_from, event->time);
         fold->counters->changes++;
         return; /* its thresholds are a matter of time: see reached_totals.c */
@@ -303,6 +350,7 @@ static inline void update_cells(const pass *p, int64_t i, const planned *event) 
         int64_t value = value_of(p->data, p->columns, i);
         add_value(cell, value, event->time, offset, p->order);
         if (day) add_value(day, value, event->time, offset, p->order);
+        if (month) add_value(month, value, event->time, offset, p->order);
     }
     const tm_metric *metric = &p->schemas->metrics[event->metric];
     int64_t count = metric->thresholds;
@@ -311,9 +359,11 @@ static inline void update_cells(const pass *p, int64_t i, const planned *event) 
         record_feature_alert(
             fold, cell, p->data, p->columns, i, (crossing){.offset = offset, .append_ns = p->append_ns});
     if (metric->role == ROLE_ALERTS || count == 0) return;
+    bool is_own = month && metric->months == MONTHS_BILLED;
+    if (is_own) cell = month;
     wide aggregate = total_of(event->aggregation, figures_of(cell));
     if (is_below_thresholds(fold, cell, count, aggregate)) return;
-    crossing found = {event->period, offset, p->append_ns};
+    crossing found = {is_own ? event->month : event->period, offset, p->append_ns};
     check_thresholds(
         fold, cell, &p->schemas->thresholds[event->metric * THRESHOLD_POSITIONS_MAX], count, aggregate, found);
 }
@@ -327,6 +377,7 @@ static int64_t fold_payload(const pass *p, int64_t first) {
         for (int64_t j = 0; j < count; j++) {
             planned *event = &block[j];
             if (event->metric < 0) continue;
+            if (has_month(event) && !fetch_month(p, event)) return first + j;
             if (!are_cells_here(p->fold, event)) {
                 if (!fetch_cells(p, first + j, event)) return first + j - (HAS_DEFECT(DEFECT_FOLD_AGAIN) && j > 0);
             } else if (event->aggregation == AGGREGATION_COUNT_UNIQUE && is_full(&p->fold->member_index)) {
@@ -340,9 +391,10 @@ static int64_t fold_payload(const pass *p, int64_t first) {
 
 int64_t tm_fold_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, int64_t first,
     int64_t base_offset, int64_t append_ns, const int64_t *slots, const tm_schemas *schemas,
-    const tm_dimensions *dimensions, const tm_fold *fold, tm_memo *memo, int64_t memo_length) {
-    pass p = {data, columns, verdicts, slots, schemas, dimensions, fold, memo, memo_length - 1, base_offset, append_ns,
-        order_of(fold)};
+    const tm_dimensions *dimensions, const tm_fold *fold, const tm_billings *billings, tm_memo *memo,
+    int64_t memo_length) {
+    pass p = {data, columns, verdicts, slots, schemas, dimensions, fold, billings, memo, memo_length - 1, base_offset,
+        append_ns, order_of(fold)};
     return fold_payload(&p, first);
 }
 
@@ -378,14 +430,15 @@ int64_t tm_chunks_of_run(
 
 void tm_fold_run(const uint8_t *data, const tm_batch *batches, int64_t count, const tm_columns *columns,
     int64_t *position, const int64_t *slots, bool has_dimensions, const tm_schemas *schemas,
-    const tm_dimensions *dimensions, const tm_fold *fold, tm_memo *memo, int64_t memo_length) {
+    const tm_dimensions *dimensions, const tm_fold *fold, const tm_billings *billings, tm_memo *memo,
+    int64_t memo_length) {
     for (; position[0] < count; position[0]++, position[1] = 0) {
         const tm_batch *batch = &batches[position[0]];
         if (has_dimensions && position[1] == 0) /* the memo is valid for one payload's property sets */
             memset(memo, 0xFF, (size_t)memo_length * sizeof *memo);
         const uint8_t *verdicts = batch->verdicts_end > batch->verdicts ? data + batch->verdicts : NULL;
         position[1] = tm_fold_events(data, &columns[position[0]], verdicts, position[1], batch->base_offset,
-            batch->append_ns, slots + batch->slots, schemas, dimensions, fold, memo, memo_length);
+            batch->append_ns, slots + batch->slots, schemas, dimensions, fold, billings, memo, memo_length);
         if (position[1] < columns[position[0]].events) return;
     }
 }

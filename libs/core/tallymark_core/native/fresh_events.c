@@ -17,7 +17,7 @@ static bool remember_ids(const uint8_t *payload, const tm_columns *columns, cons
 }
 
 int64_t tm_judge_fresh(const tm_judge *judge, const tm_payload_metrics *metrics, const tm_moment *moment,
-    const uint8_t *payload, int64_t length) {
+    const tm_billings *billings, const uint8_t *payload, int64_t length) {
     tm_columns *columns = judge->columns;
     const int64_t *slots = metrics->slots;
     if (tm_validate_payload(payload, length, 0, length, columns) != OK) return 0;
@@ -35,7 +35,8 @@ int64_t tm_judge_fresh(const tm_judge *judge, const tm_payload_metrics *metrics,
     if (fresh != count) return 0;
     memset(verdicts, ACCEPTED, (size_t)n);
     if (tm_judge_events(payload, columns, slots, metrics->schemas, moment->append_ns, verdicts) != n) return 0;
-    if (tm_sealed_events(payload, columns, slots, metrics->calendar, moment->sealing_ns, verdicts, is_sealed)) return 0;
+    if (tm_sealed_events(payload, columns, slots, metrics->calendar, billings, moment->sealing_ns, verdicts, is_sealed))
+        return 0;
     if (columns->encoding[COLUMN_ID] == PLAIN &&
         !remember_ids(payload, columns, slots, metrics->schemas, judge->ids, moment, verdicts))
         return 0;

@@ -1,4 +1,5 @@
 /* The judge's view of single events: whether each is acceptable by itself, and the key of its id. */
+#include "billings.h"
 #include "calendar.h"
 #include "columns.h"
 #include <inttypes.h>
@@ -85,8 +86,13 @@ void tm_copy_keys(int64_t partition, const uint64_t *accounts, const uint64_t *u
     }
 }
 
+static inline bool is_past(int64_t end, int64_t grace, int64_t now) {
+    return end < now && now - end > grace;
+}
+
 int64_t tm_sealed_events(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
-    const tm_schemas *schemas, int64_t sealing_ns, const uint8_t *verdicts, uint8_t *sealed) {
+    const tm_schemas *schemas, const tm_billings *billings, int64_t sealing_ns, const uint8_t *verdicts,
+    uint8_t *sealed) {
     int64_t count = 0;
     for (int64_t i = 0; i < columns->events; i++) {
         sealed[i] = 0;
@@ -96,7 +102,13 @@ int64_t tm_sealed_events(const uint8_t *data, const tm_columns *columns, const i
         int64_t time = sent_time_of(data, columns, i);
         if (grace < 0 || time == TIME_ABSENT) continue;
         int64_t end = period_of(schemas, slot, time).end;
-        sealed[i] = end < sealing_ns && sealing_ns - end > grace;
+        sealed[i] = is_past(end, grace, sealing_ns);
+        if (billings && schemas->metrics[slot].months == MONTHS_BILLED && is_past(time, grace, sealing_ns)) {
+            own_month own = month_at(billings, account_of(data, columns, i), time);
+            /* A billing day opens no period again that had usage, and was sealed when the day was set. */
+            int64_t until_ns = own.is_own ? min_i64(own.set_ns, sealing_ns) : sealing_ns;
+            sealed[i] = is_past(own.month.end, grace, sealing_ns) || is_past(end, grace, until_ns);
+        }
         count += sealed[i];
     }
     return count;

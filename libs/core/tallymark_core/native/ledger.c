@@ -1,4 +1,4 @@
-/* The ledger's grants, and the billing days of accounts.
+/* The ledger's grants.
  *
  * The grants of an account and a feature form a chain, which begins with the grant that the index has. Each change of a grant
  * is kept until its record is committed, so that a store that stops leading can take it back.
@@ -177,31 +177,4 @@ uint64_t tm_digest_grants(const tm_grant *grants, int64_t count) {
         total += hash_bytes((const uint8_t *)&grant, sizeof grant, TM_GOLDEN);
     }
     return total;
-}
-
-/* ---------------------------------------------------------------- billing days */
-
-static uint64_t billing_hash(const tm_billings *billings, uint64_t account) {
-    return fold_multiply(account ^ billings->seed, TM_GOLDEN ^ (billings->seed | 1));
-}
-
-int64_t tm_find_billings(const tm_billings *billings, uint64_t account, int64_t *rows, int64_t room) {
-    int64_t count = 0;
-    index_search search = begin_search(&billings->index, billing_hash(billings, account));
-    for (int64_t row; (row = next_match(&search)) >= 0;) {
-        if (billings->rows[row].account != account) continue;
-        if (count < room) rows[count] = row;
-        count++;
-    }
-    return count;
-}
-
-int64_t tm_index_billings(const tm_billings *billings, int64_t row, int64_t end) {
-    for (; row < end && !is_full(&billings->index); row++)
-        index_row(&billings->index, billing_hash(billings, billings->rows[row].account), row);
-    return row;
-}
-
-void tm_unindex_billings(const tm_billings *billings, int64_t row, int64_t end) {
-    for (; row < end; row++) unindex_row(&billings->index, billing_hash(billings, billings->rows[row].account), row);
 }

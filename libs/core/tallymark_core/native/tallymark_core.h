@@ -211,6 +211,12 @@ typedef struct {
 /* Whose events a metric has. Only the leader of a partition stores those of a feature's overage and alerts. */
 enum { ROLE_USAGE, ROLE_OVERAGE, ROLE_ALERTS };
 
+enum {
+    MONTHS_IGNORED,
+    MONTHS_COUNTED, /* they have cells */
+    MONTHS_BILLED   /* they are the billing periods, too: thresholds and seals go by them */
+};
+
 typedef struct {
     int64_t aggregation;
     int64_t unique_type;
@@ -218,6 +224,7 @@ typedef struct {
     int64_t thresholds;
     int64_t grace_ns; /* -1: a period is never sealed */
     int64_t role;
+    int64_t months; /* what the own months of accounts mean for the metric: a MONTHS_ value */
     tm_calendar period;
     tm_calendar day;
 } tm_metric;
@@ -277,9 +284,6 @@ TM_LONG int64_t tm_event_keys(const uint8_t *data, const tm_columns *columns, co
  * `offsets` the event's place. */
 TM_LONG void tm_copy_keys(int64_t partition, const uint64_t *accounts, const uint64_t *uids, const int64_t *offsets,
     int64_t count, uint64_t *keys_lo, uint64_t *keys_hi);
-/* Mark the accepted events whose period's grace had run out at `sealing_ns`. Return how many. */
-TM_LONG int64_t tm_sealed_events(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
-    const tm_schemas *schemas, int64_t sealing_ns, const uint8_t *verdicts, uint8_t *sealed);
 /* Write the least and the greatest time of the accepted events; twice the append time if there are none. */
 TM_LONG void tm_time_range(
     const uint8_t *data, const tm_columns *columns, int64_t append_ns, const uint8_t *verdicts, int64_t *range);
@@ -408,44 +412,6 @@ TM_LONG int64_t tm_collect_chunks(const tm_shards *table, int64_t number, int64_
 /* Write a whole shard anew from entries of the table. Return how many slots are used. */
 TM_LONG int64_t tm_refill_chunks(const tm_shards *table, int64_t number, const tm_chunk *entries, int64_t count);
 TM_LONG void tm_digest_chunks(const tm_chunk *entries, int64_t count, uint64_t *sums);
-
-/* ---------------------------------------------------------------- small payloads that are simply stored: fresh_events.c */
-
-/* The judge's tables of a payload lie on the stack. */
-#define FRESH_EVENTS_MAX 2048
-#define FRESH_CHUNKS_MAX 256
-
-/* The log's end, and what follows from it for the judge. */
-typedef struct {
-    int64_t base_offset;
-    int64_t append_ns;
-    int64_t sealing_ns;   /* the time by which periods are sealed */
-    int64_t floor_offset; /* of the ids that count */
-    int64_t keep_offset;  /* of the ids that may not be overwritten */
-} tm_moment;
-
-/* What the judge keeps of a partition. */
-typedef struct {
-    const tm_shards *chunks;
-    const tm_shards *ids;
-    tm_columns *columns; /* of the payload that was judged last */
-    int64_t *times;      /* its events' least and greatest time */
-} tm_judge;
-
-typedef struct {
-    const int64_t *slots; /* of each entry of the payload's metric table */
-    const tm_schemas *schemas;
-    const tm_schemas *calendar; /* the schemas with the periods that are sealed */
-} tm_payload_metrics;
-
-/* Check and judge a payload, and remember its chunks and ids: most payloads take this one call. Return the number of events.
- *
- * Return 0 where the payload has too many events or chunks, or a chunk or an event isn't simply new and accepted, or a
- * table is full: then nothing has changed, and the functions above have to judge the payload.
- *
- * `metrics` are those of a payload with the same metric table. */
-TM_DIRECT int64_t tm_judge_fresh(const tm_judge *judge, const tm_payload_metrics *metrics, const tm_moment *moment,
-    const uint8_t *payload, int64_t length);
 
 /* ---------------------------------------------------------------- the fold's state: hash_index.h, cells.h, sets.h */
 
@@ -576,6 +542,81 @@ typedef struct {
     int64_t changes;       /* grows whenever cells of such a metric change; of this process only */
 } tm_counters;
 
+/* ---------------------------------------------------------------- the months of accounts: billings.c */
+
+/* A billing day and a time zone of an account, from an instant on. */
+typedef struct {
+    uint64_t account;
+    int64_t offset; /* of the record that has set them */
+    int64_t from_ns;
+    uint32_t zone; /* its place among the partition's zones */
+    uint32_t day;
+    int64_t set_ns; /* as in Python's `Billing`; -1: the record is from before rules 12 */
+} tm_billing;
+
+typedef struct {
+    const tm_billing *rows;
+    tm_index index;
+    uint64_t seed;
+    tm_interval *cache;         /* by row, the month that was asked for last */
+    const int64_t *zone_starts; /* by zone, where `zones` has it */
+    const int64_t *zones;       /* of each zone: the number of its clock changes, their instants, and the offsets */
+    int64_t upgraded_ns;        /* stands for the `set_ns` of records from before rules 12 */
+} tm_billings;
+
+/* The cell of an account's own month has the month's start with this bit. */
+#define OWN_MONTH INT64_MIN
+
+/* Write the rows of an account's billing days, in no order, as far as there is room. Return how many the account has. */
+TM_QUICK int64_t tm_find_billings(const tm_billings *billings, uint64_t account, int64_t *rows, int64_t room);
+/* Index the billing days [row, end), as `tm_reindex_values` does. */
+TM_LONG int64_t tm_index_billings(const tm_billings *billings, int64_t row, int64_t end);
+TM_LONG void tm_unindex_billings(const tm_billings *billings, int64_t row, int64_t end);
+/* Mark the accepted events whose period's grace had run out at `sealing_ns`. Return how many. */
+TM_LONG int64_t tm_sealed_events(const uint8_t *data, const tm_columns *columns, const int64_t *slots,
+    const tm_schemas *schemas, const tm_billings *billings, int64_t sealing_ns, const uint8_t *verdicts,
+    uint8_t *sealed);
+/* Write the bounds of an account's own month that has an instant. Return false if the account has no billing day then. */
+TM_QUICK bool tm_own_month(const tm_billings *billings, uint64_t account, int64_t time, int64_t *bounds);
+
+/* ---------------------------------------------------------------- small payloads that are simply stored: fresh_events.c */
+
+/* The judge's tables of a payload lie on the stack. */
+#define FRESH_EVENTS_MAX 2048
+#define FRESH_CHUNKS_MAX 256
+
+/* The log's end, and what follows from it for the judge. */
+typedef struct {
+    int64_t base_offset;
+    int64_t append_ns;
+    int64_t sealing_ns;   /* the time by which periods are sealed */
+    int64_t floor_offset; /* of the ids that count */
+    int64_t keep_offset;  /* of the ids that may not be overwritten */
+} tm_moment;
+
+/* What the judge keeps of a partition. */
+typedef struct {
+    const tm_shards *chunks;
+    const tm_shards *ids;
+    tm_columns *columns; /* of the payload that was judged last */
+    int64_t *times;      /* its events' least and greatest time */
+} tm_judge;
+
+typedef struct {
+    const int64_t *slots; /* of each entry of the payload's metric table */
+    const tm_schemas *schemas;
+    const tm_schemas *calendar; /* the schemas with the periods that are sealed */
+} tm_payload_metrics;
+
+/* Check and judge a payload, and remember its chunks and ids: most payloads take this one call. Return the number of events.
+ *
+ * Return 0 where the payload has too many events or chunks, or a chunk or an event isn't simply new and accepted, or a
+ * table is full: then nothing has changed, and the functions above have to judge the payload.
+ *
+ * `metrics` are those of a payload with the same metric table. */
+TM_DIRECT int64_t tm_judge_fresh(const tm_judge *judge, const tm_payload_metrics *metrics, const tm_moment *moment,
+    const tm_billings *billings, const uint8_t *payload, int64_t length);
+
 /* ---------------------------------------------------------------- files of cells: units.h, units.c, unit_files.c */
 
 #define UNIT_BLOCK_RECORDS 42
@@ -704,7 +745,8 @@ typedef struct {
  * says that a unit has to be brought back first. Dense arrays have room for everything that the payload can add. */
 TM_LONG int64_t tm_fold_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, int64_t first,
     int64_t base_offset, int64_t append_ns, const int64_t *slots, const tm_schemas *schemas,
-    const tm_dimensions *dimensions, const tm_fold *fold, tm_memo *memo, int64_t memo_length);
+    const tm_dimensions *dimensions, const tm_fold *fold, const tm_billings *billings, tm_memo *memo,
+    int64_t memo_length);
 
 /* An entry of a set as a recount has found it. */
 typedef struct {
@@ -733,7 +775,8 @@ typedef struct {
 /* Compare the totals [first, count) of the billing period that contains `time` with the metric's thresholds, and write alert records;
  * in reached_totals.c. Return as `tm_fold_events` does. */
 TM_LONG int64_t tm_take_reached(const tm_reached *totals, int64_t first, int64_t count, int64_t metric, int64_t time,
-    int64_t offset, int64_t append_ns, const tm_schemas *schemas, const tm_dimensions *dimensions, const tm_fold *fold);
+    int64_t offset, int64_t append_ns, const tm_schemas *schemas, const tm_dimensions *dimensions, const tm_fold *fold,
+    const tm_billings *billings);
 
 /* A small event batch among others in one buffer; all positions are in the buffer. */
 typedef struct {
@@ -756,7 +799,8 @@ TM_LONG int64_t tm_chunks_of_run(
 /* Fold batches as `tm_fold_events` does. `position` has the batch, and the event in it, to go on with. */
 TM_LONG void tm_fold_run(const uint8_t *data, const tm_batch *batches, int64_t count, const tm_columns *columns,
     int64_t *position, const int64_t *slots, bool has_dimensions, const tm_schemas *schemas,
-    const tm_dimensions *dimensions, const tm_fold *fold, tm_memo *memo, int64_t memo_length);
+    const tm_dimensions *dimensions, const tm_fold *fold, const tm_billings *billings, tm_memo *memo,
+    int64_t memo_length);
 
 /* Whether an accepted event names a metric that has no slot. */
 TM_LONG bool tm_names_unknown_metric(
@@ -906,21 +950,6 @@ typedef struct {
     tm_interval period; /* empty: no grant in force recurs */
 } tm_posting;
 
-/* A billing day and a time zone of an account, from an instant on. */
-typedef struct {
-    uint64_t account;
-    int64_t offset; /* of the record that has set them */
-    int64_t from_ns;
-    uint32_t zone; /* its place among the partition's zones */
-    uint32_t day;
-} tm_billing;
-
-typedef struct {
-    const tm_billing *rows;
-    tm_index index;
-    uint64_t seed;
-} tm_billings;
-
 /* What an event of a metric uses; by the metric's slot. Earlier rates follow the rows of all slots. */
 typedef struct {
     int64_t feature;   /* -1: nothing */
@@ -1058,11 +1087,6 @@ TM_QUICK int64_t tm_add_month(const tm_ledger *ledger, int64_t offset, int64_t f
 /* Post overage, which may be below 0. There is room for a posting. */
 TM_QUICK void tm_post_overage(
     const tm_ledger *ledger, int64_t offset, uint64_t account, int64_t feature, int64_t time, int64_t value);
-/* Write the rows of an account's billing days, in no order, as far as there is room. Return how many the account has. */
-TM_QUICK int64_t tm_find_billings(const tm_billings *billings, uint64_t account, int64_t *rows, int64_t room);
-/* Index the billing days [row, end), as `tm_reindex_values` does. */
-TM_LONG int64_t tm_index_billings(const tm_billings *billings, int64_t row, int64_t end);
-TM_LONG void tm_unindex_billings(const tm_billings *billings, int64_t row, int64_t end);
 /* Chain and index the grants from `row` on, as `tm_reindex_values` does. */
 TM_LONG int64_t tm_index_grants(const tm_ledger *ledger, int64_t row);
 /* Take back what records from an offset on have changed. */
@@ -1187,6 +1211,8 @@ typedef struct {
  * Return false if no cell is in memory; then only the period is written. */
 TM_DIRECT bool tm_running_total(
     const tm_fold *fold, const tm_schemas *schemas, int64_t metric, uint64_t account, int64_t time, int64_t *found);
+/* Write the words of a period's cell without its name, from memory or a file. Return 1, 0 if there is no cell, -1 for damage. */
+TM_DIRECT int64_t tm_period_cell(const tm_fold *fold, int64_t metric, uint64_t account, int64_t start, int64_t *found);
 /* Write the billing period as `tm_running_total` does, then two words with the account's amount at its start, the number of the
  * changes in that amount, and then the words of the cell, or zeros. Amount and number are 0 unless the amount `carries_over`. Cells
  * may lie in files; return false if one of these is damaged. */

@@ -123,10 +123,11 @@ class TotalsResult(Message, frozen=True):
     log_ns: int = 0
     # For all accounts: stands for the loads that count, and differs where others do. 0: the partition has no event, or doesn't say it.
     counting: int = 0
-    own_period: tuple[int, int, str] | None = (
-        None  # start, end, and time zone ("": the metric's); see `StoreTotals.named`
-    )
+    # Start, end, and time zone ("": the metric's); see `StoreTotals.named`.
+    own_period: tuple[int, int, str] | None = None
     account: str = ""  # see `StoreTotals.with_name`
+    # With `by_part`, for an account with a billing day: the value of `log_ns` after which the buckets are sealed.
+    sealed_ns: int = 0
 
 
 class StoreRealtime(Message, frozen=True, tag="store_realtime"):
@@ -242,6 +243,7 @@ class QueryResult(Message, frozen=True):
     decimals: int | None = None  # of the metric's units
     loads: list[str] = []  # as in TotalsResult
     log_ns: int = 0  # as in TotalsResult
+    sealed_ns: int = 0  # as in TotalsResult
     metric_uid: int = 0  # set for one account's totals
     zone: str = ""  # that of the question, if it has cut the series
     counting: int = 0  # as in TotalsResult, for QueryAccounts

@@ -17,6 +17,7 @@ from tallymark_ingest.correction_calls import covered_effect
 from tallymark_ingest.operations import loads
 from tallymark_ingest.operations.run import STEP_S, Outcome, Run, is_transient
 from tallymark_ingest.single_changes import covered_result
+from tallymark_protocol.account_months import NO_BILLINGS
 from tallymark_protocol.correction_terms import check_same, reverted_error
 from tallymark_protocol.errors import (
     AlreadyExistsError,
@@ -28,7 +29,6 @@ from tallymark_protocol.errors import (
     error_from_wire,
     to_wire,
 )
-from tallymark_protocol.join_spans import open_since
 from tallymark_protocol.loads import LoadState
 from tallymark_protocol.messages import (
     CorrectionApply,
@@ -152,7 +152,7 @@ async def _open_ns(run: Run, code: str) -> int:
     if schema.grace_seconds is None:
         return 0
     zone = (await run.client.metrics.zones([code], timeout=STEP_S))[code]
-    return open_since(schema, zone, run.client._server_ns())
+    return NO_BILLINGS.open_since(schema, zone, run.client._server_ns())
 
 
 async def _apply_load(run: Run, terms: CorrectionTerms, plan: _Plan) -> None:

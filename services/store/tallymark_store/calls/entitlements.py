@@ -44,9 +44,11 @@ from tallymark_protocol.period_names import OWN_KINDS, check_billing_day
 from tallymark_protocol.periods import Period, month_of, resolve
 from tallymark_protocol.zones import UTC, transitions
 from tallymark_runtime.lease import LeaseKeeper
+from tallymark_store.calls.earlier_usage import may_have_usage
+from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.correcting.ledger_recounts import LedgerRecounts
 from tallymark_store.engine.store import Store
-from tallymark_store.fold.rules import PLANS
+from tallymark_store.fold.rules import BILLS, PLANS
 from tallymark_store.partition.bookkeeping import billing_change
 from tallymark_store.partition.ledger.balances import Balance, balances_in_force
 from tallymark_store.partition.ledger.months import billed_months, months_of_account, months_with_usage
@@ -65,9 +67,13 @@ class EntitlementCalls:
         store: whose partitions.
         lease: of this store.
         recounts: of the ledger.
+        reads: of its partitions.
     """
 
-    def __init__(self, store: Store, lease: LeaseKeeper, recounts: LedgerRecounts) -> None:
+    def __init__(
+        self, store: Store, lease: LeaseKeeper, recounts: LedgerRecounts, reads: PartitionReads
+    ) -> None:
+        self._reads = reads
         self._recounts = recounts
         self._store = store
         self._lease = lease
@@ -107,6 +113,7 @@ class EntitlementCalls:
                 await self._store.features.catch_up()
                 places = range(len(partition.judged.ledger.features))
                 await self._recounts.catch_up(partition, [(call.account_id, place) for place in places])
+                await self._store.wait_applied(partition)
                 self._set_billing(self._store.appends.leading(partition.partition), call)
                 return self._billing(partition, call.account_id)
             case BillingGet():
@@ -132,7 +139,11 @@ class EntitlementCalls:
         since_ns = (
             None if call.since is None else resolve(call.since, now_ns, PeriodType.CALENDAR, 1, zone).start_ns
         )
-        change = billing_change(ledger, call.account_id, day, zone, since_ns, now_ns)
+        set_ns = -1
+        if partition.judged.rules.version >= BILLS:
+            from_ns = now_ns if since_ns is None else min(since_ns, now_ns)
+            set_ns = now_ns if may_have_usage(partition, self._reads, call.account_id, from_ns, now_ns) else 0
+        change = billing_change(ledger, call.account_id, day, zone, since_ns, now_ns, set_ns)
         if change is not None:
             store.control_records.append_ledger_change(partition, change)
             if ledger.features:

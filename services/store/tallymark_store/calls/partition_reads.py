@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Final, TypeVar
 
 import msgspec
 import numpy as np
 
-from tallymark_protocol.account_months import base_of
+from tallymark_protocol.account_months import base_of, is_monthly
 from tallymark_protocol.errors import ErrorCode, NotFoundError
 from tallymark_protocol.messages import (
     AlertsResult,
@@ -31,6 +32,7 @@ from tallymark_protocol.periods import current_period, period_of
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.metric_catalogs import MetricCatalog
 from tallymark_store.archive.archiving import Archiving
+from tallymark_store.calls.accounts_apart import with_accounts
 from tallymark_store.calls.events_by_id import check_event_ids, narrowed
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
@@ -121,7 +123,7 @@ class PartitionReads:
         found = await self._compute(partition, call)
         if isinstance(call, StoreTotals):
             if call.by_part:
-                found = self._with_log_time(partition, found)
+                found = self._with_log_time(partition, call, found)
             if call.with_name and call.account_id is not None:
                 found = msgspec.structs.replace(
                     found, account=partition.judged.names.name_of(call.account_id) or ""
@@ -170,7 +172,7 @@ class PartitionReads:
             or (isinstance(call, StoreRealtime) and call.at_ns is not None)
         ):
             return None
-        months = partition.judged.ledger.billings.months_of(call.account_id, partition.applied)
+        months = partition.fold.billings.months_of(call.account_id)
         if not months.billings:
             return None
         record = self._catalog.get(call.metric_code) or await self._catalog.fetch(call.metric_code)
@@ -196,13 +198,17 @@ class PartitionReads:
             loads=found.loads,
         )
 
-    def _with_log_time(self, partition: Partition, answer: Message) -> Message:
+    def _with_log_time(self, partition: Partition, call: StoreTotals, answer: Message) -> Message:
         """Return an answer with the append time of the last record that it has: no period that was sealed by then can change."""
         assert isinstance(answer, TotalsResult)
         self._store.folding.check_kept(partition)
         index = partition.index
         log_ns = partition.judged.rules.sealing_ns(index.append_ns_before(max(answer.as_of, index.log_start)))
-        return msgspec.structs.replace(answer, log_ns=log_ns)
+        record, sealed_ns = self._catalog.get(call.metric_code), 0
+        months = partition.fold.billings.months_of(call.account_id or 0)
+        if record is not None and months.billings and call.buckets[-1][1] > 0:
+            sealed_ns = months.sealed_after(record.schema, record.zone, call.buckets[-1][1])
+        return msgspec.structs.replace(answer, log_ns=log_ns, sealed_ns=sealed_ns)
 
     async def _of_all_accounts(self, partition: Partition, reads: Reads, call: StoreTotals) -> Message:
         fold_s = STALE_FOLD_S if call.consistency == Consistency.STALE else None
@@ -216,10 +222,27 @@ class PartitionReads:
             # A move counts as a change, too: a list that went on behind it would have accounts twice.
             moves = len(partition.fold.rules.predecessors)
             counted = counting(schemas.record(slot).parts) + moves if slot >= 0 else 0
-            return reads.begin_all_accounts(call, lacking, self.now_ns(partition))
+            return reads.begin_all_accounts(common, lacking, self.now_ns(partition))
 
+        schemas = partition.fold.schemas
+        apart: list[int] = []  # accounts whose amounts end with other periods than the metric's
+        schema = schemas.record(schemas.slot_of(call.metric_code)).schema
+        if schema.ends_with_period and is_monthly(schema):
+            apart = sorted(set(partition.fold.billings.rows["account"].tolist()) - set(call.without))
+        common = msgspec.structs.replace(call, without=[*call.without, *apart])
         found = await self.run_on_all_accounts(partition, begin, fold_s)
+        if apart:
+            rows = await with_accounts(
+                call, schema.aggregation, found.rows, apart, partial(self._rows_of, partition, call)
+            )
+            found = msgspec.structs.replace(found, rows=rows)
         return msgspec.structs.replace(found, counting=counted)
+
+    async def _rows_of(self, partition: Partition, call: StoreTotals, account: int) -> list[Row]:
+        """Return one account's rows with usage, for a question about all accounts."""
+        own = msgspec.structs.replace(call, account_id=account, top=0, after=None, without=[])
+        found = await self.run(partition, lambda: self.of(partition).plan_totals(own, self.now_ns(partition)))
+        return [row for row in found.rows if row.stats.has_usage]
 
     async def run_on_all_accounts(
         self, partition: Partition, begin: Callable[[IntArray], AllAccountsRead[Answer]], fold_s: float | None

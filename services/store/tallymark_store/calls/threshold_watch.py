@@ -16,10 +16,12 @@ import msgspec
 
 from tallymark_core.layouts import Counters
 from tallymark_protocol import int128
+from tallymark_protocol.account_months import is_monthly
 from tallymark_protocol.errors import TallymarkError
-from tallymark_protocol.instants import DAY_S, SECOND_NS
-from tallymark_protocol.messages import StoreTotals
+from tallymark_protocol.instants import DAY_S, SECOND_NS, Period
+from tallymark_protocol.messages import StoreTotals, TotalsResult
 from tallymark_protocol.model import MetricSchema
+from tallymark_protocol.quotients import held_of
 from tallymark_protocol.schema import MetricRecord
 from tallymark_protocol.timelines import unit_runs
 from tallymark_store.calls.partition_reads import PartitionReads
@@ -29,7 +31,7 @@ from tallymark_store.fold.correction_steps import packed
 from tallymark_store.fold.reached_totals import ReachedTotals
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.all_accounts import AllAccountsRead, IntArray
-from tallymark_store.queries.due_thresholds import Due, due_totals
+from tallymark_store.queries.due_thresholds import TOTAL_MAX, Due, due_totals, next_value
 
 _log = logging.getLogger(__name__)
 
@@ -39,6 +41,7 @@ LATE_NS: Final = DAY_S * SECOND_NS  # for so long after its end a period is stil
 _DUE_NS_MAX: Final = (
     DAY_S * SECOND_NS
 )  # a look holds for so long at most, which bounds the calendar that it needs
+_ACCOUNTS_A_TURN: Final = 16
 _TOTALS_MAX: Final = 4_096  # in one record
 
 
@@ -53,6 +56,8 @@ class _Known(msgspec.Struct):
     written: dict[int, int] = {}  # by account, the last total in the log
     changes: int = -1  # the fold's counter at the last look
     next_ns: int = 0
+    own: dict[tuple[int, int], int] = {}  # as `written`, by account and the start of its own month
+    apart: set[int] = set()  # the accounts whose thresholds go by their own months
 
 
 class ThresholdWatch:
@@ -74,6 +79,8 @@ class ThresholdWatch:
                     key = number, partition.epoch, record.uid, record.version, period
                     known = self._known[key] = before.get(key) or _Known()
                     try:
+                        if partition.fold.billings.count and is_monthly(record.schema):
+                            await self._check_own_months(partition, record, period, known)
                         await self._look(partition, record, period, known)
                     except TallymarkError as error:  # no room, no leadership, or damage
                         _log.info("partition %d: thresholds wait to be looked at: %s", number, error)
@@ -122,6 +129,56 @@ class ThresholdWatch:
         if began_ns < period[1]:
             known.next_ns = min(known.next_ns, due.next_ns)
 
+    async def _check_own_months(
+        self, partition: Partition, record: MetricRecord, period: tuple[int, int], known: _Known
+    ) -> None:
+        """Write the totals that have reached thresholds in the own months of accounts, each read by itself. Raises TallymarkError."""
+        self._store.appends.leading(partition.partition)
+        now_ns, epoch, apart = self._reads.now_ns(partition), partition.epoch, set()
+        for number, account in enumerate(dict.fromkeys(partition.fold.billings.rows["account"].tolist()), 1):
+            months = partition.fold.billings.months_of(account)
+            if months.cell_month(min(now_ns, period[1] - 1)) is not None:
+                apart.add(account)
+            is_watched = now_ns < period[1] and account not in partition.fold.amounts_end
+            for month in {months.cell_month(time_ns) for time_ns in (now_ns - LATE_NS, now_ns) if is_watched}:
+                if month is not None:
+                    await self._check_own_month(partition, epoch, record, account, month, known)
+            if not number % _ACCOUNTS_A_TURN:
+                await asyncio.sleep(0)
+        known.apart = apart
+
+    async def _check_own_month(
+        self,
+        partition: Partition,
+        epoch: int,
+        record: MetricRecord,
+        account: int,
+        month: Period,
+        known: _Known,
+    ) -> None:
+        request = StoreTotals(
+            partition.partition, record.schema.code, account, [(month.start_ns, month.end_ns)]
+        )
+        found = await self._reads.compute(partition, request)
+        assert isinstance(found, TotalsResult)
+        held = held_of(found.rows[0].stats.held)
+        dividend, divisor = (
+            (held.amount_ns, held.length_ns)
+            if record.schema.time_unit is None
+            else (held.dividend, held.divisor)
+        )
+        total = min(dividend // divisor, TOTAL_MAX) if divisor else 0
+        if total < next_value(record.schema.thresholds, known.own.get((account, month.start_ns), 0)):
+            return
+        leading = self._store.appends.leading(partition.partition)
+        slot = leading.judged.schemas.slot_of(record.schema.code)
+        if leading.epoch == epoch and slot >= 0 and leading.judged.schemas.record(slot) == record:
+            row = [signed(word) for word in (account, *int128.to_words(total))]
+            self._store.control_records.append_reached(
+                leading, ReachedTotals(record.uid, month.start_ns, packed([row]), is_own=True)
+            )
+            known.own[account, month.start_ns] = total
+
     def _begin(
         self,
         partition: Partition,
@@ -136,7 +193,7 @@ class ThresholdWatch:
             due_totals,
             thresholds=schema.thresholds,
             written=known.written,
-            erased=partition.fold.amounts_end,
+            erased={*partition.fold.amounts_end, *known.apart},
             unit_ns=None if schema.time_unit is None else min(length for _, length in runs),
             now_ns=now_ns,
         )

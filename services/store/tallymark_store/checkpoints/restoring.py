@@ -80,6 +80,8 @@ def restore(
         partition.judged.ledger = restored_ledger(state, salt)
     except (KeyError, ValueError, TypeError, msgspec.DecodeError, RemoteProtocolError) as error:
         raise checkpoint.CheckpointError(f"the state file holds no sound grants: {error}") from None
+    partition.judged.ledger.billings.use_rules(partition.fold.rules)
+    partition.fold.billings.follow(partition.judged.ledger.billings, manifest.offset)
     _restore_ids(partition, disk, manifest, id_bytes)
     partition.judged.end = manifest.offset
     partition.judged.last_append_ns = manifest.last_append_ns

@@ -8,6 +8,7 @@ and get the difference added.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Sequence
 from functools import partial
 
 from tallymark_core.layouts import ScanRow
@@ -28,6 +29,7 @@ from tallymark_store.correcting.plans import Plan, Standing
 from tallymark_store.correcting.reading import Reader, rows_of
 from tallymark_store.fold.cell_stats import moment_of
 from tallymark_store.fold.correction_steps import Ints
+from tallymark_store.fold.schemas import SlotPart
 from tallymark_store.queries.held_amounts import stats_of_total
 
 Bounds = tuple[int, int]
@@ -40,14 +42,20 @@ async def amounts_of(
     """Return the totals that a plan may change, without it and with it. `keys` are the accounts and periods of its events."""
     schemas, now_ns = reader.metrics.schemas, reader.now_ns
     record, touched = schemas.record(slot), sorted({period for _, period in keys})
-    periods = touched
+    periods, months = touched, reader.metrics.months_of(keys[0][0])  # all accounts have the same
+    period_of = partial(reader.metrics.period_of, slot, keys[0][0])
+    parts = schemas.parts_for(slot, months)
     if record.schema.carries_over:
         periods = touched[:1]
         while periods[-1][1] <= max(now_ns, touched[-1][0]):
-            periods.append(schemas.billing_period_of(slot, periods[-1][1]))
-    cuts = [bound for _, part in schemas.parts_of(slot) for bound in part.spans]
+            periods.append(period_of(periods[-1][1]))
+    cuts = [bound for _, part in parts for bound in part.spans]
     counting = _Counting(
-        reader, slot, Timeline(record.schema, record.zone, periods, now_ns, cuts=cuts), periods
+        reader,
+        slot,
+        Timeline(record.schema, record.zone, periods, now_ns, cuts=cuts, months=months),
+        periods,
+        parts,
     )
     accounts = sorted({account for account, _ in keys})
     before, after = [await counting.totals(accounts, touched, one) for one in (plan.before, plan.after)]
@@ -71,7 +79,10 @@ async def amounts_of(
 class _Counting:
     """Counts what the changes of some billing periods come to in a timeline's periods."""
 
-    def __init__(self, reader: Reader, slot: int, timeline: Timeline, periods: list[Bounds]) -> None:
+    def __init__(
+        self, reader: Reader, slot: int, timeline: Timeline, periods: list[Bounds], parts: Sequence[SlotPart]
+    ) -> None:
+        self._parts = parts
         self._reader = reader
         self._slot = slot
         self._timeline = timeline
@@ -85,7 +96,7 @@ class _Counting:
         numbers = [
             number
             for number, (start, _) in enumerate(timeline.pieces)
-            if reader.metrics.schemas.billing_period_of(self._slot, start) in touched
+            if reader.metrics.period_of(self._slot, accounts[0], start) in touched
         ]
         pieces = [timeline.pieces[number] for number in numbers]
         only = accounts[0] if len(accounts) == 1 else None
@@ -108,7 +119,7 @@ class _Counting:
                     key = account, self._periods[bucket]
                     found[key] = plus(found.get(key, NO_TOTAL), total, sign)
 
-        for slot, part in [(self._slot, None), *reader.metrics.schemas.parts_of(self._slot)]:
+        for slot, part in [(self._slot, None), *self._parts]:
             scan = await reader.run(
                 partial(reader.raw.totals, slot, only, pieces, standing.skipped, reader.end)
             )

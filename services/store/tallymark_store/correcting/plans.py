@@ -145,9 +145,9 @@ class Planner:
         """Note that an event is covered; `original` is the event itself, or the event that it copies. Return the event that is due."""
         amendment, event = self._terms.amendment, held.event
         time_ns = event.event_time_ns if amendment is None or amendment.time_ns is None else amendment.time_ns
-        self._metrics.check_adjustable(held.slot, min(time_ns, event.event_time_ns))
+        self._metrics.check_adjustable(held, min(time_ns, event.event_time_ns))
         if not self._terms.may_adjust and self._metrics.is_sealed(
-            held.slot, min(time_ns, event.event_time_ns)
+            held.slot, event.account_id, min(time_ns, event.event_time_ns)
         ):
             raise sealed_error()
         if amendment is None:
@@ -161,7 +161,7 @@ class Planner:
             )
         row = self._amended_row(held, amendment, time_ns)
         is_sealed = any(
-            self._metrics.is_sealed(one.slot, at)
+            self._metrics.is_sealed(one.slot, event.account_id, at)
             for one in (held, original)
             for at in (time_ns, event.event_time_ns)
         )
@@ -169,9 +169,9 @@ class Planner:
             raise InvalidRequestError(
                 "of an event in a sealed period only the value can be amended: an adjustment has no dimensions"
             )
-        if is_sealed != self._metrics.is_sealed(held.slot, time_ns) or is_sealed != self._metrics.is_sealed(
-            original.slot, time_ns
-        ):
+        if is_sealed != self._metrics.is_sealed(
+            held.slot, event.account_id, time_ns
+        ) or is_sealed != self._metrics.is_sealed(original.slot, event.account_id, time_ns):
             raise InvalidRequestError(
                 "the period is sealed for only one of two metrics that count the events: void them, or wait until both are sealed"
             )
@@ -210,7 +210,8 @@ class Planner:
             events, time_ns = [held, *copies.get(held.event.offset, ())], held.event.event_time_ns
             events = list(compress(events, _are_among(events, self._covered)))  # a voided copy stays voided
             if amendment.time_ns is None and all(
-                self._metrics.is_sealed(slot, time_ns) and not self._metrics.aggregation(slot).counts_distinct
+                self._metrics.is_sealed(slot, held.event.account_id, time_ns)
+                and not self._metrics.aggregation(slot).counts_distinct
                 for slot, _ in events
             ):
                 change = changes[held.event.account_id]
@@ -242,7 +243,7 @@ class Planner:
             )
             for held, is_wanted_out, is_out in states:
                 if is_wanted_out != is_out and not self._metrics.is_sealed(
-                    held.slot, held.event.event_time_ns
+                    held.slot, held.event.account_id, held.event.event_time_ns
                 ):
                     (change.put_back if is_out else change.taken_out).append(held)
 
@@ -252,7 +253,7 @@ class Planner:
         own_values = {row[0]: row for row in correction.sealed_values.tolist()}
         for held, is_covered in zip(events, _are_among(events, correction.covered), strict=True):
             change, offset = changes[held.event.account_id], held.event.offset
-            self._metrics.check_adjustable(held.slot, held.event.event_time_ns)
+            self._metrics.check_adjustable(held, held.event.event_time_ns)
             change.chosen = correction.accounts.get(held.event.account_id, 0)
             if is_covered or offset in own_values:
                 change.covered += [offset] if is_covered else []

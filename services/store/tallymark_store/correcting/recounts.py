@@ -23,6 +23,7 @@ from tallymark_store.correcting.metrics import Concerned, Held
 from tallymark_store.correcting.reading import Reader, rows_of
 from tallymark_store.correcting.totals import Bounds
 from tallymark_store.fold import Fold
+from tallymark_store.fold.billings import OWN_MONTH
 from tallymark_store.fold.cells import NO_COMBO, PERIOD, signed
 from tallymark_store.fold.correction_steps import Ints
 from tallymark_store.queries.scan.raw_totals import TotalsScan
@@ -50,9 +51,11 @@ class _Scanned(NamedTuple):
 
 
 class Recount:
-    """Counts cells of one slot again."""
+    """Counts cells of one slot again; with `is_own`, those of one own month of some accounts."""
 
-    def __init__(self, slot: int, touched: _Touched, fold: Fold) -> None:
+    def __init__(self, slot: int, touched: _Touched, fold: Fold, *, is_own: bool = False) -> None:
+        self._mark = OWN_MONTH if is_own else 0  # of the starts of cells
+        self._is_set = fold.schemas.record(slot).schema.aggregation.counts_distinct
         self._slot = slot
         self._touched = touched
         self._only = next(iter(touched.periods)) if len(touched.periods) == 1 else None
@@ -90,19 +93,21 @@ class Recount:
     def result(self, accounts: list[int], offset: int) -> tuple[list[list[int]], list[list[int]]]:
         """Return the cells and the entries of sets of some accounts, for the record at an offset."""
         periods, *days = self._scans
+        if self._touched.periods.keys().isdisjoint(accounts):
+            return [], []
         rows = self._rows(periods, accounts)
         cells = []
         for account in accounts:
             for period in sorted(self._touched.periods.get(account, ())):
                 row = rows.get((account, periods.buckets[period], 0))
                 cells.append(self._cell(account, period, PERIOD, row))
-                if not days:  # a set
+                if self._is_set:
                     cells[-1][Cell.LO], cells[-1][Cell.LAST_OFFSET] = (
                         row[ScanRow.UNIQUES] if row else 0,
                         offset,
                     )
         if not days:
-            return cells, self._members(periods, accounts)
+            return cells, self._members(periods, accounts) if self._is_set else []
         rows = self._rows(days[0], accounts)
         for account in accounts:
             keys = {(day, self._combinations[values]) for day, values in self._touched.days.get(account, ())}
@@ -125,7 +130,7 @@ class Recount:
     def _cell(self, account: int, bounds: Bounds, combination: int, row: list[int] | None) -> list[int]:
         cell = [
             signed(account),
-            bounds[0],
+            bounds[0] + self._mark,
             signed(combination << 32 | self._slot),
             *[0] * (Cell.WORDS - Cell.COUNT),
         ]
@@ -154,7 +159,7 @@ class Recount:
         return [
             [
                 signed(account),
-                period[0],
+                period[0] + self._mark,
                 self._slot,
                 lo,
                 hi,
@@ -168,8 +173,8 @@ class Recount:
 async def recounts_of(reader: Reader, events: Sequence[Held], skipped: Ints) -> list[Recount]:
     """Count the cells again that have some events, without the events at the offsets `skipped`."""
     found = []
-    for slot, touched in (await reader.offload(_touched_by, reader.metrics, events)).items():
-        found.append(Recount(slot, touched, reader.partition.fold))
+    for (slot, month), touched in (await reader.offload(_touched_by, reader.metrics, events)).items():
+        found.append(Recount(slot, touched, reader.partition.fold, is_own=month is not None))
         await found[-1].count(reader, skipped)
     return found
 
@@ -185,11 +190,14 @@ def tables_of(recounts: Iterable[Recount], accounts: list[int], offset: int) -> 
     )
 
 
-def _touched_by(metrics: Concerned, events: Sequence[Held]) -> dict[int, _Touched]:
-    found: dict[int, _Touched] = {}
+def _touched_by(metrics: Concerned, events: Sequence[Held]) -> dict[tuple[int, Bounds | None], _Touched]:
+    """Return what some events have touched: by slot, and by each own month or None for the metric's calendar."""
+    found: defaultdict[tuple[int, Bounds | None], _Touched] = defaultdict(
+        lambda: _Touched(defaultdict(set), defaultdict(set), defaultdict(set))
+    )
     schemas = metrics.schemas
     for slot in sorted({held.slot for held in events}):
-        touched = found[slot] = _Touched(defaultdict(set), defaultdict(set), defaultdict(set))
+        touched, months = found[slot, None], dict[int, Bounds]()  # the last one of each account
         record, period, day = schemas.record(slot), (0, 0), (0, 0)
         keys, is_set = [one.key for one in record.schema.filters], record.schema.aggregation.counts_distinct
         declared = sorted({0, *(since for values in schemas.declared(slot) for since in values.values())})
@@ -197,7 +205,16 @@ def _touched_by(metrics: Concerned, events: Sequence[Held]) -> dict[int, _Touche
             time_ns = event.event_time_ns
             if not max(period[0], day[0]) <= time_ns < min(period[1], day[1]):
                 period, day = schemas.period_of(slot, time_ns), schemas.day_of(slot, time_ns)
-            touched.periods[event.account_id].add(period)
+            account = event.account_id
+            month = months.get(account, (0, 0))
+            if not month[0] <= time_ns < month[1] and schemas.counts_months(slot):
+                own = metrics.months_of(account).cell_month(time_ns)
+                month = months[account] = (0, 0) if own is None else (own.start_ns, own.end_ns)
+            if month[0] < month[1]:
+                found[slot, month].periods[account].add(month)
+                if is_set:
+                    found[slot, month].members[account].add((month, *_member_of(event, record.uid)))
+            touched.periods[account].add(period)
             if is_set:
                 touched.members[event.account_id].add((period, *_member_of(event, record.uid)))
             else:

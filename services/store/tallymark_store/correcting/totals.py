@@ -28,13 +28,33 @@ async def changes_of(reader: Reader, plan: Plan) -> list[tuple[int, TotalChange]
     found = []
     metrics, rules = reader.metrics, reader.partition.fold.rules
     for slot, keys in (await reader.offload(_periods_of, metrics, plan)).items():
-        if metrics.aggregation(slot).is_over_time:
-            before, after = await amounts_of(reader, slot, keys, plan)
-        else:
-            before = await _totals(reader, slot, keys, plan.before, rules)
-            after = await _totals(reader, slot, keys, plan.after, rules)
+        before: Totals = {}
+        after: Totals = {}
+        for some in await reader.offload(_scanned_together, metrics, slot, keys):
+            if metrics.aggregation(slot).is_over_time:
+                old, new = await amounts_of(reader, slot, some, plan)
+            else:
+                old, new = [
+                    await _totals(reader, slot, some, one, rules) for one in (plan.before, plan.after)
+                ]
+            before |= old
+            after |= new
         found += await reader.offload(_differences, metrics, slot, before, after)
     return found
+
+
+def _scanned_together(
+    metrics: Concerned, slot: int, keys: list[tuple[int, Bounds]]
+) -> list[list[tuple[int, Bounds]]]:
+    """Return accounts and periods in groups for one scan each: the own months of different accounts overlap."""
+    groups: defaultdict[object, list[tuple[int, Bounds]]] = defaultdict(list)
+    is_apart = metrics.aggregation(slot).is_over_time or any(
+        part.switches for _, part in metrics.schemas.parts_of(slot)
+    )
+    for account, period in keys:
+        has_months = bool(metrics.months_of(account).billings)
+        groups[None if not has_months else account if is_apart else period].append((account, period))
+    return list(groups.values())
 
 
 def _periods_of(metrics: Concerned, plan: Plan) -> dict[int, list[tuple[int, Bounds]]]:
@@ -44,13 +64,12 @@ def _periods_of(metrics: Concerned, plan: Plan) -> dict[int, list[tuple[int, Bou
     for account, change in plan.changes.items():
         for held in change.events:
             if (slot := metrics.owner(held)) >= 0:
-                found[slot].add((account, periods[slot].of(held.event.event_time_ns)))
+                found[slot].add((account, periods[slot].of(account, held.event.event_time_ns)))
     for row in plan.after.values:
         # An amended event may have another time, in another period.
         if row[SealedValue.OFFSET] >= 2**62 and (slot := row[SealedValue.SLOT]) in periods:
-            found[slot].add(
-                (row[SealedValue.ACCOUNT] & limits.ACCOUNT_ID_MAX, periods[slot].of(row[SealedValue.TIME]))
-            )
+            account = row[SealedValue.ACCOUNT] & limits.ACCOUNT_ID_MAX
+            found[slot].add((account, periods[slot].of(account, row[SealedValue.TIME])))
     return {slot: sorted(found[slot]) for slot in metrics.slots if slot in found}
 
 
@@ -58,13 +77,13 @@ class _Periods:
     """Finds the billing periods of a metric's events, of which most have the period of the event before."""
 
     def __init__(self, metrics: Concerned, slot: int) -> None:
-        self._find = partial(metrics.schemas.billing_period_of, slot)
-        self._last = 0, 0
+        self._find = partial(metrics.period_of, slot)
+        self._account, self._last = -1, (0, 0)
 
-    def of(self, time_ns: int) -> Bounds:
-        """Return the period of an instant."""
-        if not self._last[0] <= time_ns < self._last[1]:
-            self._last = self._find(time_ns)
+    def of(self, account: int, time_ns: int) -> Bounds:
+        """Return an account's period of an instant."""
+        if account != self._account or not self._last[0] <= time_ns < self._last[1]:
+            self._account, self._last = account, self._find(account, time_ns)
         return self._last
 
 
@@ -76,8 +95,8 @@ async def _totals(
     totals = {key: CountedTotals(rules) for key in keys}
     accounts, periods = sorted({account for account, _ in keys}), sorted({period for _, period in keys})
     only = accounts[0] if len(accounts) == 1 else None
-    loads = metrics.parts(slot, subtract=False)
-    for part_slot, part in [(slot, None), *loads, *metrics.parts(slot, subtract=True)]:
+    parts = metrics.schemas.parts_for(slot, metrics.months_of(accounts[0]))
+    for part_slot, part in [(slot, None), *sorted(parts, key=lambda one: one.part.subtracts)]:
         pieces, numbers = (periods, range(len(periods))) if part is None else clipped(periods, part.spans)
         if pieces:
             scan = await reader.run(
@@ -107,9 +126,10 @@ def _add_values(
 ) -> None:
     """Add the events that count in place of stored ones."""
     periods = _Periods(metrics, slot)
-    for offset, own, account, time_ns, order_ns, value in standing.values:
-        if metrics.owner_at(own, time_ns) == slot and (
-            total := totals.get((account & limits.ACCOUNT_ID_MAX, periods.of(time_ns)))
+    for offset, own, number, time_ns, order_ns, value in standing.values:
+        account = number & limits.ACCOUNT_ID_MAX
+        if metrics.owner_at(own, account, time_ns) == slot and (
+            total := totals.get((account, periods.of(account, time_ns)))
         ):
             total.take(
                 Stats(1, int128.to_bytes(value), value, value, value, order_ns, offset), subtracts=False
@@ -127,7 +147,7 @@ def _differences(
 
     for (account, period), old in before.items():
         new = after[account, period]
-        is_sealed = metrics.is_sealed(slot, period[0])
+        is_sealed = metrics.is_sealed(slot, account, period[0])
         if total_of(old) != total_of(new) or (old.count != new.count and not is_sealed):
             change = TotalChange(
                 account,

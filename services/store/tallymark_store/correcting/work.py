@@ -140,7 +140,13 @@ class Work:
             return None
         uid = schemas.record(slots[0]).uid
         uids = {other for one in partition.fold.corrections if one.uid == uid for other in one.uids}
-        metrics = Concerned(schemas, [slot for slot in slots if slot >= 0], sorted(uids), sealing_ns)
+        metrics = Concerned(
+            schemas,
+            [slot for slot in slots if slot >= 0],
+            sorted(uids),
+            sealing_ns,
+            partition.fold.billings.snapshot(self._terms.choice.account_id),
+        )
         return Reader(self._tools.reads, partition, metrics, partition.applied, self._tools.offload)
 
     def _check_leading(self) -> None:
@@ -350,12 +356,18 @@ class Work:
             Window(account_of(events), times_of(events), (0, 0)),
             {held.event.offset for held in events},
         )
+        accounts = {held.event.account_id for held in events}
         # The first round reads in steps what has come during the long scans; the second one reads the little rest at once.
         for is_last in (False, True):
             self._check_leading()
             end = partition.log_end
             is_current = reader.metrics.is_current(
                 partition.judged.schemas, self._store.control_records.sealing_ns(partition)
+            )
+            is_current &= reader.metrics.are_current(
+                accounts,
+                partition.judged.ledger.billings.months_of,
+                self._store.control_records.sealing_ns(partition),
             )
             is_current &= partition.judged.erased.end == reader.erased.end
             if not is_current or partition.index.log_start > (reader.end if is_last else counted):

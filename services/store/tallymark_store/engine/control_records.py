@@ -13,6 +13,7 @@ import msgspec
 import numpy as np
 
 from tallymark_protocol import limits
+from tallymark_protocol.account_months import NO_BILLINGS, is_monthly
 from tallymark_protocol.aggregations import FIRST_AGGREGATIONS
 from tallymark_protocol.codec import encode
 from tallymark_protocol.errors import (
@@ -23,7 +24,6 @@ from tallymark_protocol.errors import (
     UnavailableError,
 )
 from tallymark_protocol.features import FeatureRecord, encode_feature
-from tallymark_protocol.join_spans import open_since
 from tallymark_protocol.loads import part_prefix
 from tallymark_protocol.schema import MetricRecord, encode_record
 from tallymark_store.fold import rules
@@ -107,10 +107,18 @@ class ControlRecords:
             return record
         if partition.judged.rules.version < rules.PARTS:
             raise UnavailableError(_OLDER_STORE)
-        open_ns = 0
+        open_ns, sealing_ns = 0, None
         if record.schema.grace_seconds is not None:
-            open_ns = open_since(record.schema, (known or record).zone, self.sealing_ns(partition))
-        return msgspec.structs.replace(record, parts=switched(before, record.parts, open_ns))
+            open_ns = NO_BILLINGS.open_since(
+                record.schema, (known or record).zone, self.sealing_ns(partition)
+            )
+            if (
+                partition.judged.ledger.billings.count
+                and partition.judged.rules.version >= rules.BILLS
+                and is_monthly(record.schema)
+            ):
+                sealing_ns = self.sealing_ns(partition)
+        return msgspec.structs.replace(record, parts=switched(before, record.parts, open_ns, sealing_ns))
 
     def sealing_ns(self, partition: Partition) -> int:
         """Return the time by which periods are sealed for a record that is written now."""

@@ -12,6 +12,7 @@ from tallymark_core.layouts import Cell, Merged
 from tallymark_core.library import core
 from tallymark_protocol.messages import GroupValue, Stats
 from tallymark_protocol.timelines import Changes
+from tallymark_store.fold.billings import OWN_MONTH
 from tallymark_store.fold.cell_stats import aggregation, cell_stats, group_table, moment_of, stats_of
 from tallymark_store.fold.cells import fired_thresholds, signed
 from tallymark_store.fold.day_cells import NO_SELECTION, scan_days
@@ -45,6 +46,8 @@ class DayRows(NamedTuple):
 # What the core says of a running total: the period, and the words of the cell without its name.
 _TotalWords: Final = ctypes.c_int64 * (2 + Cell.LINKS + 1 - Cell.COUNT)
 
+_CellWords: Final = ctypes.c_int64 * (Cell.LINKS + 1 - Cell.COUNT)
+
 
 def period_stats(fold: Fold, account: int, slot: int, time_ns: int) -> tuple[Stats | None, int, int]:
     """Return the running total of the billing period that contains `time_ns`, and that period's [start, end)."""
@@ -58,6 +61,21 @@ def period_stats(fold: Fold, account: int, slot: int, time_ns: int) -> tuple[Sta
         return stats_of(aggregation(fold.schemas, slot), words[:-1], fired), start, end
     copy = copies_of(fold, 2 * slot + 1, signed(account), np.array([start]), 16, is_whole=False)
     return (None if copy is None else cell_stats(fold.schemas, slot, copy.cells[0])), start, end
+
+
+def month_stats(fold: Fold, account: int, slot: int, start_ns: int) -> Stats | None:
+    """Return the cell of an account's own month; None where there is none. Raises DamagedError."""
+    found = _CellWords()
+    state = fold.state.arrays.native.address
+    status = core.period_cell(state, slot, account, start_ns + OWN_MONTH, found)
+    if status < 0:
+        raise fold.state.spilled.damaged(-1)
+    *words, links = found
+    return (
+        stats_of(aggregation(fold.schemas, slot), words, links and fired_thresholds(links))
+        if status
+        else None
+    )
 
 
 class RunningAmount(NamedTuple):

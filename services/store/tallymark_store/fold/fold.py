@@ -26,6 +26,7 @@ from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.fold.alert_files import AlertFiles
 from tallymark_store.fold.alert_positions import AlertPositions
 from tallymark_store.fold.alert_records import AlertRecords
+from tallymark_store.fold.billings import Billings
 from tallymark_store.fold.correction_steps import CorrectionChange, Settle, unpacked
 from tallymark_store.fold.corrections import Corrections
 from tallymark_store.fold.dimensions import Dimensions
@@ -74,6 +75,7 @@ class Fold:
         dimensions: the dimension values, and their combinations.
         state: cells, sets and thresholds.
         alerts: the alert records.
+        billings: of the accounts; the partition has them follow the judge's.
         corrections: and the events that they have taken out.
         erased: the erased accounts; `erased_values.erase` adds to them.
         amounts_end: by erased account the instant at which its amounts over time end. It is replaced, and never changed.
@@ -94,6 +96,7 @@ class Fold:
         self.erased = content.erased
         self.amounts_end = content.amounts_end
         self.state.counters[Counters.CHANGES_FROM] = content.changes_from_ns
+        self.billings = Billings(hash_seed)
         self.rules = content.rules
         # The combinations of a payload's property sets: the core's `tm_memo`.
         self._memo: Ints = np.full((_MEMO_MIN, 2), -1, dtype=np.int64)
@@ -106,6 +109,7 @@ class Fold:
     @rules.setter
     def rules(self, rules: LogRules) -> None:
         self._rules = rules
+        self.billings.use_rules(rules)
         self.state.counters[[Counters.ORDERED_FROM, Counters.ORDERED_SINCE]] = (
             rules.ordered_from,
             rules.ordered_since,
@@ -179,7 +183,7 @@ class Fold:
             self.state.make_room(len(totals) - done, thresholds)
             done = core.take_reached(
                 totals, done, len(totals), slot, reached.time_ns, offset, append_ns, self.schemas.arrays.native,
-                self.dimensions.arrays.native, self.state.arrays.native,
+                self.dimensions.arrays.native, self.state.arrays.native, self.billings.native if reached.is_own else None,
             )  # fmt: skip
             self.state.enlarge_indexes()
             if self.state.counters[Counters.NEED]:
@@ -215,7 +219,7 @@ class Fold:
         while True:
             position = core.fold_events(
                 data, columns, verdicts, position, base_offset, append_ns, metric_slots, self.schemas.arrays.native,
-                self.dimensions.arrays.native, self.state.arrays.native, self._memo, len(self._memo),
+                self.dimensions.arrays.native, self.state.arrays.native, self.billings.native, self._memo, len(self._memo),
             )  # fmt: skip
             self.state.enlarge_indexes()
             if widest:
@@ -274,7 +278,7 @@ class Fold:
         while True:
             core.fold_run(
                 data, places, count, columns, position, metric_slots, widest > 0, known.arrays.native,
-                self.dimensions.arrays.native, self.state.arrays.native, self._memo, len(self._memo),
+                self.dimensions.arrays.native, self.state.arrays.native, self.billings.native, self._memo, len(self._memo),
             )  # fmt: skip
             self.state.enlarge_indexes()
             if widest:
@@ -292,7 +296,7 @@ class Fold:
         `per_event` is the largest number of thresholds of a metric in the payloads, `widest` that of dimensions,
         `sets` the largest number of property sets in a payload, and `property_bytes` the bytes that all sets can add.
         """
-        self.state.make_room(n, per_event)
+        self.state.make_room(2 * n if self.billings.count else n, per_event)  # own months have cells, too
         if widest:
             self.dimensions.ensure(
                 n, widest * n, min(property_bytes, widest * n * limits.PROPERTY_VALUE_BYTES_MAX)

@@ -7,6 +7,8 @@ or ends, does so from the first billing period on that isn't sealed yet. So the 
 from __future__ import annotations
 
 import zlib
+from collections.abc import Callable
+from itertools import accumulate
 
 import msgspec
 
@@ -19,13 +21,16 @@ def counts_at(part: Part, time_ns: int) -> bool:
     return any(start <= time_ns < end for start, end in zip(part.spans[::2], part.spans[1::2], strict=True))
 
 
-def switched(known: list[Part], counting: list[Part], open_ns: int) -> list[Part]:
+def switched(
+    known: list[Part], counting: list[Part], open_ns: int, sealing_ns: int | None = None
+) -> list[Part]:
     """Return the parts of a metric's next version.
 
     Args:
         known: those of the version before, with their ranges.
         counting: the parts that count from now on.
         open_ns: where the first billing period begins that isn't sealed.
+        sealing_ns: the time by which periods are sealed, where accounts have months of their own; else None.
     """
     found = {part.uid: _ended(part, open_ns) for part in known}
     before = {part.uid: part for part in known}
@@ -38,7 +43,30 @@ def switched(known: list[Part], counting: list[Part], open_ns: int) -> list[Part
             has_gap = not ended or ended[-1] < open_ns
             spans = [*ended, open_ns, TIME_END_NS] if has_gap else [*ended[:-1], TIME_END_NS]
         found[part.uid] = msgspec.structs.replace(part, spans=spans)
-    return [found[uid] for uid in sorted(found) if found[uid].spans]
+    counts = {part.uid for part in counting}
+    parts = [_with_switch(found[uid], before.get(uid), uid in counts, sealing_ns) for uid in sorted(found)]
+    return [part for part in parts if part.spans or part.switches]
+
+
+def _with_switch(part: Part, old: Part | None, counts: bool, sealing_ns: int | None) -> Part:
+    switches = [] if old is None else old.switches or [~bound for bound in old.spans if bound < TIME_END_NS]
+    if sealing_ns is None:
+        switches = []
+    elif counts != (len(switches) % 2 == 1):
+        switches = [*switches, sealing_ns]
+    return msgspec.structs.replace(part, switches=switches if any(one >= 0 for one in switches) else [])
+
+
+def for_account(part: Part, open_since: Callable[[int], int]) -> Part:
+    """Return a part with the ranges in which it counts for an account; `open_since` is the account's, by the time of sealing."""
+    if not part.switches:
+        return part
+    bounds = list(accumulate((~one if one < 0 else open_since(one) for one in part.switches), max))
+    spans: list[int] = []
+    for start, end in zip(bounds[::2], [*bounds[1::2], TIME_END_NS], strict=False):
+        if start < end:
+            spans = [*spans[:-1], end] if spans[-1:] == [start] else [*spans, start, end]
+    return msgspec.structs.replace(part, spans=spans)
 
 
 def _ended(part: Part, open_ns: int) -> Part:

@@ -8,12 +8,13 @@ from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.zones import TIME_END_NS
 
 
-class ReachedTotals(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ReachedTotals(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """Totals in one billing period, as the leader has worked them out. The fold compares them with the thresholds."""
 
     uid: int  # of the metric
     time_ns: int  # an instant of the period
     totals: bytes  # `layouts.Reached`, packed as the tables of `correction_steps`
+    is_own: bool = False  # whether the period is each account's own month
 
 
 encode_reached = msgspec.msgpack.Encoder().encode

@@ -19,7 +19,8 @@ depend on a dimension. From that of version 9 on, a SCHEMA record may have retir
 (`partition.ledger`), and the log may have LEDGER records. From that of version 10 on it may have CORRECTION records
 (`fold.correction_steps`), and a NAMES record may erase accounts (`fold.erased`). From that of version 11 on a metric may have the
 aggregations from MIN on, the log may have THRESHOLDS records (`fold.reached_totals`), and a correction may give a sealed value to an
-event that it has covered (`correcting.plans`). From that of version 12 on features with books are recounted (`partition.ledger.versions`).
+event that it has covered (`correcting.plans`). From that of version 12 on features with books are recounted (`partition.ledger.versions`),
+and the own months of accounts have cells (`fold.billings`).
 
 When an earlier state of a log was restored, the log begins a new **history** (`engine.histories`): its alerts get
 names and positions that no alert of the lost part had. After the restore of a backup, the periods that were open at
@@ -112,6 +113,7 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     # The append time by which periods are sealed until the restore is ended; -1: by each event's own append time.
     restored_ns: int = -1
     predecessors: tuple[Predecessor, ...] = ()  # the oldest first
+    bills_ns: int = NEVER  # the append time of the record that begins version 12
 
     @property
     def inherited_end(self) -> int:
@@ -143,6 +145,7 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
             version=change.version,
             ordered_from=min(self.ordered_from, offset + 1),
             ordered_since=min(self.ordered_since, append_ns),
+            bills_ns=min(self.bills_ns, append_ns if change.version >= BILLS else NEVER),
         )
 
     def sealing_ns(self, append_ns: int) -> int:

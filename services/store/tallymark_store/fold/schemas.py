@@ -35,13 +35,17 @@ import numpy.typing as npt
 from tallymark_core.layouts import Metric, Threshold
 from tallymark_core.library import ArrayGroup, Structure, core
 from tallymark_protocol import int128, limits, payload
+from tallymark_protocol.account_months import AccountMonths, is_monthly
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError
 from tallymark_protocol.features import ALERTS_PREFIX, OVERAGE_PREFIX
+from tallymark_protocol.joins import is_joinable
+from tallymark_protocol.loads import is_part
 from tallymark_protocol.model import AlertThreshold, MetricSchema, PeriodType
 from tallymark_protocol.periods import day_starts, period_starts
 from tallymark_protocol.schema import MetricRecord, Part, check_thresholds_update
 from tallymark_protocol.zones import TIME_END_NS, UTC, ZoneTable
 from tallymark_store.fold.clock_changes import joined
+from tallymark_store.fold.parts import for_account
 
 Ints = npt.NDArray[np.int64]
 
@@ -55,6 +59,8 @@ K_TABLE = 2
 
 # Whose events a metric has, as in the core.
 ROLE_USAGE, ROLE_OVERAGE, ROLE_ALERTS = range(3)
+# What the own months of accounts mean for a metric, as in the core.
+MONTHS_IGNORED, MONTHS_COUNTED, MONTHS_BILLED = range(3)
 
 _END = TIME_END_NS
 _KNOWN_MAX = 1_024  # how many payloads' metric tables are remembered
@@ -139,6 +145,12 @@ def _role_of(code: str) -> int:
     if code.startswith(ALERTS_PREFIX):
         return ROLE_ALERTS
     return ROLE_OVERAGE if code.startswith(OVERAGE_PREFIX) else ROLE_USAGE
+
+
+def _months_of(schema: MetricSchema) -> int:
+    if not is_joinable(schema.code) and not is_part(schema.code):  # no bill has the metric
+        return MONTHS_IGNORED
+    return MONTHS_BILLED if is_monthly(schema) else MONTHS_COUNTED
 
 
 class SlotPart(NamedTuple):
@@ -251,6 +263,7 @@ class SchemaTable:
         row[Metric.DIMENSIONS] = len(schema.filters)
         row[Metric.GRACE_NS] = -1 if schema.grace_seconds is None else schema.grace_seconds * 10**9
         row[Metric.ROLE] = _role_of(schema.code)
+        row[Metric.MONTHS] = _months_of(schema)
         row[Metric.PERIOD_KIND :] = calendar
         self.count += 1
         self.has_grace = self.has_grace or schema.grace_seconds is not None
@@ -471,6 +484,18 @@ class SchemaTable:
     def role_of(self, slot: int) -> int:
         """Return whose events a metric has: a ROLE_ value."""
         return int(self.arrays.slots[slot, Metric.ROLE])
+
+    def counts_months(self, slot: int) -> bool:
+        """Return whether a slot has cells for the own months of accounts."""
+        return bool(self.arrays.slots[slot, Metric.MONTHS] != MONTHS_IGNORED)
+
+    def parts_for(self, slot: int, months: AccountMonths) -> tuple[SlotPart, ...]:
+        """Return `parts_of` with the ranges of time in which the parts count for an account."""
+        parts, record = self.parts_of(slot), self._records[slot]
+        if not months.billings:
+            return parts
+        open_since = functools.partial(months.open_since, record.schema, record.zone)
+        return tuple(SlotPart(own, for_account(part, open_since)) for own, part in parts)
 
     def parts_of(self, slot: int) -> tuple[SlotPart, ...]:
         """Return the parts that count for a slot, in some range of time, and that the partition has events of."""

@@ -9,10 +9,10 @@ import google_crc32c
 import numpy as np
 
 from tallymark_core.layouts import LedgerCounters
-from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import Appended
 from tallymark_protocol.payload import COLUMNS, OK, explain, validate_payload
-from tallymark_protocol.periods import ALL_TIME
+from tallymark_protocol.periods import ALL_TIME, day_of
 from tallymark_protocol.zones import TIME_END_NS, ZoneTable
 from tallymark_store.partition.dedup import chunk_entries
 from tallymark_store.partition.judge import chunk_words
@@ -80,11 +80,18 @@ def due_review(ledger: Ledger, now_ns: int) -> Review | None:
 
 
 def billing_change(
-    ledger: Ledger, account: int, day: int, zone: ZoneTable, since_ns: int | None, now_ns: int
+    ledger: Ledger,
+    account: int,
+    day: int,
+    zone: ZoneTable,
+    since_ns: int | None,
+    now_ns: int,
+    set_ns: int = -1,
 ) -> SetBilling | None:
     """Return the record that gives an account a billing day and a zone; None where the account has them already.
 
-    The first ones hold at once, or from `since_ns` on. Later ones hold from the end of the running month on.
+    The first ones hold at once, or from `since_ns` on. Later ones hold from the end of the running month on, or at once if
+    `since_ns` is today. `set_ns` is that of `SetBilling`, for a billing that holds at once or earlier.
 
     Raises:
         InvalidRequestError: the billing can't begin at `since_ns`, or a feature would ignore it.
@@ -97,19 +104,47 @@ def billing_change(
                 details={"features": [code]},
             )
     months = ledger.billings.months_of(account)
-    if not months.billings:
-        from_ns = (now_ns // _MICROSECOND + 1) * _MICROSECOND if since_ns is None else since_ns
-        if since_ns is not None:
-            _check_since(ledger, account, since_ns, now_ns)
-    elif since_ns not in {None, months.billings[0].from_ns}:
-        raise InvalidRequestError(
-            "the account has a billing day already, so a change holds from the end of its running month on: give no since"
+    last, at_once_ns = (
+        months.billings[-1] if months.billings else None,
+        (now_ns // _MICROSECOND + 1) * _MICROSECOND,
+    )
+    is_same = last is not None and (last.day, last.zone) == (day, zone)
+    is_today = since_ns is not None and day_of(now_ns, zone).start_ns <= since_ns <= now_ns
+    if last is None:
+        from_ns = (
+            at_once_ns
+            if since_ns is None or (is_today and _used_feature(ledger, account, since_ns))
+            else since_ns
         )
-    else:
+        if from_ns != at_once_ns:
+            _check_since(ledger, account, from_ns, now_ns)
+    elif since_ns is None or (since_ns == months.billings[0].from_ns and (is_same or not is_today)):
+        if is_same:
+            return None
         from_ns = months.month_at(max(now_ns, months.billings[0].from_ns), lambda _: ALL_TIME).end_ns
-    if months.billings and (months.billings[-1].day, months.billings[-1].zone) == (day, zone):
+        set_ns = set_ns if set_ns < 0 else last.set_ns
+    elif not is_today:
+        raise InvalidRequestError(
+            "the account has a billing day already, so a change holds from the end of its running month on: give no since, or today's "
+            "date to begin a new month at once"
+        )
+    elif is_same and since_ns <= last.from_ns <= at_once_ns:
         return None
-    return SetBilling(account, from_ns, day, ledger.billings.zone_for_record(zone))
+    elif set_ns < 0:
+        raise UnavailableError("a store of the cluster can't begin a new month yet: go on with the upgrade")
+    else:
+        from_ns = at_once_ns
+    return SetBilling(account, from_ns, day, ledger.billings.zone_for_record(zone), set_ns)
+
+
+def _used_feature(ledger: Ledger, account: int, since_ns: int) -> str:
+    """Return the code of a feature that an account has used in a month that ends after an instant; "" for none."""
+    for place, record in enumerate(ledger.features):
+        first = -1 if record.deleted else next(ledger.tables.chain(account, place), -1)
+        month = -1 if first < 0 else newest_month(ledger.tables, first)
+        if month >= 0 and ledger.tables.months[month]["end_ns"] > since_ns:
+            return record.feature.code
+    return ""
 
 
 def _check_since(ledger: Ledger, account: int, since_ns: int, now_ns: int) -> None:
@@ -117,11 +152,8 @@ def _check_since(ledger: Ledger, account: int, since_ns: int, now_ns: int) -> No
         raise InvalidRequestError(
             "since lies in the future: a first billing day holds from an earlier time on, or at once"
         )
-    for place, record in enumerate(ledger.features):
-        first = -1 if record.deleted else next(ledger.tables.chain(account, place), -1)
-        month = -1 if first < 0 else newest_month(ledger.tables, first)
-        if month >= 0 and ledger.tables.months[month]["end_ns"] > since_ns:
-            raise InvalidRequestError(
-                f"the account has used the feature {record.feature.code!r} in a month that since would move: give no since",
-                details={"features": [record.feature.code]},
-            )
+    if code := _used_feature(ledger, account, since_ns):
+        raise InvalidRequestError(
+            f"the account has used the feature {code!r} in a month that since would move: give no since",
+            details={"features": [code]},
+        )

@@ -128,7 +128,14 @@ def prepare_fresh(
     sealing_ns = judged.rules.sealing_ns(append_ns) if schemas.has_grace else append_ns
     base = index.log_end
     moment = _MOMENT.pack(base, append_ns, sealing_ns, max(floor, table_low), table_low)
-    if not core.judge_fresh(judged.native.address, metrics.native.address, moment, payload, len(payload)):
+    if not core.judge_fresh(
+        judged.native.address,
+        metrics.native.address,
+        moment,
+        judged.ledger.billings.address,
+        payload,
+        len(payload),
+    ):
         return None
     end = base + n
     found = judged.found.words
@@ -298,7 +305,7 @@ def _with_moved_changes(
 
     sealing_ns = judged.rules.sealing_ns(append_ns)
     return sealed_changes.moved(
-        judged.schemas, payload, columns, slots, append_ns, sealing_ns, are_duplicates
+        judged.schemas, judged.ledger.billings, payload, columns, slots, append_ns, sealing_ns, are_duplicates
     )
 
 
@@ -383,7 +390,10 @@ def _judge_each_event(
     if schemas.has_grace:
         sealed = np.zeros(len(verdicts), dtype=np.uint8)
         sealing_ns = partition.judged.rules.sealing_ns(append_ns)
-        core.sealed_events(payload, columns, slots, schemas.calendar.native, sealing_ns, verdicts, sealed)
+        billings = partition.judged.ledger.billings.native
+        core.sealed_events(
+            payload, columns, slots, schemas.calendar.native, billings, sealing_ns, verdicts, sealed
+        )
     originals = NO_OFFSETS
     if has_ids:
         ids = ids_of(payload, columns, slots, schemas.arrays, verdicts)
@@ -421,7 +431,10 @@ def _judge_takes(
     if schemas.has_grace:
         sealed = np.zeros(n, dtype=np.uint8)
         sealing_ns = partition.judged.rules.sealing_ns(append_ns)
-        core.sealed_events(payload, columns, slots, schemas.calendar.native, sealing_ns, verdicts, sealed)
+        billings = partition.judged.ledger.billings.native
+        core.sealed_events(
+            payload, columns, slots, schemas.calendar.native, billings, sealing_ns, verdicts, sealed
+        )
         verdicts[(sealed != 0) & (verdicts == _ACCEPTED)] = _PERIOD_SEALED
     if columns[C_ID_ENCODING] != PLAIN:
         rooms = judge_takes(

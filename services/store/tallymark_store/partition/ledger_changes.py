@@ -11,13 +11,14 @@ from tallymark_protocol.period_names import CYCLE_DAY_MAX
 from tallymark_protocol.zones import ZoneTable
 
 
-class SetBilling(msgspec.Struct, frozen=True, tag="billing", forbid_unknown_fields=True):
+class SetBilling(msgspec.Struct, frozen=True, tag="billing", forbid_unknown_fields=True, omit_defaults=True):
     """An account has a billing day and a time zone from an instant on, in place of any that would begin then or later."""
 
     account: int
     from_ns: int
     day: int
     zone: ZoneTable | int  # the clock changes, or their place among those that the log has already
+    set_ns: int = -1  # as in `Billing`; -1 before rules 12
 
 
 class Review(msgspec.Struct, frozen=True, tag="review", forbid_unknown_fields=True):

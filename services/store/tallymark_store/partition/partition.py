@@ -187,6 +187,8 @@ class Partition:
     def _advance(self, end_offset: int, append_ns: int) -> None:
         """Note that all records below an offset are folded, and thus committed."""
         self.fold.advance(end_offset)
+        if self.fold.billings.count != self.judged.ledger.billings.count:
+            self.fold.billings.follow(self.judged.ledger.billings, end_offset)
         self.judged.settle(end_offset, append_ns)
 
     # ------------------------------------------------------------ records of the log

@@ -18,9 +18,9 @@ import numpy.typing as npt
 
 from tallymark_core.library import core
 from tallymark_protocol import layout as lay
-from tallymark_protocol.join_spans import open_since
 from tallymark_protocol.payload import C_ACCOUNT, C_EVENTS, COLUMNS, OK
-from tallymark_protocol.single_events import metric_numbers, sent_times
+from tallymark_protocol.single_events import account_numbers, metric_numbers, sent_times
+from tallymark_store.fold.billings import Billings
 from tallymark_store.fold.schemas import SchemaTable
 from tallymark_store.partition.prepared import Bytes, Ints
 
@@ -37,6 +37,7 @@ class Moved(NamedTuple):
 
 def moved(
     schemas: SchemaTable,
+    billings: Billings,
     payload: Bytes,
     columns: Ints,
     slots: Ints,
@@ -48,6 +49,7 @@ def moved(
 
     Args:
         schemas: of the partition.
+        billings: of its accounts.
         payload: the gateway's bytes.
         columns: where the payload's columns lie.
         slots: of the payload's metrics.
@@ -60,22 +62,30 @@ def moved(
         return None
     verdicts, sealed = np.zeros((2, int(columns[C_EVENTS])), np.uint8)
     core.judge_events(payload, columns, slots, schemas.arrays.native, append_ns, verdicts)
-    core.sealed_events(payload, columns, slots, schemas.calendar.native, sealing_ns, verdicts, sealed)
+    core.sealed_events(
+        payload, columns, slots, schemas.calendar.native, billings.native, sealing_ns, verdicts, sealed
+    )
     metrics = metric_numbers(payload, columns)
     is_late = (sealed != 0) & np.isin(slots, list(carrying))[metrics]
     if not is_late.any():
         return None
-    # By metric of the payload: the first open instant, and the instant that was open before it.
-    instants = np.zeros((len(slots), 2), np.int64)
-    for number in np.unique(metrics[is_late]).tolist():
-        record = schemas.record(int(slots[number]))
-        open_ns = open_since(record.schema, record.zone, sealing_ns)
-        instants[number] = open_ns, max(schemas.billing_period_of(int(slots[number]), open_ns - 1)[0], 0)
+    # By event: the first open instant, and the instant that was open before it.
+    instants, late = np.zeros((len(metrics), 2), np.int64), np.flatnonzero(is_late)
+    accounts = account_numbers(payload, columns)[late] if billings.count else np.zeros(len(late), np.uint64)
+    keys, places = np.unique(
+        np.column_stack([metrics[late].astype(np.uint64), accounts]), axis=0, return_inverse=True
+    )
+    found = []
+    for number, account in keys.tolist():
+        record, months = schemas.record(int(slots[number])), billings.months_of(account)
+        open_ns = months.open_since(record.schema, record.zone, sealing_ns)
+        found.append((open_ns, max(months.period_at(record.schema, record.zone, open_ns - 1).start_ns, 0)))
+    instants[late] = np.array(found, np.int64)[places.reshape(-1)]
     is_late &= ~are_duplicates(payload, columns, is_late)
-    times = np.where(is_late, instants[metrics, 1], sent_times(payload, columns))
+    times = np.where(is_late, instants[:, 1], sent_times(payload, columns))
     earlier = _with_times(payload, columns, times)
     is_late &= ~are_duplicates(earlier.payload, earlier.columns, is_late)
-    return _with_times(payload, columns, np.where(is_late, instants[metrics, 0], times))
+    return _with_times(payload, columns, np.where(is_late, instants[:, 0], times))
 
 
 def _with_times(payload: Bytes, columns: Ints, times: Ints) -> Moved:

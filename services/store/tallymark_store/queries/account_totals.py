@@ -17,7 +17,7 @@ from tallymark_protocol.messages import (
     TotalsResult,
 )
 from tallymark_store.fold import Fold
-from tallymark_store.fold.account_totals import day_rows, period_stats
+from tallymark_store.fold.account_totals import day_rows, month_stats, period_stats
 from tallymark_store.fold.rules import NEVER
 from tallymark_store.fold.schemas import DAY_NS, SlotPart
 from tallymark_store.queries.counted_parts import CountedPart, joined_rows, rows_by_part
@@ -37,6 +37,7 @@ from tallymark_store.queries.stepped_reads import (
 IntArray = npt.NDArray[np.int64]
 
 _SERIES_MIN: Final = 8  # buckets from which a series of days is read in one look
+_MONTH_NS_MIN: Final = 25 * DAY_NS  # but for the first month of a billing
 _LONG_DAYS: Final = 400
 _SERIES_DAYS_MAX: Final = 2  # days in each of these buckets
 
@@ -55,7 +56,7 @@ class AccountTotals:
         fold, questions = self._fold, self._questions
         slot = questions.slot(request.metric_code)
         own = self.plan_slot(questions.make(request, slot), account)
-        counted = fold.schemas.parts_of(slot)
+        counted = fold.schemas.parts_for(slot, fold.billings.months_of(account))
         parts = self._plan_parts(request, account, slot, counted)
         sums = [own, *(part.sums for part in parts)]
         uid, as_of, rules = fold.schemas.record(slot).uid, fold.applied, fold.rules
@@ -91,7 +92,9 @@ class AccountTotals:
         parts = []
         plan = (
             self._questions.whole_plan(request, slot)
-            if counted and self._questions.are_in_cells(request, slot, counted)
+            if counted
+            and not self._fold.billings.rows_of(account)
+            and self._questions.are_in_cells(request, slot, counted)
             else None
         )
         for part_slot, part in counted:
@@ -157,6 +160,8 @@ class AccountTotals:
         metric, plan = question.metric, question.plan
         selection, group_by = question.selection, question.group_by
         cells = TotalsByGroup(self._fold.rules)
+        if self._fold.billings.count and not question.filters and not group_by:
+            plan = self._add_months(cells, question, account)
         intervals, in_cells = _without_cells(plan) if len(plan) >= _SERIES_MIN else ([], range(len(plan)))
         series = self._day_series(cells, account, slot, plan, selection, group_by)
         for bucket in in_cells:
@@ -176,6 +181,23 @@ class AccountTotals:
         if self._fold.schemas.has_moved(slot) and not question.filters and not group_by:
             flags = self._moved_flags(account, slot, question.starts, question.ends)
         return AccountSums(metric.aggregation, cells, scan, flags, is_single=_is_single(request))
+
+    def _add_months(self, cells: TotalsByGroup, question: Question, account: int) -> IntArray:
+        """Add the cells of the buckets that are an account's own months, and return the plan for the other buckets."""
+        fold, plan = self._fold, question.plan
+        months = fold.billings.months_of(account)
+        if not months.billings or not fold.schemas.counts_months(question.slot):
+            return plan
+        plan = plan.copy()
+        lengths = question.ends - question.starts
+        is_first = np.isin(question.starts, [billing.from_ns for billing in months.billings])
+        for bucket in np.flatnonzero(is_first | (lengths > _MONTH_NS_MIN)).tolist():
+            start_ns, end_ns = question.request.buckets[bucket]
+            if 0 <= start_ns < end_ns and months.has_whole_cell(start_ns, end_ns):
+                plan[bucket] = 0
+                if (stats := month_stats(fold, account, question.slot, start_ns)) is not None and stats.count:
+                    cells.add(bucket, (), stats)
+        return plan
 
     def _scan(self, question: Question, account: int, intervals: list[p.Interval]) -> TotalsScan:
         return TotalsScan(

@@ -15,7 +15,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from tallymark_protocol import int128, limits
-from tallymark_protocol.instants import DAY_S, SECOND_NS
+from tallymark_protocol.account_months import NO_BILLINGS, is_monthly
+from tallymark_protocol.instants import DAY_S, SECOND_NS, Period
 from tallymark_protocol.join_spans import clipped
 from tallymark_protocol.messages import GroupValue, Row, Stats, StoreTotals, TotalsResult
 from tallymark_protocol.model import PeriodType
@@ -24,7 +25,7 @@ from tallymark_protocol.schema import Part
 from tallymark_protocol.timelines import ALWAYS, NO_TOTAL, Changes, Timeline, Total, plus, unit_runs
 from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.fold import Fold
-from tallymark_store.fold.account_totals import period_stats, running_amount
+from tallymark_store.fold.account_totals import month_stats, period_stats, running_amount
 from tallymark_store.fold.cell_stats import ChangeStats
 from tallymark_store.queries.account_totals import AccountTotals
 from tallymark_store.queries.questions import Question, Questions, check_buckets, filters_of_part
@@ -56,7 +57,8 @@ def members_of(
     """Return the timeline of a request, and the questions for its pieces. Raises as `Questions.make` does."""
     slot = questions.slot(request.metric_code)
     check_buckets(request.buckets)
-    record, parts = fold.schemas.record(slot), fold.schemas.parts_of(slot)
+    months = NO_BILLINGS if request.account_id is None else fold.billings.months_of(request.account_id)
+    record, parts = fold.schemas.record(slot), fold.schemas.parts_for(slot, months)
     asked = (
         [ALWAYS]
         if request.spans is None
@@ -80,6 +82,7 @@ def members_of(
         now_ns,
         times=(first_ns, max(high for _, high in bounds)),
         cuts=[bound for own in spans for bound in own],
+        months=months,
         # Day cells are as many as the cells of daily periods, and are read in one look.
         by_period=not request.filters
         and not request.group_by
@@ -188,8 +191,13 @@ class HeldAmounts:
         """Return by bucket the thresholds that were reached, for the buckets that are billing periods."""
         schemas, flags = self._fold.schemas, {}
         if schemas.record(slot).schema.thresholds and not request.filters and not request.group_by:
+            months = self._fold.billings.months_of(account)
             for bucket, (start_ns, end_ns) in enumerate(request.buckets):
-                if 0 < end_ns <= TIME_END_NS and schemas.billing_period_of(slot, end_ns - 1) == (
+                if is_monthly(schemas.record(slot).schema) and months.cell_month(start_ns) == Period(
+                    start_ns, end_ns
+                ):
+                    flags[bucket] = (month_stats(self._fold, account, slot, start_ns) or Stats()).alert_flags
+                elif 0 < end_ns <= TIME_END_NS and schemas.billing_period_of(slot, end_ns - 1) == (
                     start_ns,
                     end_ns,
                 ):

@@ -22,6 +22,7 @@ from tallymark_protocol.aggregations import aggregation_of
 from tallymark_protocol.model import AggType
 from tallymark_store.fold import Fold
 from tallymark_store.fold import cells as c
+from tallymark_store.fold.billings import OWN_MONTH
 from tallymark_store.fold.cell_stats import moment_of
 from tallymark_store.fold.corrections import NO_OFFSETS, are_among
 from tallymark_store.fold.erased import Erased
@@ -349,7 +350,7 @@ def period_cell_count(fold: Fold) -> int:
 
 def _are_of_periods(cells: Ints) -> npt.NDArray[np.bool_]:
     found: npt.NDArray[np.bool_] = (cells[:, Cell.KEY] >> 32) & 0xFFFFFFFF == c.PERIOD
-    return found
+    return found & (cells[:, Cell.START] > OWN_MONTH // 2)  # only a whole log says what own months have
 
 
 def all_cells(fold: Fold) -> Iterator[Ints]:

@@ -33,12 +33,12 @@ from tallymark_protocol.schema import Part, make_record
 from tallymark_protocol.voids import copy_properties
 from tallymark_protocol.zones import TIME_END_NS, UTC, transitions
 from tallymark_store.fold.account_totals import period_stats
+from tallymark_store.fold.billings import BILLING
 from tallymark_store.fold.correction_steps import Step, encode_correction, packed
 from tallymark_store.fold.rules import BILLS
 from tallymark_store.partition import judge
 from tallymark_store.partition.bookkeeping import billing_change, due_review, posting_record
 from tallymark_store.partition.ledger import ledger_digest, ledger_parts, restored_ledger
-from tallymark_store.partition.ledger.billings import BILLING
 from tallymark_store.partition.ledger.months import months_of_account, months_with_usage
 from tallymark_store.partition.ledger.postings import metric_keys
 from tallymark_store.partition.ledger.tables import number_of

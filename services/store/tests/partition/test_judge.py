@@ -199,7 +199,7 @@ def sealed(schemas: SchemaTable, events: list[dict[str, Any]], now: int) -> list
     marks = np.full(len(events), 7, dtype=np.uint8)
     verdicts = np.zeros(len(events), dtype=np.uint8)
     slots = schemas.metrics_of(data, columns).slots
-    count = core.sealed_events(data, columns, slots, schemas.arrays.native, now, verdicts, marks)
+    count = core.sealed_events(data, columns, slots, schemas.arrays.native, None, now, verdicts, marks)
     assert count == np.count_nonzero(marks)
     return marks.tolist()
 
@@ -229,7 +229,7 @@ def test_a_rejected_event_is_not_marked_as_sealed(schemas: SchemaTable) -> None:
     marks = np.zeros(2, dtype=np.uint8)
     verdicts = np.array([3, 16], dtype=np.uint8)
     slots = schemas.metrics_of(data, columns).slots
-    assert core.sealed_events(data, columns, slots, schemas.arrays.native, NOW, verdicts, marks) == 0
+    assert core.sealed_events(data, columns, slots, schemas.arrays.native, None, NOW, verdicts, marks) == 0
     assert marks.tolist() == [0, 0]
 
 

@@ -17,10 +17,9 @@ from typing import Final
 
 from tallymark_protocol import int128, limits
 from tallymark_protocol.errors import InvalidRequestError, Reason, UnavailableError, outcome_text
-from tallymark_protocol.join_spans import open_since
 from tallymark_protocol.messages import GroupValue, LevelSet, Stats, StoreTotals, TotalsResult
 from tallymark_protocol.model import Event, MetricSchema
-from tallymark_protocol.periods import ALL_TIME, Period, period_of
+from tallymark_protocol.periods import ALL_TIME, Period
 from tallymark_protocol.quotients import held_of
 from tallymark_protocol.schema import MetricRecord
 from tallymark_store.calls.reads import ReadCalls
@@ -60,7 +59,7 @@ class Levels:
         """
         group, life = (
             _group_of(metric.schema, call.properties),
-            self._life_of(partition, metric, call.time_ns),
+            self._life_of(partition, metric, call.account_id, call.time_ns),
         )
         name = _name_of(life.start_ns, tuple(sorted(call.properties.items())))
         account, code = call.account_id, call.metric_code
@@ -75,10 +74,8 @@ class Levels:
             events = [Event(account, code, change, call.time_ns, call.properties, id=event_id)]
             if change and latest is None and (next_ns := await self._next_level(partition, call, name, life)):
                 events.append(Event(account, code, -change, next_ns, call.properties, id=f"{event_id} ends"))
-            if latest is None:
-                self._life_of(
-                    partition, metric, call.time_ns
-                )  # the period may have been sealed during the reads
+            if latest is None:  # the period may have been sealed during the reads
+                self._life_of(partition, metric, account, call.time_ns)
             refused = await self._own.store(partition, events)
             if len(refused) < len(events):
                 return change
@@ -90,19 +87,19 @@ class Levels:
     def _now_ns(self, partition: Partition) -> int:
         return partition.judged.stamp(self._store.clock.now_ns())
 
-    def _life_of(self, partition: Partition, metric: MetricRecord, time_ns: int) -> Period:
+    def _life_of(self, partition: Partition, metric: MetricRecord, account: int, time_ns: int) -> Period:
         """Return the time whose changes make up the amount at an instant. Raises InvalidRequestError."""
-        schema = metric.schema
+        schema, months = metric.schema, partition.judged.ledger.billings.months_of(account)
         if not 0 <= time_ns <= self._now_ns(partition) + limits.TIME_FUTURE_NS_MAX:
             raise InvalidRequestError("a level is timed from 1970 on, and at most an hour ahead")
-        if schema.grace_seconds is not None and time_ns < open_since(
+        if schema.grace_seconds is not None and time_ns < months.open_since(
             schema, metric.zone, self._store.control_records.sealing_ns(partition)
         ):
             raise InvalidRequestError(
                 "the level is timed in a sealed period: set the level that holds now, without a time"
             )
         if schema.ends_with_period:
-            return period_of(time_ns, schema.period_type, schema.billing_cycle_day, metric.zone)
+            return months.period_at(schema, metric.zone, time_ns)
         return ALL_TIME
 
     def _latest(self, partition: Partition, metric: MetricRecord, call: LevelSet) -> tuple[int, int] | None:

@@ -17,7 +17,6 @@ from tallymark_protocol import audit, limits
 from tallymark_protocol.correction_terms import sealed_change_error, sealed_error
 from tallymark_protocol.errors import InvalidRequestError, Reason, UnavailableError, outcome_text
 from tallymark_protocol.identifiers import encode_event_id
-from tallymark_protocol.join_spans import open_since
 from tallymark_protocol.messages import (
     Amendment,
     CorrectionTerms,
@@ -128,7 +127,7 @@ class Void:
 
     async def _amend(self, event: EventRecord, amendment: Amendment) -> VoidResult | None:
         if amendment.time_ns is not None:  # the judge would store a change at the first open instant
-            self._check_adjustable(amendment.time_ns)
+            self._check_adjustable(event.account_id, amendment.time_ns)
         while (copy := await self._copy_of(event)) is not None:
             after = await self._usage_after(event) if self._is_by_id else None
             if after is None:
@@ -274,7 +273,7 @@ class Void:
         refused = await self._own.store(self._partition, events)
         for reason in refused.values():
             if reason is Reason.PERIOD_SEALED:
-                self._check_adjustable(event.event_time_ns)
+                self._check_adjustable(event.account_id, event.event_time_ns)
                 raise sealed_error()
             if reason.rejected and reason not in {Reason.CONFLICT, Reason.REFUSED_TOGETHER}:
                 raise InvalidRequestError(f"the event can't be corrected so: {outcome_text(reason)}")
@@ -307,10 +306,11 @@ class Void:
             event.account_id, part, event.value, event.event_time_ns, properties | marks, id=event_id
         )
 
-    def _check_adjustable(self, time_ns: int) -> None:
+    def _check_adjustable(self, account: int, time_ns: int) -> None:
         """Refuse a time in a sealed period of a metric whose amounts go on. Raises InvalidRequestError."""
         metric, sealing_ns = self._metric, self._store.control_records.sealing_ns(self._partition)
-        if metric.schema.carries_over and time_ns < open_since(metric.schema, metric.zone, sealing_ns):
+        months = self._partition.judged.ledger.billings.months_of(account)
+        if metric.schema.carries_over and time_ns < months.open_since(metric.schema, metric.zone, sealing_ns):
             raise sealed_change_error()
 
 

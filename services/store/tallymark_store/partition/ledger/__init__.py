@@ -14,7 +14,7 @@ Whatever reaches into the past has the leader count the account again (ADR 35).
     versions           rates and default allowances by event time; `terms` has an account's grants, with the help of `notes`
     usage_rows         what events have cost, by interval; `replay` counts them again, from the balances in `openings` on
     given_back         voided events of features that aren't recounted; `corrected_uses` has corrected ones
-    billings           the billing days and time zones of accounts; `first_billing` moves an account's rows
+    first_billing      moves an account's rows to its billing day (`fold.billings`)
     months             reading what accounts have used in their months
     postings           overage and alerts, which the leader stores as events
     reservations       amounts that nobody else takes

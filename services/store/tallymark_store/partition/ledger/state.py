@@ -31,11 +31,11 @@ from tallymark_protocol.single_events import (
 )
 from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
+from tallymark_store.fold.billings import Billings
 from tallymark_store.fold.cell_stats import aggregation
 from tallymark_store.fold.correction_steps import Charged, Charges, Step, unpacked
 from tallymark_store.fold.rules import BILLS, EXACT_GIVING_BACK, GIVING_BACK, VERSION
 from tallymark_store.partition.ledger.balances import PRESENT, Balance, Standing, balances_of, standing_of
-from tallymark_store.partition.ledger.billings import Billings
 from tallymark_store.partition.ledger.corrected_uses import CorrectedUses
 from tallymark_store.partition.ledger.draws import Drawing, draw_tables, event_cost
 from tallymark_store.partition.ledger.feature_rows import FeatureRows
@@ -136,6 +136,8 @@ class Ledger:
 
     def take_rules(self, offset: int, append_ns: int, version: int) -> None:
         """Begin to recount the features with books, if the log's rules from an offset on say so. What they have is their opening balance."""
+        if self.features:
+            self.tables.use(billings=self.billings.native)
         places = [
             place
             for place, record in enumerate(self.features)
@@ -497,7 +499,7 @@ class Ledger:
 
     def _set_billing(self, change: SetBilling, offset: int, append_ns: int) -> None:
         account, is_first = change.account, not self.billings.rows_of(change.account)
-        self.billings.add(change, offset)
+        self.billings.add(offset, account, change.from_ns, change.day, change.zone, change.set_ns)
         self.urgent = {}
         if self.features:
             self.tables.use(billings=self.billings.native)

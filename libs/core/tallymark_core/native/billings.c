@@ -1,0 +1,135 @@
+/* The billing days of accounts, and their months. `account_months.py` and `periods.py` have the same rules for Python. */
+#include "billings.h"
+
+#include "hash_index.h"
+
+#define SECOND_NS 1000000000ll
+#define DAY_S 86400ll
+#define OFFSET_S_MAX (26 * 3600ll)
+#define MARGIN_NS (3 * DAY_S * SECOND_NS)
+
+static uint64_t billing_hash(const tm_billings *billings, uint64_t account) {
+    return fold_multiply(account ^ billings->seed, TM_GOLDEN ^ (billings->seed | 1));
+}
+
+int64_t tm_find_billings(const tm_billings *billings, uint64_t account, int64_t *rows, int64_t room) {
+    int64_t count = 0;
+    index_search search = begin_search(&billings->index, billing_hash(billings, account));
+    for (int64_t row; (row = next_match(&search)) >= 0;) {
+        if (billings->rows[row].account != account) continue;
+        if (count < room) rows[count] = row;
+        count++;
+    }
+    return count;
+}
+
+int64_t tm_index_billings(const tm_billings *billings, int64_t row, int64_t end) {
+    for (; row < end && !is_full(&billings->index); row++)
+        index_row(&billings->index, billing_hash(billings, billings->rows[row].account), row);
+    return row;
+}
+
+void tm_unindex_billings(const tm_billings *billings, int64_t row, int64_t end) {
+    for (; row < end; row++) unindex_row(&billings->index, billing_hash(billings, billings->rows[row].account), row);
+}
+
+/* ---------------------------------------------------------------- the calendar */
+
+typedef struct {
+    int64_t count;
+    const int64_t *instants;
+    const int64_t *offsets; /* one more */
+} zone_table;
+
+/* Return the number of clock changes up to a second. */
+static int64_t changes_until(zone_table zone, int64_t seconds) {
+    int64_t low = 0;
+    for (int64_t high = zone.count; low < high;) {
+        int64_t middle = low + (high - low) / 2;
+        if (zone.instants[middle] <= seconds)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return low;
+}
+
+/* Return the first second at which the clock reads a day's 00:00 or later. Days count from 1970-01-01. */
+static int64_t day_start(zone_table zone, int64_t day) {
+    int64_t reading = day * DAY_S;
+    for (int64_t index = changes_until(zone, reading - OFFSET_S_MAX);; index++) {
+        int64_t start = reading - zone.offsets[index];
+        if (index > 0) start = max_i64(start, zone.instants[index - 1]);
+        if (index == zone.count || start < zone.instants[index]) return start;
+    }
+}
+
+/* Return the first day of a month, which counts from the year 0. */
+static int64_t first_day(int64_t month) {
+    int64_t year = (month - 2) / 12, from_march = (month - 2) % 12;
+    return 365 * year + year / 4 - year / 100 + year / 400 + (153 * from_march + 2) / 5 - 719468;
+}
+
+static int64_t cycle_start(zone_table zone, int64_t month, int64_t day) {
+    return day_start(zone, min_i64(first_day(month) + day, first_day(month + 1)) - 1);
+}
+
+/* Return the month from a day of the calendar on that has an instant. */
+static tm_interval cycle_of(const tm_billings *billings, const tm_billing *billing, int64_t time) {
+    const int64_t *table = billings->zones + billings->zone_starts[billing->zone];
+    zone_table zone = {table[0], table + 1, table + 1 + table[0]};
+    int64_t seconds = time / SECOND_NS - (time % SECOND_NS < 0), month = 1970 * 12 + seconds / 2629746 + 1;
+    while (cycle_start(zone, month, billing->day) > seconds) month--;
+    while (cycle_start(zone, month + 1, billing->day) <= seconds) month++;
+    int64_t end = cycle_start(zone, month + 1, billing->day);
+    return (tm_interval){
+        cycle_start(zone, month, billing->day) * SECOND_NS, end > TIME_END / SECOND_NS ? TIME_END : end * SECOND_NS};
+}
+
+/* ---------------------------------------------------------------- an account's months */
+
+/* Return the row that holds at an instant, of the rows below `end`; -1 if there is none. `next` becomes when the next one begins. */
+static int64_t row_at(const tm_billings *billings, uint64_t account, int64_t time, int64_t end, int64_t *next) {
+    int64_t found = -1;
+    bool has_later = false;
+    index_search search = begin_search(&billings->index, billing_hash(billings, account));
+    for (int64_t row; (row = next_match(&search)) >= 0;) {
+        if (billings->rows[row].account != account || row >= end) continue;
+        if (billings->rows[row].from_ns <= time) found = max_i64(found, row);
+        has_later |= billings->rows[row].from_ns > time;
+    }
+    *next = TIME_END;
+    if (!has_later) return found;
+    search = begin_search(&billings->index, billing_hash(billings, account));
+    for (int64_t row; (row = next_match(&search)) >= 0;) /* a record replaces earlier ones that would begin after it */
+        if (billings->rows[row].account == account && found < row && row < end)
+            *next = min_i64(*next, billings->rows[row].from_ns);
+    return found;
+}
+
+static tm_interval month_of_row(const tm_billings *billings, int64_t row, int64_t time) {
+    const tm_billing *billing = &billings->rows[row];
+    tm_interval month = cycle_of(billings, billing, time), first = cycle_of(billings, billing, billing->from_ns);
+    int64_t next, before = row_at(billings, billing->account, billing->from_ns - 1, row, &next);
+    /* Where only the zone has changed, the hours until the day begins there are no month of their own. */
+    bool is_same_day = before >= 0 && billings->rows[before].day == billing->day;
+    if (is_same_day && first.end - billing->from_ns < MARGIN_NS && month.start <= first.end && first.end < TIME_END)
+        return (tm_interval){billing->from_ns, cycle_of(billings, billing, first.end).end};
+    return (tm_interval){max_i64(month.start, billing->from_ns), month.end};
+}
+
+own_month month_at(const tm_billings *billings, uint64_t account, int64_t time) {
+    int64_t next = TIME_END, row = billings ? row_at(billings, account, time, INT64_MAX, &next) : -1;
+    if (row < 0) return (own_month){{INT64_MIN, next}, false, 0};
+    tm_interval *known = &billings->cache[row];
+    if (time < known->start || time >= known->end) *known = month_of_row(billings, row, time);
+    int64_t set_ns = billings->rows[row].set_ns;
+    return (own_month){{known->start, min_i64(known->end, next)}, true, set_ns < 0 ? billings->upgraded_ns : set_ns};
+}
+
+bool tm_own_month(const tm_billings *billings, uint64_t account, int64_t time, int64_t *bounds) {
+    own_month found = month_at(billings, account, time);
+    bounds[0] = found.month.start;
+    bounds[1] = found.month.end;
+    return found.is_own;
+}

@@ -1,0 +1,22 @@
+/* The own months of accounts with a billing day. */
+#ifndef TM_BILLINGS_H
+#define TM_BILLINGS_H
+
+#include "tallymark_core.h"
+
+/* What holds for an account at an instant. */
+typedef struct {
+    tm_interval month; /* before the first billing day: from the beginning of time until that day */
+    bool is_own;       /* whether the account has a billing day then */
+    int64_t set_ns;    /* as in `tm_billing`, and never -1 */
+} own_month;
+
+/* `billings` is NULL where no account has a billing day. */
+own_month month_at(const tm_billings *billings, uint64_t account, int64_t time);
+
+/* Whether the fold keeps a cell for a month. */
+static inline bool has_cell(own_month found) {
+    return found.is_own && found.month.start >= found.set_ns;
+}
+
+#endif

@@ -1,0 +1,45 @@
+"""Whether an account has usage in the months that a billing day is about to give it: their cells would lack that usage."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tallymark_protocol import limits
+from tallymark_protocol.zones import TIME_END_NS
+from tallymark_store.calls.partition_reads import PartitionReads
+from tallymark_store.fold.account_totals import period_stats
+from tallymark_store.partition.partition import Partition
+from tallymark_store.queries.raw_reads import Window
+
+_PERIODS_MAX: Final = 400  # of one metric, whose cells are read
+
+
+def may_have_usage(
+    partition: Partition, reads: PartitionReads, account: int, from_ns: int, now_ns: int
+) -> bool:
+    """Return whether the log may have an event of an account that is timed at an instant or later. Raises DamagedError."""
+    fold, ahead_ns = partition.fold, limits.TIME_FUTURE_NS_MAX
+    if partition.judged.schemas.count > fold.schemas.count:
+        return True
+    unfolded = Window(account, (from_ns, TIME_END_NS), (partition.applied, partition.log_end))
+    for slot in filter(fold.schemas.counts_months, range(fold.schemas.count)):
+        time_ns = from_ns
+        for _ in range(_PERIODS_MAX):
+            stats, _, time_ns = period_stats(fold, account, slot, max(time_ns, 0))
+            # A cell has the earlier of event time and append time.
+            if (
+                stats is not None
+                and stats.count
+                and (stats.last_event_at or TIME_END_NS) >= from_ns - ahead_ns
+            ):
+                return True
+            if time_ns > now_ns + ahead_ns:
+                break
+        else:
+            return True
+        if (
+            partition.applied < partition.log_end
+            and reads.of(partition).raw.events(slot, unfolded).run().events
+        ):
+            return True
+    return False
