@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from .calls import simulation as calls
+from .erasures import simulation as erasures
+from .joins import simulation as joins
 from .stores import simulation as stores
 
 pytestmark = pytest.mark.ci
@@ -18,3 +20,18 @@ def test_sim_an_early_offer() -> None:
 def test_sim_an_unanswered_take_for_a_new_name() -> None:
     """An unanswered `take` was not taken back if the client had to learn the number of the account's name first."""
     calls.PROFILE.check([40], calls.Options(scripts=("refusals", "takes"), names=True))
+
+
+def test_sim_an_abandoned_snapshot_during_an_erasure() -> None:
+    """A snapshot that nobody fetched kept archive files of an erased account for ever, so the erasure never finished."""
+    erasures.PROFILE.check([54])
+
+
+def test_sim_a_power_failure_after_an_erasure() -> None:
+    """An erasure was finished before the removal of an archive file was durable, and a power failure brought the file back."""
+    erasures.PROFILE.check([1_036])
+
+
+def test_sim_a_statement_right_after_the_grace_time_is_set() -> None:
+    """A query node that didn't know the grace time yet refused the statement for good."""
+    joins.PROFILE.check([184, 197])

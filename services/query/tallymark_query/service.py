@@ -228,6 +228,9 @@ class QueryService(HandlerBase):
                 return await self._totals(call)
             case QueryStatement():
                 record = await self._metric(call.metric_code)
+                if record.schema.grace_seconds is None:  # it may have been set a moment ago
+                    await self._metrics.catch_up()
+                    record = await self._metric(call.metric_code)
                 totals = await self._totals(statements.question_for(call, record.schema))
                 return StatementResult(
                     statements.document_of(call.account_id, record, totals, self._clock.now_ns())

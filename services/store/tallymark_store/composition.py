@@ -248,6 +248,7 @@ def compose(
         make_archiver=make_archiver,
         run_archiver=run_archiver,
         is_receiving=snapshots.is_receiving,
+        expire=loans.expire,
         report=ports.report,
         offload=offload,
     )

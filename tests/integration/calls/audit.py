@@ -55,7 +55,7 @@ class Auditor:
             self._totals[metric] = rows
             loads: LoadsResult = await self.client._call(LoadList(metric), LoadsResult, None)
             for load in loads.loads:
-                if not load.name:
+                if not load.name and load.code:  # a backup may fall between its creation and its first use
                     self._voids[metric] = load.code
 
     async def see(self, account: str) -> Seen:

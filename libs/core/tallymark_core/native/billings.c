@@ -78,7 +78,7 @@ static int64_t cycle_start(zone_table zone, int64_t month, int64_t day) {
 static tm_interval cycle_of(const tm_billings *billings, const tm_billing *billing, int64_t time) {
     const int64_t *table = billings->zones + billings->zone_starts[billing->zone];
     zone_table zone = {table[0], table + 1, table + 1 + table[0]};
-    int64_t seconds = time / SECOND_NS - (time % SECOND_NS < 0), month = 1970 * 12 + seconds / 2629746 + 1;
+    int64_t seconds = time / SECOND_NS - (time % SECOND_NS < 0), month = (int64_t)1970 * 12 + seconds / 2629746 + 1;
     while (cycle_start(zone, month, billing->day) > seconds) month--;
     while (cycle_start(zone, month + 1, billing->day) <= seconds) month++;
     int64_t end = cycle_start(zone, month + 1, billing->day);

@@ -157,7 +157,7 @@ class Archiver:
         archives = self.archives
         archive = archives.settled(number)
         before = None if archive is None else archive.manifest
-        names = set(await self._offload(archives.folder(number).list))
+        names = set(await self._offload(_list_durably, archives.folder(number)))
         due = [] if before is None else [file for file in before.files if file.clean_below <= offset]
         places = []
         if number not in self._store.replicas:
@@ -274,6 +274,13 @@ class Archiver:
             return 0
         segments = self._store.wal.synced_end.segment - index.row(row).segment
         return max(segments, 0) * self._store.wal.segment_bytes
+
+
+def _list_durably(disk: Disk) -> list[str]:
+    """Return a folder's files. A power failure brings back no file that the list lacks."""
+    names = disk.list()
+    disk.sync_dir()
+    return names
 
 
 def _release_memory() -> None:

@@ -56,6 +56,7 @@ class Purger:
         make_archiver: returns an archiver whose archives aren't open yet.
         run_archiver: has an archiver work until the store stops.
         is_receiving: returns whether a snapshot is coming in.
+        expire: removes the pins of readers that have asked for nothing in a while.
         report: told, in sentences, what needs attention.
         offload: runs what waits for the disk.
     """
@@ -71,6 +72,7 @@ class Purger:
         make_archiver: Callable[[], Awaitable[Archiver]],
         run_archiver: Callable[[Archiver], None],
         is_receiving: Callable[[], bool],
+        expire: Callable[[], None],
         report: Callable[[str], None],
         offload: Offload,
     ) -> None:
@@ -82,6 +84,7 @@ class Purger:
         self._make_archiver = make_archiver
         self._run_archiver = run_archiver
         self._is_receiving = is_receiving
+        self._expire = expire
         self._report = report
         self._offload = offload
         self._marks: dict[int, _Marks] = {}  # by partition
@@ -181,6 +184,7 @@ class Purger:
         """Do what is due once; return whether anything was."""
         store, archiver = self._store, self._archiving.archiver
         assert archiver is not None, "the archive was turned on"
+        self._expire()  # an abandoned snapshot or backup must not keep files
         for number in sorted(self._requested):
             self._mark(number)
         left: dict[int, list[str]] = {}
