@@ -22,7 +22,16 @@ from tallymark import (
     Period,
     current_month,
 )
-from tallymark_bench import accounts_and_keys, amounts, file_loads, measured_server, scaling, taking, voiding
+from tallymark_bench import (
+    accounts_and_keys,
+    amounts,
+    billing,
+    file_loads,
+    measured_server,
+    scaling,
+    taking,
+    voiding,
+)
 from tallymark_bench.closed_loop import Load, closed_loop
 from tallymark_bench.figures import BATCH, Figure, Options, rate
 from tallymark_bench.http_calls import HttpCalls, body_of
@@ -368,6 +377,7 @@ SCENARIOS: dict[str, Callable[[Options], AsyncIterator[Figure]]] = {
     "grants": taking.grants,
     "voids": voiding.voids,
     "corrections": voiding.corrections,
+    "bills": billing.bills,
     "amounts": amounts.amounts,
     "scaling": scaling.scaling,
     "queries": queries,

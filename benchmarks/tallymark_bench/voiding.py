@@ -80,11 +80,11 @@ async def corrections(options: Options) -> AsyncIterator[Figure]:
                 )
                 voids, reverts = [], []
                 for name in "abcde":
-                    voids.append(await _command_s(server.address, "void", *chosen, "--name", name))
+                    voids.append(await command_s(server.address, "void", *chosen, "--name", name))
                     assert (await client.query(1, "calls", ALL_TIME)).count == options.accounts, (
                         "the repeats are out"
                     )
-                    reverts.append(await _command_s(server.address, "corrections", "revert", "calls", name))
+                    reverts.append(await command_s(server.address, "corrections", "revert", "calls", name))
         for what, times in (("void", voids), ("revert", reverts)):
             yield Figure(
                 name=f"{what} {repeats:,} repeats of a day, {options.accounts:,} events a month in the {where}",
@@ -119,7 +119,8 @@ async def _fill_month(client: AsyncClient, count: int) -> tuple[int, int]:
     return day, len(again)
 
 
-async def _command_s(address: str, *arguments: str) -> float:
+async def command_s(address: str, *arguments: str) -> float:
+    """Run the command `tallymark`, and return its seconds."""
     begun = time.perf_counter()
     command = await asyncio.create_subprocess_exec(
         sys.executable,

@@ -50,6 +50,9 @@ def questions(first: dt.datetime, hours: int) -> Iterator[tuple[Any, ...]]:
         yield "alerts", 10, "", 0, 0
     if hasattr(tallymark, "Operation"):
         yield "audit", 0, "", 0, 0
+    if hasattr(tallymark, "Bill"):
+        for account in ACCOUNTS:
+            yield "bills", account, "", whole[0], months[1] + 24 * 3_600 * 10**9
     yield "metrics", 0, "", 0, 0
 
 
@@ -84,6 +87,15 @@ async def ask(client: AsyncClient, kind: str, account: int, code: str, start: in
         return [
             [one.account_id, one.period.start_ns, one.period.end_ns, one.included, one.over]
             async for one in months
+        ]
+    if kind == "bills":
+        return [
+            [
+                bill.state,
+                [str(line.total) for line in (*bill.usage, *bill.adjustments)],
+                [line.over for line in bill.features],
+            ]
+            async for bill in client.bills(Period(start, end), account=account)
         ]
     if kind == "voided":
         found_voided = client.list_voided(account, code)

@@ -1,5 +1,6 @@
 """A data directory of an earlier release opens whole, and every question has the same answer as in that release."""
 
+import datetime as dt
 import json
 import tarfile
 from pathlib import Path
@@ -9,8 +10,9 @@ from click.testing import CliRunner
 from moves import move
 from released_questions import ask
 from server import PARTITIONS, Server
+from write_released import FIRST
 
-from tallymark import AsyncClient
+from tallymark import AsyncClient, Event
 from tallymark_node.main import cli
 
 pytestmark = pytest.mark.ci
@@ -76,3 +78,29 @@ async def test_what_an_earlier_release_stored_is_answered_alike_after_moves(
     finally:
         await server.stop()
     assert "nothing is wrong" in CliRunner().invoke(cli, ["verify", "--data-dir", str(server.data)]).output
+
+
+async def test_late_events_and_reverts_change_released_data_by_their_own_amounts(tmp_path: Path) -> None:
+    """What an account had used at the upgrade is an opening balance."""
+    server = await started("d7f39b5", tmp_path)
+    try:
+        async with AsyncClient([server.address]) as client:
+
+            async def state():
+                lines = [
+                    line
+                    async for bill in client.bills((FIRST, FIRST + dt.timedelta(days=400)), account=9)
+                    for line in bill.features
+                ]
+                return sum(line.used for line in lines), sum(line.over for line in lines)
+
+            assert await state() == (1_207, 207)
+            stored = await anext(client.list_events(9, 0, 2**62, metric_code="jobs"))
+            assert (await client.ingest(Event(9, "jobs", 30, stored.timestamp_ns))).ok
+            assert await state() == (1_237, 237)
+            await client.corrections.apply(await client.corrections.preview("jobs", stored), "wrong")
+            assert (await state())[0] == 37
+            await client.corrections.revert("jobs", "wrong")
+            assert await state() == (1_237, 237)
+    finally:
+        await server.stop()

@@ -239,6 +239,8 @@ async def main(name: str) -> None:
                     await put_right(client, "second", 7)
                 if how is signal.SIGKILL and hasattr(client, "refusals"):
                     await client.take(9, "jobs", 7)
+                if hasattr(client, "close_bills"):
+                    await client.close_bills("2026-10" if how is signal.SIGTERM else "2026-11")
                 if how is signal.SIGKILL:
                     answers = [
                         [question, await ask(client, *question)] for question in questions(FIRST, HOURS)

@@ -31,6 +31,7 @@ SECURITY_BLOCKS = blocks_of((ROOT / "docs" / "security.md").read_text(encoding="
 CREDITS_BLOCKS = blocks_of((ROOT / "docs" / "limits-and-credits.md").read_text(encoding="utf-8"))
 PLANS_BLOCKS = blocks_of((ROOT / "docs" / "plans.md").read_text(encoding="utf-8"))
 CORRECTIONS_BLOCKS = blocks_of((ROOT / "docs" / "corrections.md").read_text(encoding="utf-8"))
+BILLS_BLOCKS = blocks_of((ROOT / "docs" / "bills.md").read_text(encoding="utf-8"))
 AUDIT_BLOCKS = blocks_of((ROOT / "docs" / "audit-log.md").read_text(encoding="utf-8"))
 JOINS_BLOCKS = blocks_of((ROOT / "docs" / "joined-accounts.md").read_text(encoding="utf-8"))
 AMOUNTS_BLOCKS = blocks_of((ROOT / "docs" / "amounts.md").read_text(encoding="utf-8"))
@@ -80,6 +81,7 @@ def test_links_lead_somewhere() -> None:
         PLANS_BLOCKS,
         FILES_BLOCKS,
         CORRECTIONS_BLOCKS,
+        BILLS_BLOCKS,
         AUDIT_BLOCKS,
         JOINS_BLOCKS,
         PERSONAL_BLOCKS,
@@ -94,6 +96,7 @@ def test_links_lead_somewhere() -> None:
         "plans",
         "files",
         "corrections",
+        "bills",
         "audit",
         "joins",
         "personal",

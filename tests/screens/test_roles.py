@@ -187,7 +187,7 @@ async def test_finance_sees_what_is_unusual_and_saves_the_months_files(world):
     for words in (
         "2025-04-17: 5 times a usual day",
         "2025-04-09: no usage",
-        "gb\tsealed\ttest day (1 event); in the month before: march (1 event)",
+        "gb\ttest day (1 event); in the month before: march (1 event)",
     ):
         assert words in text
     await page.run(SAVED)
@@ -196,20 +196,44 @@ async def test_finance_sees_what_is_unusual_and_saves_the_months_files(world):
     lines = (await page.run("saved[0].text()")).splitlines()
     totals = {line.split(",")[0]: line.split(",")[-2] for line in lines}
     assert totals == {"account": "total", "globex": "29", "'=acme": "330", "own": "7"}
-    await page.click("An account's statement")
-    await page.text_with("Save the statement")
-    await page.fill("account", "=acme", ".action")
-    await page.click("Save the statement")
-    async with asyncio.timeout(60):
-        while await page.run("saved.length") < 2:
-            await page.settled()
-    assert json.loads(await page.run("saved[1].text()"))["total"] == "3300"
-    await page.fill("account", "own", ".action")
-    await page.click("Save the statement")
-    async with asyncio.timeout(60):
-        while await page.run("saved.length") < 3:
-            await page.settled()
-    assert json.loads(await page.run("saved[2].text()"))["total"] == "70"
+    await page.click("The bills of April 2025")
+    assert "own\tended, not closed\tgb 7" in await page.text_with("ended, not closed")
+    await client.close_bills("2025-04")
+    for account, total in (("%3Dacme", "3300"), ("own", "70")):
+        await page.go(f"{base}#/bills/{account}?period=2025-04")
+        await page.run(SAVED)
+        await page.text_with("Save the statement of gb")
+        await page.click("Save the statement of gb")
+        await page.text_with("Statement: done")
+        assert json.loads(await page.run("saved.at(-1).text()"))["total"] == total
+    assert page.errors == []
+
+
+async def test_finance_closes_a_month_corrects_a_day_and_sees_the_credit(world):
+    client, page, base = world
+    await client.metrics.create(GB)
+    await client.ingest(
+        [
+            Event("acme", "gb", 100, APRIL.replace(day=day), id=f"{day}.{again}")
+            for day, again in ((3, 0), (10, 0), (10, 1))
+        ]
+    )
+    assert "acme\tended, not closed\tgb 30" in await page.go(f"{base}#/bills?period=2025-04")
+    await page.click("Close the month")
+    await page.click("Yes, close the month")
+    await page.text_with("Closed 1 bill.")
+    await page.go(f"{base}#/accounts/acme/gb?period=2025-04-10")
+    await page.click("Correct the events of 2025-04-10")
+    await page.text_with("Name of the correction")
+    await page.fill("name", "came twice", ".action")
+    await page.run("document.querySelector('.action form').requestSubmit()")
+    await page.text_with("30 becomes 20, by an adjustment on the next bill")
+    await page.click("Yes, correct")
+    await page.text_with("The correction is in force")
+    assert "gb\t2025-04-01 to 2025-04-30\t30\t3" in await page.go(f"{base}#/bills/acme?period=2025-04")
+    assert "gb\t2025-04-01 to 2025-04-30\t-10\tcame twice" in await page.go(
+        f"{base}#/bills/acme?period=2025-05"
+    )
     assert page.errors == []
 
 

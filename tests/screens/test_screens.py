@@ -341,7 +341,7 @@ async def test_support_sees_a_correction_and_reverts_it(node):
         await client.corrections.apply(preview, "a replay", reason=SCRIPT, author="ada")
         await page.go(f"http://{node.api_address}/#/accounts/acme/tokens?period=2026-11")
         assert f"{SCRIPT}\tada" in await page.text_with("voids, in force")
-        assert "-1,234,567.5\ta replay\topen" in await page.text_with("Adjustments of sealed totals")
+        assert "-1,234,567.5\ta replay\topen" in await page.text_with("Adjustments of closed bills")
         await page.click("Revert")
         await page.click("Yes, revert")
         assert "\t1,234,567.5\tend of a replay\topen" in await page.text_with("end of a replay")

@@ -68,6 +68,7 @@ type Client struct {
 	Metrics     *Metrics
 	Alerts      *Alerts
 	Corrections *Corrections
+	Bills       *Bills
 
 	addresses []string
 	next      atomic.Uint32 // the address that answered last
@@ -112,6 +113,7 @@ func New(addresses []string, options ...Option) (*Client, error) {
 	client.Metrics = &Metrics{client}
 	client.Alerts = &Alerts{client}
 	client.Corrections = &Corrections{client}
+	client.Bills = &Bills{client}
 	return client, nil
 }
 

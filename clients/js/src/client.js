@@ -234,6 +234,34 @@ export class Client {
     list: async (account, metric) => (await this.#get(correctionsPath(metric), { account: accountText(account) })).corrections,
   };
 
+  // Bills
+
+  async* bills(account, period = "current", { groupBy = [], limit, ...others } = {}) {
+    checkNone(others);
+    const query = { account: accountText(account), period, groupBy: [groupBy].flat().join(","), limit };
+    const unanswered = [];
+    let cursor;
+    do {
+      const page = await this.#get("/v1/bills", { ...query, cursor });
+      yield* page.bills;
+      unanswered.push(...Object.entries(page.unanswered));
+      cursor = page.next;
+    } while (cursor);
+    if (unanswered.length) throw invalid(`the bills of ${unanswered.map(([name]) => name).join(", ")} can't be made: ${unanswered[0][1]}`);
+  }
+
+  async bill(account, period = "current", options = {}) {
+    if (account === null) throw invalid("a bill is of one account");
+    const found = [];
+    for await (const one of this.bills(account, period, options)) found.push(one);
+    if (found.length !== 1) throw invalid(`${found.length} bills of the account end in ${period}: \`bills\` returns all of them`);
+    return found[0];
+  }
+
+  async closeBills(account, month, options = {}) {
+    return this.#write("/v1/bills/close", { document: { account: accountText(account), month } }, options);
+  }
+
   // Alerts
 
   async listAlerts({ signal, ...query } = {}) {

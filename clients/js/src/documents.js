@@ -2,7 +2,7 @@
 
 import { invalid } from "./errors.js";
 
-const OF_USERS = new Set(["properties", "group", "rates", "used", "dimensions", "where"]); // fields whose keys are texts of users
+const OF_USERS = new Set(["properties", "group", "rates", "used", "dimensions", "where", "unanswered"]); // fields whose keys are texts of users
 
 /** Returns whether a value has entries by name. */
 export const isObject = (value) => value !== null && typeof value === "object" && !Array.isArray(value);

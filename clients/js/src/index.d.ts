@@ -264,6 +264,49 @@ export interface TotalChange {
   isSealed: boolean;
 }
 
+/** A total for some dimension values. */
+export interface GroupTotal {
+  group: Record<string, string | null | { other: true }>;
+  total: Exact | null;
+}
+
+/** An account's month of a feature: `included` and `over` add up to `used`. */
+export interface FeatureShare {
+  account: string;
+  period: Period;
+  used: Exact;
+  included: Exact;
+  over: Exact;
+}
+
+/** An account's quantities for one of its billing periods. `accounts` has what each of several joined accounts adds to a line. */
+export interface Bill {
+  account: string;
+  /** In which the period ends, such as "2026-11". */
+  month: string;
+  period: Period;
+  state: "running" | "ended" | "closed";
+  closedAt: string | null;
+  /** An operation or a recount is under way: read the bill again. */
+  isChanging: boolean;
+  usage: { metric: string; period: Period; total: Exact | null; count: number; groups: GroupTotal[] | null;
+    accounts: { account: string; total: Exact | null; count: number }[] }[];
+  features: (FeatureShare & { feature: string; overHardLimit: Exact; accounts: FeatureShare[] })[];
+  /** Changes of earlier bills. For a feature, the difference is that of its overage. */
+  adjustments: (TotalChange & { id: string; feature: string | null; included: Exact; overHardLimit: Exact; groups: GroupTotal[] | null;
+    correction: string; isRevert: boolean })[];
+}
+
+/** What a closing has done. */
+export interface Closed {
+  closed: number;
+  closedBefore: number;
+  /** These stay open. */
+  running: number;
+  /** By account, why its bill can't be made and stays open. */
+  unanswered: Record<string, string>;
+}
+
 /** What a correction would change, or has changed. */
 export interface CorrectionEffect {
   events: number;
@@ -397,6 +440,13 @@ export class Client {
   void(account: Account, metric: string, event: VoidOptions): Promise<Voided>;
   /** Voids an event, and stores another one in its place. After an UnavailableError, repeat the call as for `void`. */
   amend(account: Account, metric: string, event: AmendOptions): Promise<Voided>;
+  /** Returns an account's bill: of "current", "last", or the period that ends in a month such as "2026-11". It throws where none or two end in it. */
+  bill(account: Account, period?: string, options?: { groupBy?: string | string[] | undefined }): Promise<Bill>;
+  /** Iterates over the bills of a period. An account of null stands for all accounts; `limit` is the size of a page. */
+  bills(account: Account | null, period?: string, options?: { groupBy?: string | string[] | undefined; limit?: number | undefined }): AsyncGenerator<Bill>;
+  /** Closes the bills of a month that have ended. An account of null stands for all accounts. A closed bill never changes. */
+  closeBills(account: Account | null, month: string, options?: WriteOptions): Promise<Closed>;
+
   /** Corrections of many events. An account of null stands for all accounts. */
   readonly corrections: {
     /** Says which events a correction would cover, and which totals would change. Nothing changes. Many events need a longer `timeoutMs`. */

@@ -286,3 +286,17 @@ test("a mistake in a correction is refused, and never widens it", async () => {
   await assert.rejects(admin.corrections.preview("a", metric, {}), { status: 400 });
   assert.equal(await totalOf(null, metric), "3");
 });
+
+test("a late event is an adjustment on the next bill", async () => {
+  const [metric, account] = [await newMetric({ period: "calendar" }), `billed ${Date.now()}`];
+  const use = (value) => admin.ingest({ account, metric, value, time: new Date("2025-03-05T00:00:00Z") });
+  await use(5);
+  assert.equal((await admin.closeBills(account, "2025-03")).closed, 1);
+  await use(2);
+  const march = await admin.bill(account, "2025-03");
+  assert.deepEqual([march.state, march.usage[0].total, march.isChanging], ["closed", "5", false]);
+  const april = [];
+  for await (const bill of admin.bills(null, "2025-04", { limit: 1 })) april.push(bill);
+  assert.equal(april.find((bill) => bill.account === account).adjustments[0].difference, "2");
+  await assert.rejects(admin.closeBills(undefined, "2025-04"), { code: "invalid_argument" });
+});

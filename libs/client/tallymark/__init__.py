@@ -20,6 +20,7 @@
 #     answers/       what users read
 
 from tallymark import _former_paths
+from tallymark.answers.bills import AdjustmentLine, Bill, Closed, FeatureLine, UsageLine
 from tallymark.answers.books import Billing, FeatureUsage, Refusal, Refusals
 from tallymark.answers.corrections import Adjustment, Correction, CorrectionEffect, TotalChange
 from tallymark.answers.entitlements import Entitlement, GrantState, Taken
@@ -118,6 +119,7 @@ __all__ = [
     "AccountTotal",
     "Accounts",
     "Adjustment",
+    "AdjustmentLine",
     "Adjustments",
     "AggType",
     "Alert",
@@ -142,6 +144,7 @@ __all__ = [
     "Backfilled",
     "Backlog",
     "BackpressureError",
+    "Bill",
     "Billing",
     "BlockingAlertSubscription",
     "BlockingAlerts",
@@ -149,6 +152,7 @@ __all__ = [
     "BlockingLoads",
     "BreakdownRow",
     "Client",
+    "Closed",
     "Correction",
     "CorrectionEffect",
     "Corrections",
@@ -163,6 +167,7 @@ __all__ = [
     "EventSource",
     "Explanation",
     "Feature",
+    "FeatureLine",
     "FeatureUsage",
     "Features",
     "GrantState",
@@ -213,6 +218,7 @@ __all__ = [
     "Unclear",
     "UniqueType",
     "Usage",
+    "UsageLine",
     "Voided",
     "Webhook",
     "Webhooks",

@@ -26,6 +26,7 @@ from tallymark.connections.gateways import Gateways
 from tallymark.events.sender import Sender
 from tallymark.events.unresolved import UnresolvedEvents
 from tallymark.history.adjustments import AsyncAdjustments
+from tallymark.history.billing import AsyncBillCalls
 from tallymark.history.correcting import AsyncCorrectionCalls
 from tallymark.history.named_corrections import AsyncCorrections
 from tallymark.limits.limiting import AsyncLimitCalls
@@ -41,7 +42,7 @@ CLOSE_SECONDS: Final = 10.0
 _clients: weakref.WeakSet[AsyncClient] = weakref.WeakSet()
 
 
-class AsyncClient(AsyncLimitCalls, AsyncCorrectionCalls):
+class AsyncClient(AsyncLimitCalls, AsyncCorrectionCalls, AsyncBillCalls):
     """A client for code that runs on an event loop.
 
     Use it as `async with AsyncClient(["localhost:7001"]) as client:`, or call `connect()` and in the end `close()`.

@@ -208,6 +208,7 @@ class Counters:
     ORDERED_SINCE: int
     CHANGES_FROM: int
     CHANGES: int
+    EARLIEST: int
     WORDS: int
 
 class Billing:

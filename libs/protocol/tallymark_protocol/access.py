@@ -30,7 +30,10 @@ from tallymark_protocol.messages import (
     BillingGet,
     BillingMonths,
     BillingSet,
+    BillsReview,
     Call,
+    CloseRequest,
+    ClosingStep,
     ClusterDrain,
     ClusterEndRestore,
     ClusterRebalance,
@@ -82,6 +85,7 @@ from tallymark_protocol.messages import (
     OperationSubmit,
     QueryAccounts,
     QueryAlerts,
+    QueryBills,
     QueryEvents,
     QueryLatest,
     QueryRealtime,
@@ -171,6 +175,9 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     QueryEvents: frozenset({Right.READ, Right.MANAGE}),  # whoever corrects an event has to find it
     QueryAlerts: frozenset({Right.READ}),
     QueryLatest: frozenset({Right.READ}),
+    QueryBills: frozenset({Right.READ}),
+    BillsReview: frozenset({Right.READ, Right.MANAGE}),
+    ClosingStep: frozenset({Right.MANAGE}),  # an operation makes the step for a key
     QueryStatement: frozenset({Right.READ, Right.MANAGE}),
     AlertsFetch: frozenset({Right.READ}),
     LoadCreate: frozenset({Right.MANAGE}),
@@ -217,7 +224,15 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     ClusterRecover: frozenset({Right.ADMIN}),
     ClusterEndRestore: frozenset({Right.ADMIN}),
 }
-_OF_CUSTOMERS: Final = (QueryTotals, QueryRealtime, AccountNumbers, Entitlement, FeatureMonths, BillingGet)
+_OF_CUSTOMERS: Final = (
+    QueryTotals,
+    QueryRealtime,
+    AccountNumbers,
+    Entitlement,
+    FeatureMonths,
+    BillingGet,
+    QueryBills,
+)
 _FOR_ALL: Final = (  # these calls concern all accounts and all metrics
     AccountList,
     AccountErase,
@@ -316,6 +331,8 @@ def check(grants: Grants, call: Call) -> None:
             check_shown(call.event.metric_code)
         if isinstance(call, QueryTotals | QueryRealtime | QueryEvents | QueryAlerts | QueryLatest | LevelSet):
             check_shown(call.metric_code or "")
+        for code in call.metrics or () if isinstance(call, QueryBills) else ():
+            check_shown(code)
         if isinstance(call, CorrectionPreview) and call.terms.with_load:
             raise NotAllowedError(
                 _LOAD_OF_OTHERS
@@ -324,7 +341,7 @@ def check(grants: Grants, call: Call) -> None:
             raise NotAllowedError("the key is bound to accounts, and this call concerns others as well")
         _check_accounts(grants, call)
     if grants.metrics is not None:
-        if isinstance(call, (*_FOR_ALL, BillingSet)):
+        if isinstance(call, (*_FOR_ALL, BillingSet, ClosingStep)):
             raise NotAllowedError("the key is bound to metrics, and this call concerns others as well")
         _check_metrics(grants, call)
 
@@ -349,6 +366,8 @@ def _check_request(grants: Grants, request: OperationRequest) -> None:
         case SettleRequest():
             for code in request.ids:
                 check_subject(grants, code, request.account_id)
+        case CloseRequest():
+            check(grants, ClosingStep("begin", request.month, 0, request.account_id))
         case EraseRequest():
             check(grants, AccountErase(str(request.account_id)))
 
@@ -504,7 +523,7 @@ def _check_accounts(grants: Grants, call: Call) -> None:
             check_accounts(grants, [call.account_id])
         case FeatureMonths() | RefusalList() | BillingGet() | BillingSet() | LevelSet():
             check_accounts(grants, [call.account_id])
-        case OperationsCheck():
+        case OperationsCheck() | QueryBills() | BillsReview() | ClosingStep():
             if call.account_id is None:
                 raise NotAllowedError("the key is bound to accounts, and this call concerns others as well")
             check_accounts(grants, [call.account_id])
@@ -545,6 +564,8 @@ def _check_metrics(grants: Grants, call: Call) -> None:
             check_metrics(grants, [call.metric_code])
         case LevelSet():
             check_metrics(grants, [call.metric_code])
+        case QueryBills():
+            check_metrics(grants, [*(call.metrics or ()), *map(grants_metric, call.features or ())])
         case OperationsCheck():
             check_metrics(grants, call.metric_codes)
         case AlertsFetch():

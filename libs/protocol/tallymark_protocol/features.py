@@ -80,6 +80,7 @@ class Terms(NamedTuple):
     # The id of the grant that the event changes, in its typed form; empty: the event makes a grant.
     changes: bytes = b""
     overage_max: int | None = None  # as `overage_max_of` returns it; None: the event names no limit
+    revised: int = 0  # of a change: by how much the grant's first amount grows, from the grant's start on
 
 
 # ---------------------------------------------------------------- features
@@ -384,6 +385,15 @@ def change_event(
     return _event(account, feature, 0, properties, id)
 
 
+def revision_event(account: int, feature: str, grant: EventId, difference: int, *, id: EventId) -> Event:  # noqa: A002
+    """Return the event that changes the amount with which a grant was made, as if the grant had always had the new amount."""
+    properties = {
+        "changes": encode_event_id(grant).hex(),
+        "more" if difference > 0 else "less": str(abs(difference)),
+    }
+    return _event(account, feature, 0, properties, id)
+
+
 def _add_overage(properties: dict[str, str], overage_max: int) -> None:
     """Write the highest overage behind the amount, as in `50000+1000`. Older releases refuse that, and would ignore a new property."""
     text = "unlimited" if overage_max == UNLIMITED else str(overage_max)
@@ -478,13 +488,14 @@ def terms_of(value: int, properties: Mapping[str, str]) -> Terms | None:
     try:
         amount = _amount_of(amount_text) if amount_text else None
         overage_max = _amount_of(overage_text) if plus else None
+        revised = _amount_of(properties.get("more", "0")) - _amount_of(properties.get("less", "0"))
         changes = bytes.fromhex(properties.get("changes", ""))
         starts_ns = to_ns(properties["starts_at"]) if "starts_at" in properties else None
         expires_ns = to_ns(properties["expires_at"]) if "expires_at" in properties else None
     except (ValueError, InvalidRequestError):
         return None
     if changes:
-        return Terms(amount, None, None, expires_ns, changes, overage_max)
+        return Terms(amount, None, None, expires_ns, changes, overage_max, revised)
     if expires_ns is not None and expires_ns <= (starts_ns or 0):
         return None
     amount = UNLIMITED if amount == UNLIMITED else value

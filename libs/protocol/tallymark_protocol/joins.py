@@ -189,6 +189,27 @@ class Joins:
         own = Share(account_id, *clipped(buckets, [0, *away, TIME_END_NS]))
         return [share for share in (own, *others) if share.pieces]
 
+    def payer(self, account_id: int, uid: int, time_ns: int) -> int:
+        """Return for which account an event of a metric counts."""
+        for term in self._own.get(account_id, ()):
+            start_ns, end_ns = term.range_of(uid)
+            if start_ns <= time_ns < end_ns:
+                return term.into_id
+        return account_id
+
+    def payers(self, account_id: int) -> list[int]:
+        """Return the other accounts for which an account's events count at some time."""
+        return sorted({term.into_id for term in self._own.get(account_id, ())})
+
+    def joined_into(self, account_id: int) -> list[int]:
+        """Return the other accounts whose events count for an account at some time."""
+        return list(self._others.get(account_id, ()))
+
+    def terms_of(self, account_id: int) -> list[Term]:
+        """Return the terms that name an account."""
+        others = self._others.get(account_id, {}).values()
+        return [*self._own.get(account_id, ()), *(term for terms in others for term in terms)]
+
     def changed(self, uid: int, buckets: list[tuple[int, int]]) -> list[int]:
         """Return in order the accounts for which `shares` has an answer."""
         whole = [(buckets[0][0], buckets[-1][1])]

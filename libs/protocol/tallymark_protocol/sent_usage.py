@@ -7,6 +7,10 @@ from __future__ import annotations
 
 from typing import Final, Literal, get_args
 
+from tallymark_protocol import limits
+from tallymark_protocol.periods import DAY_NS, HOUR_NS, day_of
+from tallymark_protocol.zones import ZoneTable
+
 LEDGER_PREFIX: Final = "tallymark.sent."
 # With a metric's code, this names the metric's adjustments, which a sender reports in place of usage.
 ADJUSTMENTS_PREFIX: Final = "tallymark.adjustments."
@@ -27,3 +31,8 @@ def ledger_code(sender_id: str) -> str:
 def reported_metric(code: str) -> str:
     """Return the code of the metric whose usage, or whose adjustments, a sender of some code reports."""
     return code.removeprefix(ADJUSTMENTS_PREFIX)
+
+
+def oldest_reportable(now_ns: int, zone: ZoneTable) -> int:
+    """Return the start of the oldest day whose usage a sender may send."""
+    return day_of(now_ns - limits.SENDER_AGE_DAYS_MAX * DAY_NS + 2 * HOUR_NS, zone).start_ns

@@ -27,6 +27,7 @@ from tallymark_protocol.messages import (
     FrameType,
     Message,
     StoreAlerts,
+    StoreBills,
     StoreEvents,
     StoreNameList,
     StoreRealtime,
@@ -38,7 +39,7 @@ from tallymark_runtime.store_connections import StoreConnections
 from tallymark_runtime.transport import call_deadline
 
 T = TypeVar("T")
-Question = StoreTotals | StoreRealtime | StoreEvents | StoreAlerts | StoreNameList
+Question = StoreTotals | StoreRealtime | StoreEvents | StoreAlerts | StoreNameList | StoreBills
 
 RETRY_S: Final = 0.02  # between attempts to reach a partition's leader; doubled up to ...
 RETRY_MAX_S: Final = 0.5

@@ -42,6 +42,7 @@ from tallymark_runtime.coordinator import (
 S = TypeVar("S", bound=msgspec.Struct)
 
 METRICS = b"metrics/"
+SENDERS = b"senders/"  # the alerts role has the records
 UNITS = b"units/"
 SOURCES = b"sources/"
 FORMER_SOURCES = b"former_sources/"

@@ -13,7 +13,14 @@ from typing import Final
 
 from tallymark_protocol.access import EVERYTHING, Grants, Right
 from tallymark_protocol.chunk import Body, seal
-from tallymark_protocol.messages import BillingMonths, Call, FrameType, Message, MetricList, QueryRealtime
+from tallymark_protocol.errors import NotAllowedError
+from tallymark_protocol.messages import (
+    Call,
+    FrameType,
+    Message,
+    MetricList,
+    QueryBills,
+)
 from tallymark_runtime.access import check_call, check_events
 
 _grants: Final = ContextVar("grants", default=EVERYTHING)
@@ -56,9 +63,12 @@ class CallersRights:
     def check_call(self, message: Message) -> None:
         """Refuse a call that the current caller may not make."""
         assert isinstance(message, Call), "clients send calls"
-        if isinstance(message, BillingMonths) and message.account_id is not None:
-            # A store may answer with other accounts too, so gateways refuse bound keys. The client drops those rows.
-            message = QueryRealtime(message.account_id, message.metric_code)
+        covered = _grants.get().metrics
+        # A query node would show a node everything.
+        if isinstance(message, QueryBills) and covered is not None:
+            named = message.metrics is not None and message.features is not None
+            if not named and (message.covered is None or not covered.issuperset(message.covered)):
+                raise NotAllowedError("the key is bound to metrics: name them")
         # Nearly all work needs the metrics' definitions. The routes that list them leave out those that a key doesn't cover.
         if not isinstance(message, MetricList):
             check_call(_grants.get(), message)

@@ -26,6 +26,10 @@ RECORDS: Final = OPERATIONS + b"record/"
 OWNERS: Final = OPERATIONS + b"owner/"
 VERSION: Final = OPERATIONS + b"version"
 ALL_FEATURES: Final = GRANTS_PREFIX  # stands among an operation's metrics for the grants of every feature
+# Between two steps of these kinds, totals or credits are neither the old ones nor the new ones; or, in a backfill, known to lack usage.
+WITH_HALF_STATES: Final = frozenset(
+    {"correct", "revert", "void", "amend", "join", "separate", "apply_loads", "backfill"}
+)
 KEPT_RECORDS: Final = 200  # finished ones, at least; gateways turn older ones into events
 
 
@@ -98,6 +102,11 @@ def concerns(entry: AuditEntry, metrics: Sequence[str], accounts: Sequence[int])
     is_cut_short = bool(entry.finished_ns) and len(entry.metrics) == audit.LISTED_MAX
     if not is_cut_short and set(entry.metrics).isdisjoint(metrics):
         return False
+    return shares_accounts(entry, accounts)
+
+
+def shares_accounts(entry: AuditEntry, accounts: Sequence[int]) -> bool:
+    """Return whether an entry may be of one of some accounts. No accounts stand for all."""
     return not (entry.accounts and accounts) or not set(entry.accounts).isdisjoint(accounts)
 
 
@@ -135,6 +144,18 @@ class OperationCatalog(Catalog):
         """Return the operations that have not ended, in the order of their submission."""
         found = [record for record in self.records.values() if record.request is not None]
         return sorted(found, key=lambda one: (self.item_of(one).create_revision, one.entry.requested_ns))
+
+    def half_states(self, since: int, latest: int) -> list[AuditEntry] | None:
+        """Return the operations whose half states a read may have seen; None where records of some may be gone.
+
+        `since` is the catalog's revision before the read, and `latest` the result of `wait_current` after it.
+        """
+        finished = [one for one in self.records.values() if one.request is None]
+        later = [one for one in finished if self.item_of(one).mod_revision > since]
+        if latest > since and len(later) == len(finished) >= KEPT_RECORDS:
+            return None
+        records = (*(one for one in self.records.values() if one.request is not None), *later)
+        return [one.entry for one in records if one.entry.kind in WITH_HALF_STATES and not one.is_repeat]
 
     async def wait_current(self) -> int:
         """Wait until the catalog knows of each operation that had begun or ended at this call. Return the revision of the last such change.

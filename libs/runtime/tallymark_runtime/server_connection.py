@@ -6,8 +6,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, overload
 
@@ -64,6 +65,17 @@ def call_deadline(default: float | None = 0.0) -> float | None:
     `default` is the answer outside of a call.
     """
     return _deadline.get(default) if default is None else _deadline.get()
+
+
+@contextlib.contextmanager
+def with_deadline(seconds: float | None) -> Iterator[None]:
+    """Give a block of work that no caller waits for the deadline of a call. None: the present call's deadline stays."""
+    token = None if seconds is None else _deadline.set(asyncio.get_running_loop().time() + seconds)
+    try:
+        yield
+    finally:
+        if token is not None:
+            _deadline.reset(token)
 
 
 class ServerConnection(ServedEndpoint, FramedProtocol):

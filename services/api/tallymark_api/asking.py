@@ -90,7 +90,7 @@ async def usage(around: Surroundings, call: Call) -> Answer:
             _row(
                 item.value,
                 shown,
-                group={key: _group(item.group[key]) for key in keys},
+                group={key: shown_group(item.group[key]) for key in keys},
                 period=msgspec.UNSET if item.period is None else interval(item.period),
             )
             for item in groups
@@ -177,7 +177,8 @@ def _amounts(totals: Totals) -> dict[str, Any]:
     return {"amount": values.text_of(totals.amount), "average": values.text_of(totals.average)}
 
 
-def _group(value: Any) -> Any:
+def shown_group(value: Any) -> Any:
+    """Return the value of a dimension as documents have it."""
     return {"other": True} if value is OTHER else value
 
 

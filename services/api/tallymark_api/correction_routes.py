@@ -86,6 +86,13 @@ class ExplanationOut(msgspec.Struct, frozen=True, kw_only=True):
         Annotated[RefusalDocuments, Meta(description="Of the feature that the metric draws on.")]
         | msgspec.UnsetType
     ) = msgspec.UNSET
+    closed: (
+        Annotated[
+            str | None,
+            Meta(description="The total on the closed bill; what has changed since then is in adjustments."),
+        ]
+        | msgspec.UnsetType
+    ) = msgspec.UNSET
 
 
 async def void_event(around: Surroundings, call: Call) -> Answer:
@@ -189,6 +196,7 @@ def _explained(found: Explanation, account: str) -> ExplanationOut:
         duplicates=refused.duplicates,
         rejected={reason.name.lower(): count for reason, count in refused.rejected.items()},
         refused_since=None if refused.since is None else rfc3339(to_ns(refused.since)),
+        closed=msgspec.UNSET if found.closed is None else values.text_of(found.closed.total),
     )
 
 

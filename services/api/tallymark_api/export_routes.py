@@ -42,12 +42,13 @@ async def export(around: Surroundings, call: Call) -> Answer:
     """Return the file that `tallymark export` writes."""
     params: ExportParams = call.params
     client, period = around.client, period_of(RangeParams(period=params.period))
+    rows = invoice_lines.Rows(client, period)
     columns: Sequence[str] = invoice_lines.METRIC_COLUMNS
     if params.feature is not None:
         if params.metric is not None:
             raise InvalidRequestError("a feature has other columns than a metric: ask for two files")
         columns, codes = invoice_lines.FEATURE_COLUMNS, [grants_metric(params.feature)]
-        sources = [partial(invoice_lines.feature_lines, client, params.feature, period)]
+        sources = [partial(rows.of_features, [params.feature])]
     else:
         schemas = (
             await invoice_lines.countable(client)
@@ -55,7 +56,7 @@ async def export(around: Surroundings, call: Call) -> Answer:
             else [await client.metrics.get(params.metric, timeout=limits.CALL_SECONDS)]
         )
         codes = [schema.code for schema in schemas]
-        sources = [partial(invoice_lines.metric_lines, client, schema, period, (), 0) for schema in schemas]
+        sources = [partial(rows.of_metrics, schemas)]
     files: list[bytes] = []
     await invoice_lines.write_lines(client, codes, sources, partial(_writer, columns, files))
     return Answer(200, files[0], _CSV)
@@ -92,6 +93,6 @@ ROUTES = [
         Permit((Right.READ,), metrics=_metrics),
         params=ExportParams,
         answer_media="text/csv",
-        description="The CSV file of `tallymark export`: a row for each account and metric, by the account's own months where it has them.",
+        description="The CSV file of `tallymark export`: a row for each line of the period's bills, and for each adjustment on a closed bill.",
     )
 ]

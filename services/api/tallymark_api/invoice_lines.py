@@ -1,30 +1,52 @@
-"""The lines of an export: every account's totals of a period, for the command and for `GET /v1/export`."""
+"""The lines of an export: the lines of a period's bills as rows, for the command and for `GET /v1/export`."""
 
 from __future__ import annotations
 
 import contextlib
 import csv
-from collections.abc import AsyncIterator, Callable, Sequence
+import re
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from decimal import Decimal
-from functools import lru_cache
+from functools import lru_cache, partial
+from operator import methodcaller
 from typing import IO, Any, Final, NamedTuple
 
-from tallymark import OTHER, AccountTotal, AsyncClient, MetricSchema, Period
+from tallymark import OTHER, AggType, AsyncClient, MetricSchema, Period
+from tallymark.answers.bills import name_of, total_decimals
+from tallymark.answers.corrections import change_of
+from tallymark.answers.results import Other, group_of, period_of_argument, wide
+from tallymark.history.adjustments import SETTLED_MAX
+from tallymark.reading.bill_pages import bill_pages
+from tallymark_protocol.aggregations import aggregation_of
+from tallymark_protocol.bill_periods import named_month
+from tallymark_protocol.correction_terms import check_settlement
 from tallymark_protocol.errors import ErrorCode, UnavailableError
-from tallymark_protocol.features import BOOKS_PREFIXES, GRANTS_PREFIX, grants_metric
+from tallymark_protocol.features import BOOKS_PREFIXES, GRANTS_PREFIX, grants_metric, overage_metric
 from tallymark_protocol.instants import rfc3339
+from tallymark_protocol.messages import (
+    AdjustmentLine,
+    BillsPage,
+    QueryBills,
+    Settlement,
+    SettleRequest,
+    UsageLine,
+)
+from tallymark_protocol.period_names import PeriodKind
 from tallymark_protocol.scale import in_units
 from tallymark_protocol.sent_usage import LEDGER_PREFIX
 
 METRIC_COLUMNS: Final = ("account", "account_id", "metric", "from", "to", "total", "events")
 FEATURE_COLUMNS: Final = ("account", "account_id", "feature", "from", "to", "used", "included", "over")
-TOTAL: Final = 5  # the place of the total, which may begin with a minus, as the number behind it may
+TOTAL: Final = 5  # the place of the total, which may begin with a minus, as the numbers behind it may
 _ROWS: Final = 10_000  # written at once
 _ATTEMPTS_MAX: Final = 5  # where loads are applied meanwhile
+_NEGATIVE: Final = re.compile(r"-[0-9.]+")
 _FORMULAS: Final = ("=", "+", "-", "@", "\t", "\r")
+_is_formula: Final = methodcaller("startswith", _FORMULAS)
 
-# A line has the cells before its period, the period, and the cells behind it.
-Lines = AsyncIterator[tuple[list[str], Period, list[str]]]
+# A line has the cells before its period, the start and the end, and the cells behind it.
+Line = tuple[list[str], int, int, list[str]]
+Lines = AsyncIterator[list[Line]]
 # A writer yields a function that writes rows, and drops the rows if an error ends it.
 Writer = Callable[[], contextlib.AbstractContextManager[Callable[[list[list[str]]], None]]]
 
@@ -62,11 +84,13 @@ async def _write(
         rows: list[list[str]] = []
         async with client.operations._reading(codes, None):
             for source in sources:
-                async for names, period, cells in source():
-                    rows.append([*names, text_of(period.start_ns), text_of(period.end_ns), *cells])
-                    ends.add(period.end_ns)
-                    lines, running = lines + 1, running + (period.end_ns > now_ns)
-                    if len(rows) == _ROWS:
+                async for some in source():
+                    rows += [
+                        [*names, text_of(start), text_of(end), *cells] for names, start, end, cells in some
+                    ]
+                    ends.update(line[2] for line in some)
+                    lines, running = lines + len(some), running + sum(line[2] > now_ns for line in some)
+                    if len(rows) >= _ROWS:
                         write(rows)
                         rows = []
         if rows:
@@ -80,44 +104,203 @@ async def countable(client: AsyncClient) -> list[MetricSchema]:
     return [schema for schema in await client.metrics.list() if not schema.code.startswith(own)]
 
 
-async def metric_lines(
-    client: AsyncClient, schema: MetricSchema, period: Any, by: Sequence[str], width: int
-) -> Lines:
-    """Yield the totals of a metric's accounts, each with `width` cells for dimensions."""
-    own = [key for key in by if key in {item.key for item in schema.filters}]
-    is_all_time = isinstance(period, Period)
-    listed = client.list_totals if is_all_time else client.list_billed
-    async for item in listed(schema.code, period, group_by=own):
-        values = _values_of(item)
-        total = "" if item.value.total is None else f"{Decimal(item.value.total):f}"
-        cells = [
-            total,
-            str(item.value.count),
-            *(values.get(key, "") for key in by),
-            *[""] * (width - len(by)),
-        ]
-        yield [item.account, str(item.account_id), schema.code], item.period or period, cells
+class Rows:
+    """Makes the rows of one export.
+
+    Args:
+        client: of the cluster.
+        period: of the bills.
+        by: the keys of dimensions that have columns.
+        has_ids: whether the last column is for the ids of adjustments.
+
+    Attributes:
+        states: of the bills so far.
+    """
+
+    def __init__(
+        self, client: AsyncClient, period: Any, by: Sequence[str] = (), *, has_ids: bool = False
+    ) -> None:
+        self.states: set[str] = set()
+        self._client = client
+        self._period = period
+        self._by = by
+        self._has_ids = has_ids
+
+    async def of_metrics(self, schemas: Sequence[MetricSchema]) -> Lines:
+        """Yield the lines of some metrics, and their adjustments on closed bills."""
+        if isinstance(self._period, Period):  # all time, which no bill has
+            for schema in schemas:
+                keys = self._keys(schema)
+                async for item in self._client.list_totals(schema.code, self._period, group_by=keys):
+                    total = "" if item.value.total is None else f"{Decimal(item.value.total):f}"
+                    cells = [
+                        total,
+                        str(item.value.count),
+                        *self._values(item.group, keys),
+                        *[""] * self._has_ids,
+                    ]
+                    yield [([item.account, str(item.account_id), schema.code], *_bounds(self._period), cells)]
+            return
+        by_code = {schema.code: schema for schema in schemas}
+        for codes in self._read_together([*by_code]):
+            keys = [key for key in self._by if any(key in self._keys(by_code[code]) for code in codes)]
+            async for page in self._pages(codes, [], keys):
+                yield list(self._metric_rows(page, by_code))
+
+    async def of_features(self, features: Sequence[str]) -> Lines:
+        """Yield the lines of some features, and their adjustments on closed bills."""
+        for codes in self._read_together([*dict.fromkeys(features)]):
+            async for page in self._pages([], codes, []):
+                yield list(self._feature_rows(page))
+
+    def _read_together(self, codes: list[str]) -> list[list[str]]:
+        """Return the codes for each pass over the accounts. Only a month by its name means the same bills for all of them."""
+        spec = period_of_argument(self._period)
+        is_month = spec.kind is PeriodKind.LOCAL_RANGE and named_month(spec, 0) is not None
+        return [codes] if is_month and codes else [[code] for code in codes]
+
+    def _metric_rows(self, page: BillsPage, schemas: Mapping[str, MetricSchema]) -> Iterator[Line]:
+        sources = {
+            one.uid: (
+                one,
+                aggregation_of(AggType(one.agg_type)),
+                total_decimals(one),
+                self._values({}, one.keys),
+            )
+            for one in page.sources
+        }
+        ids = [""] * self._has_ids
+        for bill in page.bills:
+            name, number = name_of(bill), str(bill.account_id)
+            for line in bill.usage:
+                source, aggregation, decimals, ungrouped = sources[line.uid]
+                for row in (line,) if line.groups is None else line.groups:
+                    values = (
+                        ungrouped
+                        if isinstance(row, UsageLine)
+                        else self._values(group_of(row.group, source.keys), source.keys)
+                    )
+                    cells = [
+                        _text(row.stats.total(aggregation), decimals),
+                        str(row.stats.count),
+                        *values,
+                        *ids,
+                    ]
+                    yield [name, number, source.code], line.start_ns, line.end_ns, cells
+            for one in bill.adjustments:
+                yield from self._adjustment_rows(
+                    schemas[one.change.metric_code], one, (name, bill.account_id)
+                )
+
+    def _feature_rows(self, page: BillsPage) -> Iterator[Line]:
+        sources, ids = {one.uid: one for one in page.sources}, [""] * self._has_ids
+        for bill in page.bills:
+            name, number = name_of(bill), str(bill.account_id)
+            for line in bill.features:
+                source = sources[line.uid]
+                cells = _feature_cells(wide(line.included), wide(line.over), source.decimals or 0)
+                yield [name, number, source.code], line.start_ns, line.end_ns, cells + ids
+            for one in bill.adjustments:
+                source = sources[one.uid]
+                yield self._feature_adjustment([name, number, source.code], one, source.decimals or 0)
+
+    async def of_run(self, schemas: Sequence[MetricSchema], features: Sequence[str], invoice: str) -> Lines:
+        """Settle the open adjustments by the invoices of a run, and yield all that the run has settled, each under the account that pays."""
+        settlement, client = Settlement("invoice", invoice), self._client
+        check_settlement(settlement)
+        codes = [*(schema.code for schema in schemas), *map(overage_metric, features)]
+        due = [(code, one.id) for code in codes for one in await client.adjustments.list(code)]
+        for first in range(0, len(due), SETTLED_MAX):
+            ids: dict[str, list[str]] = {}
+            for code, name in due[first : first + SETTLED_MAX]:
+                ids.setdefault(code, []).append(name)
+            await client.operations._run(SettleRequest(ids, None, settlement), None)
+        for schema in schemas:
+            for one in await client.adjustments._lines(schema.code, None, None):
+                if one.settlement == settlement:
+                    yield list(self._adjustment_rows(schema, one, _payer(one)))
+        for code in features:
+            decimals = (await client.metrics.get(grants_metric(code))).decimals or 0
+            for one in await client.adjustments._lines(overage_metric(code), None, None):
+                if one.settlement == settlement:
+                    yield [self._feature_adjustment([*map(str, _payer(one)), code], one, decimals)]
+
+    async def _pages(
+        self, metrics: list[str], features: list[str], keys: list[str]
+    ) -> AsyncIterator[BillsPage]:
+        asked = QueryBills(period_of_argument(self._period), None, metrics, features, keys, by_line=True)
+        async for page in bill_pages(self._client, asked, None):
+            self.states.update(bill.state for bill in page.bills)
+            yield page
+
+    def _keys(self, schema: MetricSchema) -> list[str]:
+        return [key for key in self._by if key in {item.key for item in schema.filters}]
+
+    def _values(self, group: Mapping[str, str | Other | None], keys: Sequence[str]) -> list[str]:
+        """Return the cells of the dimensions: nothing for a missing property, and `(all)` in a row whose groups aren't known."""
+        values = (group.get(key, "(all)") if key in keys else None for key in self._by)
+        return ["(other)" if value is OTHER else str(value or "") for value in values]
+
+    def _adjustment_rows(
+        self, schema: MetricSchema, one: AdjustmentLine, payer: tuple[str, int]
+    ) -> Iterator[Line]:
+        keys, change = self._keys(schema), change_of(one.change)
+        for group, (difference, events) in _differences(schema, one, keys).items():
+            cells = [
+                _text(difference, schema.total_decimals),
+                str(events),
+                *self._values(dict(group), keys),
+                *[one.id] * self._has_ids,
+            ]
+            yield [*map(str, payer), schema.code], *_bounds(change.period), cells
+
+    def _feature_adjustment(self, names: list[str], one: AdjustmentLine, decimals: int) -> Line:
+        change = change_of(one.change)
+        cells = _feature_cells(wide(one.details.included) if one.details else 0, change.difference, decimals)
+        return names, *_bounds(change.period), cells + [one.id] * self._has_ids
 
 
-async def feature_lines(client: AsyncClient, code: str, period: Any) -> Lines:
-    """Yield what accounts have used of a feature in their months."""
-    await client.features.get(code)
-    decimals = (await client.metrics.get(grants_metric(code))).decimals or 0
-    async for month in client.list_feature_usage(code, period):
-        cells = [f"{in_units(amount, decimals):f}" for amount in (month.used, month.included, month.over)]
-        yield [month.account, str(month.account_id), code], month.period, cells
+def _feature_cells(included: int, over: int, decimals: int) -> list[str]:
+    return [_text(included + over, decimals), _text(included, decimals), _text(over, decimals)]
 
 
-def _values_of(item: AccountTotal) -> dict[str, str]:
-    """Return the values of a group as text: nothing for a missing property."""
-    return {key: "(other)" if value is OTHER else str(value or "") for key, value in item.group.items()}
+def _text(amount: int | None, decimals: int) -> str:
+    return "" if amount is None else f"{in_units(amount, decimals):f}" if decimals else str(amount)
+
+
+def _bounds(period: Period) -> tuple[int, int]:
+    return period.start_ns, period.end_ns
+
+
+def _payer(one: AdjustmentLine) -> tuple[str, int]:
+    number, name = one.payer or (one.change.account_id, one.change.account)
+    return name or str(number), number
+
+
+def _differences(
+    schema: MetricSchema, one: AdjustmentLine, keys: Sequence[str]
+) -> dict[tuple[tuple[str, str | Other | None], ...], tuple[int, int]]:
+    """Return the differences of an adjustment's total and events by some keys; as one entry without keys where these aren't known."""
+    details = one.details
+    # The largest value of a coarser group doesn't follow from the differences of finer ones.
+    is_known = schema.aggregation.subtracts or len(keys) == len(schema.filters)
+    if not keys or details is None or details.groups is None or not is_known:
+        return {(): (change_of(one.change).difference, one.change.events)}
+    found: dict[tuple[tuple[str, str | Other | None], ...], tuple[int, int]] = {}
+    for change in details.groups:
+        values = group_of(change.group, details.source.keys)
+        group = tuple((key, values.get(key)) for key in keys)
+        total, events = found.get(group, (0, 0))
+        found[group] = total + wide(change.difference), events + change.events
+    return found
 
 
 def csv_rows(file: IO[str], columns: Sequence[str]) -> Callable[[list[list[str]]], None]:
     """Write the header of a CSV file, and return a function that writes rows."""
     table = csv.writer(_Lines(file))
     table.writerow(columns)
-    return lambda rows: table.writerows(map(_safe, rows))
+    safe = partial(_safe, len(FEATURE_COLUMNS if columns[2] == "feature" else METRIC_COLUMNS))
+    return lambda rows: table.writerows(map(safe, rows))
 
 
 class _Lines:
@@ -135,12 +318,13 @@ class _Lines:
         self._file.write(row.removesuffix("\r\n") + "\n")
 
 
-def _safe(row: list[str]) -> list[str]:
-    """Return a row of a CSV file. A spreadsheet would run a text that begins like a formula: it gets an apostrophe."""
+def _safe(end: int, row: list[str]) -> list[str]:
+    """Return a row of a CSV file, whose numbers are before the place `end`. A spreadsheet would run a text that begins like a formula: it gets an apostrophe."""
+    if not any(map(_is_formula, row)):
+        return row
     return [
         f"'{cell}"
-        if cell.startswith(_FORMULAS)
-        and not (place == TOTAL or (place == TOTAL + 1 and cell[1:].isdecimal()))
+        if cell.startswith(_FORMULAS) and not (TOTAL <= place < end and _NEGATIVE.fullmatch(cell))
         else cell
         for place, cell in enumerate(row)
     ]

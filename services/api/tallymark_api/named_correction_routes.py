@@ -1,8 +1,8 @@
-"""Corrections of many events, and the adjustments of sealed totals, over HTTP."""
+"""Corrections of many events, and the adjustments of closed lines, over HTTP."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -86,6 +86,12 @@ class EffectOut(msgspec.Struct, frozen=True, kw_only=True):
         dict[int, int], Meta(description="By partition, the offset below which events are covered.")
     ]
     is_new: Annotated[bool, Meta(description="False: an earlier request had done all the work.")]
+    joined: (
+        Annotated[
+            list[str], Meta(description="Accounts whose events count for the chosen one, and aren't covered.")
+        ]
+        | msgspec.UnsetType
+    ) = msgspec.UNSET
 
 
 class CorrectionOut(msgspec.Struct, frozen=True, kw_only=True):
@@ -110,13 +116,15 @@ class CorrectionsOut(msgspec.Struct, frozen=True):
 
 
 class AdjustmentOut(ChangeOut, frozen=True, kw_only=True):
-    """A change of a sealed total."""
+    """A change of a closed line."""
 
     id: str
     correction: str
     is_revert: bool
     created_at: str | None
-    settled_by: Annotated[str | None, Meta(description="`credit_note` or `invoice`; null: it is open.")]
+    settled_by: Annotated[
+        str | None, Meta(description="`bill`, `sender`, `credit_note` or `invoice`; null: it is open.")
+    ]
     reference: str | None
 
 
@@ -251,19 +259,18 @@ async def settle_adjustments(around: Surroundings, call: Call) -> Answer:
     return Answer(200, await _adjustments(around, found))
 
 
-async def _changes(around: Surroundings, changes: Iterable[TotalChange]) -> list[dict[str, Any]]:
-    """Return the fields of `ChangeOut` for each change."""
-    found = []
-    for change in changes:
-        schema = await around.metrics.lookup(change.metric_code)
-        decimals = None if schema is None else schema.total_decimals
-        totals = {"before": change.before, "after": change.after, "difference": change.difference}
-        found.append(
-            {name: values.shown_amount(total, decimals) for name, total in totals.items()}
-            | {"account": change.account, "metric": change.metric_code, "period": interval(change.period)}
-            | {"events": change.events, "is_sealed": change.is_sealed}
-        )
-    return found
+def _change_fields(change: TotalChange, decimals: int | None) -> dict[str, Any]:
+    totals = {"before": change.before, "after": change.after, "difference": change.difference}
+    return (
+        {name: values.shown_amount(total, decimals) for name, total in totals.items()}
+        | {"account": change.account, "metric": change.metric_code, "period": interval(change.period)}
+        | {"events": change.events, "is_sealed": change.is_sealed}
+    )
+
+
+async def _decimals(around: Surroundings, change: TotalChange) -> int | None:
+    schema = await around.metrics.lookup(change.metric_code)
+    return None if schema is None else schema.total_decimals
 
 
 async def _effect(around: Surroundings, call: Call, effect: CorrectionEffect) -> EffectOut:
@@ -275,29 +282,32 @@ async def _effect(around: Surroundings, call: Call, effect: CorrectionEffect) ->
         period=_period_of(effect.terms),
         events=effect.events,
         out_already=effect.out_already,
-        changes=[ChangeOut(**fields) for fields in await _changes(around, changes)],
+        changes=[ChangeOut(**_change_fields(one, await _decimals(around, one))) for one in changes],
         change_count=effect.change_count - len(effect.changes) + len(changes),
         examples=[event_out(event, decimals) for event in effect.examples],
         firsts=[event_out(event, decimals) for event in effect.firsts],
         until=effect.terms.until,
         is_new=effect.is_new,
+        joined=effect.joined or msgspec.UNSET,
     )
 
 
 async def _adjustments(around: Surroundings, found: Sequence[Adjustment]) -> AdjustmentsOut:
-    shown = [
-        AdjustmentOut(
-            **fields,
-            id=one.id,
-            correction=one.correction,
-            is_revert=one.is_revert,
-            created_at=values.shown_instant(one.created_at),
-            settled_by=one.settled_by,
-            reference=one.reference or None,
-        )
-        for one, fields in zip(found, await _changes(around, (one.change for one in found)), strict=True)
-    ]
-    return AdjustmentsOut(shown)
+    return AdjustmentsOut(
+        [AdjustmentOut(**adjustment_fields(one, await _decimals(around, one.change))) for one in found]
+    )
+
+
+def adjustment_fields(one: Adjustment, decimals: int | None) -> dict[str, Any]:
+    """Return the fields of `AdjustmentOut`."""
+    return _change_fields(one.change, decimals) | {
+        "id": one.id,
+        "correction": one.correction,
+        "is_revert": one.is_revert,
+        "created_at": values.shown_instant(one.created_at),
+        "settled_by": one.settled_by,
+        "reference": one.reference or None,
+    }
 
 
 def _accounts(named: EventChoice | OfAccount | Settling) -> list[int | str] | None:
@@ -365,7 +375,7 @@ ROUTES = [
         {200: AdjustmentsOut},
         _LISTING,
         params=AdjustmentParams,
-        description="The changes that corrections have made to sealed totals, and that no credit note or invoice has yet.",
+        description="The changes of closed lines that no closed bill, credit note or invoice has yet.",
     ),
     Route(
         "POST",

@@ -19,8 +19,8 @@ from tallymark import (
     local_period,
 )
 from tallymark.answers.results import PeriodLike, period_of_argument
-from tallymark.history.invoices import own_months
 from tallymark.history.period_bounds import bounds_of
+from tallymark.reading.bill_pages import billed_range, line_page
 from tallymark_api import limits
 from tallymark_api.documents import Interval
 from tallymark_protocol.instants import rfc3339, to_ns
@@ -124,8 +124,9 @@ async def billed_period(
         if month is None:
             return period
         with with_right_to_read():  # the account's billing day
-            return await _billed_range(
-                client, account, metric, period_of_argument(period), limits.CALL_SECONDS
+            number = await client._number_of(account, limits.CALL_SECONDS)
+            return billed_range(
+                await line_page(client, number, metric, period_of_argument(period), limits.CALL_SECONDS)
             )
     if re.fullmatch("[0-9]{1,2}", day) is None:
         raise InvalidRequestError(f"billing_day must be 1 to 31, or {OWN}, not {day!r:.40}")
@@ -188,21 +189,3 @@ def _range(start: str | None, end: str | None, latest: dt.date | None) -> Period
     if latest is None or start_ns >= clock_ns_of(latest):
         return Period(start_ns, TIME_END_NS if latest is None else start_ns)
     return PeriodSpec(PeriodKind.LOCAL_RANGE, start_ns=start_ns, end_clock_ns=clock_ns_of(latest))
-
-
-async def _billed_range(
-    client: AsyncClient, account: int | str, metric_code: str, spec: PeriodSpec, timeout: float | None
-) -> PeriodLike:
-    """Return the time for which `list_billed` has an account's totals.
-
-    Raises:
-        InvalidRequestError: no month of the account ends in the period.
-    """
-    number = await client._number_of(account, timeout)
-    months = await own_months(client, metric_code, spec, timeout, number)
-    own = [month for month in months if month.account_id == number]
-    if not own:
-        return spec
-    if own[0].start_ns == own[-1].end_ns:
-        raise InvalidRequestError("no month of the account ends in this period")
-    return Period(own[0].start_ns, own[-1].end_ns)

@@ -24,6 +24,7 @@ from aiohttp import web
 from tallymark import AsyncClient
 from tallymark_api import (
     asking,
+    bill_routes,
     books_routes,
     change_routes,
     cluster_routes,
@@ -92,6 +93,7 @@ ROUTES: Final[list[Route]] = [
     *file_routes.ROUTES,
     *asking.ROUTES,
     *change_routes.ROUTES,
+    *bill_routes.ROUTES,
     *export_routes.ROUTES,
     *least_left_routes.ROUTES,
     *reading.ROUTES,

@@ -36,7 +36,7 @@ def answers(api, **params):
 @pytest.mark.parametrize(
     ("params", "first", "last"),
     [
-        ({"period": "2025-11"}, "11-01", "11-30"),
+        ({"period": "2025-11", "account": "zoo"}, "11-01", "11-30"),
         ({"period": "all"}, "09-30", "12-01"),
         ({"from": "2025-10-15", "to": "2025-11-01"}, "10-15", "10-31"),
         ({"from": "2025-10-15T00:31", "to": "2025-11-01T00:31"}, "10-31", "11-01"),
@@ -44,7 +44,7 @@ def answers(api, **params):
         ({"from": "2025-10-15T00:00:00Z", "to": "2025-11-14"}, "10-31", "11-01"),
         ({"from": "2025-11-30"}, "11-30", "12-01"),
         ({"to": "2025-10-14"}, "09-30", "10-01"),
-        ({"period": "2025-11", "billing_day": "1"}, "11-01", "11-30"),
+        ({"period": "2025-11", "billing_day": "1", "account": "zoo"}, "11-01", "11-30"),
         ({"period": "2025-11", "billing_day": "14"}, "10-14", "11-01"),
         ({"period": "2025-11", "billing_day": "31"}, "10-31", "11-15"),
         ({"period": "2025-11", "billing_day": "own"}, "10-15", "11-14"),
@@ -111,3 +111,12 @@ def test_every_route_refuses_the_same_periods(api, params, words):
 def test_a_list_without_a_metric_has_no_zone_for_a_date(api):
     status, problem, _ = api("GET", "/v1/events?account=acme&from=2025-11-01")
     assert (status, "name the metric" in problem["detail"]) == (400, True)
+
+
+def test_a_month_is_the_calendar_month_in_plain_questions_and_the_bill_in_explanations(api):
+    plain, own = (
+        answers(api, account="acme", period="2025-11", **more) for more in ({}, {"billing_day": "own"})
+    )
+    calendar = answers(api, account="zoo", period="2025-11")
+    assert plain["usage"][1]["total"] == calendar["usage"][1]["total"] != own["usage"][1]["total"]
+    assert plain["explain"][1] == own["explain"][1]

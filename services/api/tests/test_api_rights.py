@@ -99,6 +99,14 @@ RULES = {
     "GET /v1/changes": Rule(
         "r", "m", "?metric=gb&from=2026-11-01&to=2026-12-01&before_from=2026-10-01&before_to=2026-11-01"
     ),
+    "GET /v1/bills": Rule("r", "amMc", "?account=acme", None, lambda c: c.bill("acme")),
+    "POST /v1/bills/close": Rule(
+        "m",
+        "a",
+        "",
+        {"account": "acme", "month": "2025-01"},
+        lambda c: c.close_bills("2025-01", account="acme"),
+    ),
     "GET /v1/export": Rule("r", "m", "?metric=gb&period=2026-11"),
     "GET /v1/alerts/latest": Rule("r", "", "", None, lambda c: c.latest_alerts()),
     "GET /v1/alerts": Rule(

@@ -11,6 +11,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
+import msgspec
+
 from tallymark import AsyncClient
 from tallymark_framing.identity import identity_of
 from tallymark_ingest.account_names import ACCOUNT_CALLS, AccountNames
@@ -26,6 +28,7 @@ from tallymark_ingest.join_admin import JoinAdmin
 from tallymark_ingest.key_admin import KEY_CALLS, KeyAdmin
 from tallymark_ingest.load_admin import LOAD_CALLS, LoadAdmin, LoadCall
 from tallymark_ingest.metrics_admin import MetricsAdmin
+from tallymark_ingest.moved_credits import MovedCredits
 from tallymark_ingest.operations.calls import OperationCalls
 from tallymark_ingest.operations.early_backfills import answer_early, is_of_early_backfill
 from tallymark_ingest.operations.runner import Runner
@@ -36,14 +39,21 @@ from tallymark_protocol.access import EVERYTHING, Grants, covers_feature, hide_o
 from tallymark_protocol.audit import check_unnamed
 from tallymark_protocol.codec import encode
 from tallymark_protocol.errors import (
+    ErrorCode,
     TallymarkError,
     UnavailableError,
 )
 from tallymark_protocol.identifiers import check_account_id, partition_of
+from tallymark_protocol.joins import Joins
 from tallymark_protocol.messages import (
+    AdjustmentList,
+    AdjustmentsPage,
     AuditList,
     BeginsResult,
     BillingSet,
+    BillsCall,
+    BillsPage,
+    BillsReview,
     BooksCall,
     Call,
     ClusterDrain,
@@ -53,7 +63,9 @@ from tallymark_protocol.messages import (
     ClusterReplace,
     ClusterStatus,
     CorrectionCall,
+    CorrectionEffect,
     CorrectionList,
+    CorrectionPreview,
     CorrectionsPage,
     Entitlement,
     EntitlementResult,
@@ -198,6 +210,7 @@ class GatewayCalls:
         self._operations = OperationCalls(
             coordinator, clock, self.runner, self._loads, self._accounts.names_of
         )
+        self.moved_credits = MovedCredits(self._joins, self.runner.connected)
         self._single_changes = SingleChanges(
             clock,
             rng,
@@ -225,9 +238,12 @@ class GatewayCalls:
         if isinstance(call, LevelSet):
             return await self._single_changes.set_level(call, self._core.metrics_revision)
         if isinstance(call, EventFind | EventVoid):
-            return await self._single_changes.void(call, self.actor_of(connection))
+            voided = await self._single_changes.void(call, self.actor_of(connection))
+            if voided.is_new:
+                await self.moved_credits.follow(call.event.account_id)
+            return voided
         if isinstance(call, OperationSubmit):
-            return await self._operations.submit(call, self.actor_of(connection))
+            return await self._submit(connection, call)
         if isinstance(call, OperationsCheck):
             return await self._operations.check(call)
         if isinstance(call, AuditList):
@@ -308,7 +324,8 @@ class GatewayCalls:
             | QueryEvents
             | QueryAlerts
             | QueryStatement
-            | QueryLatest,
+            | QueryLatest
+            | BillsCall,
         ):
             raise UnavailableError("queries go to a query node, and none has registered with the cluster yet")
         return None
@@ -364,14 +381,58 @@ class GatewayCalls:
             return []
         return await self._operations.erasure(new_name("erase", self._rng), account, actor)
 
+    async def _submit(self, connection: ServerConnection, call: OperationSubmit) -> Message:
+        status = await self._operations.submit(call, self.actor_of(connection))
+        if status.entry.finished_ns and status.entry.kind == "join":
+            self.moved_credits.wake()
+        elif status.entry.finished_ns and status.entry.kind in {"correct", "revert", "void", "amend"}:
+            for account in status.entry.accounts:
+                await self.moved_credits.follow(account)
+        return status
+
     async def _pass_correction_on(self, connection: ServerConnection, call: CorrectionCall) -> Message:
-        covered = self._grants(connection).metrics
-        found = await pass_on(call, self._partitioning, self._ask_leader, self._loads, covered)
+        joins = await self._joins.current()
+        ask = partial(
+            pass_on,
+            call,
+            self._partitioning,
+            self._ask_leader,
+            self._loads,
+            self._grants(connection).metrics,
+            joins,
+        )
+        found = await ask()
+        if isinstance(call, AdjustmentList) and isinstance(found, AdjustmentsPage):
+            return await self._adjustments(call, found, ask, joins)
+        if type(call) is CorrectionPreview and isinstance(found, CorrectionEffect):
+            account = call.terms.choice.account_id
+            others = [] if account is None else joins.joined_into(account)
+            names = await self._accounts.names_of(others)
+            return (
+                msgspec.structs.replace(found, joined=[names.get(one) or str(one) for one in others])
+                if others
+                else found
+            )
         if isinstance(call, CorrectionList) and isinstance(found, CorrectionsPage):
             is_step = self.actor_of(connection).is_operation
             return found if is_step else await self._operations.with_unfinished(call.metric_code, found)
         await self._audit(connection, call, found)
         return found
+
+    async def _adjustments(
+        self, call: AdjustmentList, found: Message, ask: Callable[[], Awaitable[Message]], joins: Joins
+    ) -> AdjustmentsPage:
+        """Return a page of adjustments with those that were due, and with the payers of joined accounts."""
+        assert isinstance(found, AdjustmentsPage), "adjustments are listed"
+        # The mark of a joined account lies in its own partition.
+        is_joined = bool(joins.accounts) if call.account_id is None else call.account_id in joins.accounts
+        if not call.cursor and (found.is_due or is_joined):
+            left_s = max(less_margin(call_deadline() - asyncio.get_running_loop().time()), 0.001)
+            review = BillsReview(call.account_id, -1 if is_joined else call.partition)
+            await (await self.runner.connected())._query(review, BillsPage, left_s)
+            found = await ask()
+            assert isinstance(found, AdjustmentsPage), "adjustments are listed"
+        return await self._joins.with_payers(found, joins) if is_joined and call.account_id is None else found
 
     async def _audit(self, connection: ServerConnection, call: Call, answer: Message) -> None:
         """Store the entry for a change that a leader has made, if it needs one."""
@@ -467,4 +528,6 @@ class GatewayCalls:
             return await peer.call(question, kind, timeout_s=max(min(left_s, ASK_S), 0.001))
         except TallymarkError as error:
             self._stores.doubt(error)
+            if error.code == ErrorCode.CLOSED:  # the gateway's own connection, to a store that has left
+                raise UnavailableError(f"the leader of partition {partition} has changed") from error
             raise

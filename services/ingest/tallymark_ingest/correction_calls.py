@@ -14,8 +14,9 @@ from tallymark_ingest.account_names import Ask
 from tallymark_ingest.load_admin import LoadAdmin
 from tallymark_protocol.correction_terms import check_terms, subject_of
 from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.joins import Joins
 from tallymark_protocol.messages import (
-    AdjustmentInfo,
+    AdjustmentLine,
     AdjustmentList,
     AdjustmentSettle,
     AdjustmentsPage,
@@ -36,6 +37,7 @@ async def pass_on(
     ask_leader: Ask,
     loads: LoadAdmin,
     covered: frozenset[str] | None,
+    joins: Joins,
 ) -> Message:
     """Return the leader's answer.
 
@@ -45,6 +47,7 @@ async def pass_on(
         ask_leader: asks a partition's leader for an answer of a type.
         loads: knows the second metrics.
         covered: the only metrics that the caller's key covers; None: all.
+        joins: of accounts, whose adjustments a review makes.
 
     Raises:
         InvalidRequestError: there is no such partition, or the terms break a rule.
@@ -66,8 +69,14 @@ async def pass_on(
     if account is None and type(call) is not CorrectionPreview:
         _check_names_successors(call.terms.until, partitioning)
     second = list(await loads.second_metrics(call.terms.metric_code))
+    joined = [
+        (one, term.since, term.until)
+        for one in sorted(joins.accounts if account is None else joins.accounts & {account})
+        if partitioning.home(one) == call.partition
+        for term in joins.terms_of(one)
+    ]
     effect: CorrectionEffect = await ask_leader(
-        call.partition, StoreCorrections(call, second), CorrectionEffect
+        call.partition, StoreCorrections(call, second, joined), CorrectionEffect
     )
     return covered_effect(effect, covered)
 
@@ -122,7 +131,7 @@ async def _settle_anywhere(call: AdjustmentSettle, partitioning: Partitioning, a
     ids: defaultdict[int | None, list[str]] = defaultdict(list)
     for name in call.ids:
         ids[holders.get(name)].append(name)
-    settled: list[AdjustmentInfo] = []
+    settled: list[AdjustmentLine] = []
     for holder in sorted(ids, key=lambda holder: holder is not None):
         part = msgspec.structs.replace(
             call, partition=call.partition if holder is None else holder, ids=ids[holder]

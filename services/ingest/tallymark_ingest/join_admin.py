@@ -1,7 +1,7 @@
 """Joins of accounts: made and ended by transactions on the coordinator's keys `joins/<account>`.
 
-A change concerns no period of which a statement may exist. So a gateway first takes the key `joining`, and then asks the accounts'
-leaders for the time of their logs; a query node answers no question for a statement while that key exists. The key also has changes
+A change concerns no line that is closed or sealed. So a gateway first takes the key `joining`, and then asks the accounts'
+leaders from when on their lines are open; a query node answers no question for a statement while that key exists. The key also has changes
 take turns. An operation, or a released SDK, moves the credits afterwards, and says so with `JoinSettle`.
 """
 
@@ -19,7 +19,7 @@ from tallymark_ingest.account_names import AccountNames, Ask
 from tallymark_ingest.node_releases import ALL_ROLES, check_nodes
 from tallymark_protocol import joins
 from tallymark_protocol.access import EVERYTHING, Grants, covers_feature
-from tallymark_protocol.account_months import NO_BILLINGS, base_of
+from tallymark_protocol.account_months import base_of
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -28,10 +28,11 @@ from tallymark_protocol.errors import (
     UnavailableError,
 )
 from tallymark_protocol.identifiers import check_account_id, partition_of
-from tallymark_protocol.joins import Bounds, JoinRecord
+from tallymark_protocol.joins import Bounds, JoinRecord, Joins
 from tallymark_protocol.messages import (
     AccountJoin,
     AccountSeparate,
+    AdjustmentsPage,
     BillingGet,
     BillingResult,
     Consistency,
@@ -41,10 +42,11 @@ from tallymark_protocol.messages import (
     JoinSettle,
     JoinsResult,
     JoinTerm,
+    OpenSince,
+    OpenSinceResult,
     QueryJoins,
+    StoreBills,
     StoreBooks,
-    StoreTotals,
-    TotalsResult,
 )
 from tallymark_protocol.periods import month_of
 from tallymark_protocol.schema import MetricRecord
@@ -92,6 +94,8 @@ class JoinAdmin:
         self._ask_leader = ask_leader
         self._accounts = accounts
         self._query_nodes = query_nodes
+        self._with_credits: tuple[int, list[JoinRecord]] = 0, []  # as of a version of the joins
+        self._known = Joins()
 
     async def answer(self, call: JoinCall, grants: Grants = EVERYTHING) -> JoinsResult:
         """Carry out a call. A list has the credits of the features that the caller's `grants` cover.
@@ -190,24 +194,22 @@ class JoinAdmin:
         """Return for each metric from which event time on a change concerns two accounts."""
         metrics = [metric_of(item) for item in (await self._coordinator.range(METRICS)).items]
         metrics = [metric for metric in metrics if joins.is_joinable(metric.schema.code)]
-        sealed = next((one.schema.code for one in metrics if one.schema.grace_seconds is not None), None)
-        log_ns = 0 if sealed is None else max([await self._log_ns(one, sealed) for one in accounts])
+        open_times = [await self._open_since(one) for one in accounts]
         billings = [await self._billing(one) for one in accounts]
         now_ns = self._clock.now_ns()
         return {
             metric.uid: max(
-                NO_BILLINGS.open_since(metric.schema, metric.zone, log_ns),
-                _running_since(metric, billings, now_ns),
+                *(times.get(metric.uid, 0) for times in open_times), _running_since(metric, billings, now_ns)
             )
             for metric in metrics
         }
 
-    async def _log_ns(self, account: int, code: str) -> int:
-        """Return the time by which an account's log seals periods, as the question for a statement learns it."""
+    async def _open_since(self, account: int) -> Bounds:
+        """Return from when on an account's lines are open. A majority confirms the leader, as for a statement."""
         partition = partition_of(account, self._partition_count)
-        asked = StoreTotals(partition, code, account, [(0, 0)], consistency=Consistency.QUORUM, by_part=True)
-        found: TotalsResult = await self._ask_leader(partition, asked, TotalsResult)
-        return found.log_ns
+        asked = StoreBills(partition, OpenSince(account), Consistency.QUORUM)
+        found: OpenSinceResult = await self._ask_leader(partition, asked, OpenSinceResult)
+        return found.times
 
     async def _billing(self, account: int) -> BillingResult:
         partition = partition_of(account, self._partition_count)
@@ -261,6 +263,45 @@ class JoinAdmin:
         await asyncio.gather(*map(tell, dict.fromkeys(self._query_nodes())))
 
     # ------------------------------------------------------------ reading
+
+    async def current(self) -> Joins:
+        """Return all joins. Raises UnavailableError."""
+        version = await self._coordinator.get(JOINS_VERSION)
+        if version is not None and version.mod_revision != self._known.version:
+            self._known = Joins(await self._listed(None), version.mod_revision)
+        return self._known
+
+    async def with_moved_credits(self) -> list[JoinRecord]:
+        """Return in order the joins whose credits have moved. Raises UnavailableError."""
+        version = await self._coordinator.get(JOINS_VERSION)
+        revision, known = self._with_credits
+        # The end of a move doesn't change the version.
+        if version is not None and (
+            version.mod_revision != revision or any(one.moved is None for one in known)
+        ):
+            self._with_credits = (
+                version.mod_revision,
+                [one for one in await self._listed(None) if one.credits],
+            )
+        return [one for one in self._with_credits[1] if one.moved is not None]
+
+    async def with_payers(self, page: AdjustmentsPage, known: Joins) -> AdjustmentsPage:
+        """Return a page that names the payer of each adjustment which an earlier release has made for a joined account."""
+        payers = {
+            one.id: payer
+            for one in page.adjustments
+            if one.details is None
+            and (payer := known.payer(one.change.account_id, one.uid, one.change.end_ns - 1))
+            != one.change.account_id
+        }
+        names = await self._accounts.names_of(set(payers.values()))
+        lines = [
+            msgspec.structs.replace(one, payer=(payers[one.id], names.get(payers[one.id], "")))
+            if one.id in payers
+            else one
+            for one in page.adjustments
+        ]
+        return msgspec.structs.replace(page, adjustments=lines)
 
     async def _listed(self, account: int | None) -> list[JoinRecord]:
         if account is None:

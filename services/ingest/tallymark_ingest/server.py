@@ -22,6 +22,7 @@ from tallymark_framing.link import Link
 from tallymark_framing.write_turns import turn_of
 from tallymark_ingest.append_sender import NEVER, Append
 from tallymark_ingest.audited_chunks import CODES_END, OWN_CODE, AuditedChunks
+from tallymark_ingest.bill_schedule import BillSchedule
 from tallymark_ingest.calls import GatewayCalls
 from tallymark_ingest.gateway import Gateway, GatewayConfig
 from tallymark_ingest.operations.run import STEP_S
@@ -94,6 +95,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     alerts: list[str] = []
     topology_refresh_s: int = 30
     erasure_list: str = ""  # the folder or bucket that gets the numbers of erased accounts; empty: none
+    close_after_days: int = 0  # after which bills are closed; 0: never
     core: GatewayConfig = GatewayConfig()
     server: ServerLimits = ServerLimits()
     unimeter: UnimeterConfig = UnimeterConfig()
@@ -140,6 +142,7 @@ class GatewayServer(HandlerBase):
         )
         self._audited = AuditedChunks(self._calls.audit_log, coordinator, clock)
         self.cluster = self._calls.cluster
+        self._bills = BillSchedule(clock, self._calls.runner.connected, config.close_after_days)
         self._unimeter = UnimeterCalls(
             config.unimeter, guard.access, lambda: self.address, self._stores.nodes.inside
         )
@@ -171,9 +174,13 @@ class GatewayServer(HandlerBase):
         self.address = await self._server.start(self._config.listen)
         with contextlib.suppress(UnavailableError):
             await self._calls.runner.start()
+        self._bills.start()
+        self._calls.moved_credits.start()
 
     async def close(self, *, deadline_s: float = 10.0) -> None:
         """Take nothing new, answer everything under way (up to the deadline), then stop. Call it once."""
+        await self._bills.close()
+        await self._calls.moved_credits.close()
         await self._calls.runner.close()
         await self._calls.audit_log.close()
         await self._server.close(deadline_s=deadline_s)

@@ -119,7 +119,6 @@ def covered_result(found: VoidResult, covered: frozenset[str] | None) -> VoidRes
     """Return a result as a caller sees it: without the terms of recounts, and without the metrics that its key doesn't cover."""
     return msgspec.structs.replace(
         found,
-        counted_before=[code for code in found.counted_before if covered is None or code in covered],
         kept_by=[code for code in found.kept_by if covered is None or code in covered],
         recounts=[],
         needs_operation=bool(found.recounts),

@@ -16,6 +16,7 @@ from tallymark_protocol.messages import (
     JoinCredit,
     JoinList,
     JoinSettle,
+    OpenSinceResult,
 )
 from tallymark_runtime.clock import ManualClock
 from tallymark_runtime.cluster_records import Node, node_key
@@ -24,8 +25,8 @@ from tallymark_runtime.join_records import JOINING
 
 
 def admin_of(coordinator, ask=None):
-    async def no_billing(*_):
-        return BillingResult()
+    async def no_billing(_partition, _call, kind):
+        return OpenSinceResult({}) if kind is OpenSinceResult else BillingResult()
 
     return JoinAdmin(
         coordinator, ManualClock(), random.Random(1), 2, ask or no_billing, AccountNames(2, no_billing), list
@@ -44,9 +45,9 @@ async def test_a_gateway_that_has_lost_its_turn_stores_nothing():
     """Statements may have been made meanwhile."""
     coordinator = MemoryCoordinator(ManualClock())
 
-    async def ask(*_):
+    async def ask(_partition, _call, kind):
         await coordinator.delete(JOINING)
-        return BillingResult()
+        return OpenSinceResult({}) if kind is OpenSinceResult else BillingResult()
 
     admin = admin_of(coordinator, ask)
     with pytest.raises(UnavailableError, match="was not made"):

@@ -73,6 +73,10 @@ def differences_from_archive(
     Raises:
         InvalidRequestError: the folder has no archive, or lacks some of its files.
     """
+    if "closed_at" in statement:
+        raise InvalidRequestError(
+            "the statement is of a closed bill, and the archive doesn't say which events and loads came later: verify it with a server"
+        )
     out = set() if corrected is None else _taken_out(corrected)
     for _ in range(_ATTEMPTS - 1):
         try:

@@ -103,6 +103,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     account_names_max: int = 10_000_000  # names of accounts in the cluster
 
     # Ingest.
+    close_after_days: int = 0  # so many days after their end, bills are closed; 0: only by hand
     pending_bytes_max: int = 64 * 1024 * 1024
     coalesce_ms: float = 20.0
     # "host:port" that Unimeter's clients are told, at most 23 bytes; empty: `advertise`, or the address by which they have come.
@@ -171,6 +172,7 @@ _BOUNDS: dict[str, tuple[float, float]] = {
     "memory_bytes": (-1, 2**62),
     "dedup_window_seconds": (0, _YEARS_S),
     "account_names_max": (0, 2**40),
+    "close_after_days": (0, limits.CLOSE_AFTER_DAYS_MAX),
     "pending_bytes_max": (1, 2**62),
     "coalesce_ms": (0.0, 10_000.0),
     "webhook_retry_s": (0.001, 3_600.0),

@@ -26,6 +26,7 @@ from tallymark import (
 from tallymark_node import demo, made_up_usage, output
 from tallymark_node.demo_server import Outcome, ServerOptions, bar, serve, show_alerts
 from tallymark_node.made_up_usage import ACCOUNTS, CALLS, DAY_NS, SEATS, TOKENS
+from tallymark_protocol.model import Limit
 from tallymark_protocol.periods import month_of
 from tallymark_protocol.zones import UTC
 from tallymark_runtime.clock import RealClock
@@ -145,10 +146,12 @@ async def _create_plans(client: AsyncClient, start_ns: int) -> None:
     )
     with contextlib.suppress(AlreadyExistsError):
         await client.features.create(feature)
-    for account, plan in PAID.items():
+    for account in ACCOUNTS:  # the default allowance holds only from today on
+        plan = PAID.get(account, FREE)
+        limit: Limit = "soft" if account in PAID else "hard"
         with contextlib.suppress(AlreadyExistsError):  # an earlier run's grant has another start
             await client.grant(
-                account, FEATURE, plan.tokens, id=plan.name, every="month", starts_at=start_ns, limit="soft"
+                account, FEATURE, plan.tokens, id=plan.name, every="month", starts_at=start_ns, limit=limit
             )
 
 

@@ -18,6 +18,7 @@ except ModuleNotFoundError:  # the SDK brings the command's name along, and not 
 from tallymark_node.cli.accounts import accounts
 from tallymark_node.cli.alerts import alerts
 from tallymark_node.cli.backup import backup, restore
+from tallymark_node.cli.bills import bill, bills
 from tallymark_node.cli.cluster import cluster
 from tallymark_node.cli.common import DEFAULT_TIMEOUT, Options, global_options
 from tallymark_node.cli.compare import compare
@@ -75,6 +76,8 @@ for command in (
     amend,
     corrections,
     operations,
+    bill,
+    bills,
     statement,
     export,
     compare,

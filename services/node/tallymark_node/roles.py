@@ -75,6 +75,7 @@ def gateway_config(settings: Settings, cluster: Cluster, listen: str) -> ingest.
         listen=listen,
         advertise=settings.advertise,
         erasure_list=settings.erasure_list,
+        close_after_days=settings.close_after_days,
         core=GatewayConfig(
             pending_bytes_max=settings.pending_bytes_max, coalesce_ns_max=int(settings.coalesce_ms * 1e6)
         ),

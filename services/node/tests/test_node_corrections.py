@@ -329,7 +329,7 @@ def test_an_event_of_two_metrics_is_corrected_in_both(client, metric):
         client.void("acme", metric, id="1")
         client.void("acme", metric, id="2")
     assert totals() == [52, 12, 2]
-    assert set(client.void("acme", metric, id="old").counted_before) == {second, f"{metric}.sum"}
+    client.void("acme", metric, id="old")
     assert totals() == [12, 12, 2]
 
 
@@ -486,12 +486,12 @@ def test_a_metric_whose_source_changes_counts_each_event_once(client):
     assert total() == 1_022
     assert client.backfill("moved.both").events == 1
     assert total() == 1_042
-    assert client.void("acme", "moved.old", id="moved.old").counted_before == []
+    client.void("acme", "moved.old", id="moved.old")
     assert total() == 1_040
     client.ingest([Event("acme", "moved.old", 4, id="later")])
     client.amend("acme", "moved.old", id="first", value=3)
     assert total() == 1_040
-    assert client.void("acme", "moved.old", id="moved.new").counted_before == []
+    client.void("acme", "moved.old", id="moved.new")
     assert total() == 1_040
 
 
@@ -528,7 +528,7 @@ def test_equal_events_of_two_metrics_stay_two_events(client):
         return [client.query("acme", code, (0, 2**63 - 1)).total for code in ("equal.one", "equal.both")]
 
     assert totals() == [15, 20]
-    assert client.void("acme", "equal.one", id="a").counted_before == ["equal.both"]
+    client.void("acme", "equal.one", id="a")
     assert totals() == [10, 20]
     assert client.backfill("equal.both").events == 1
     assert totals() == [10, 25]

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tallymark import AggType, Client, Event, InvalidRequestError, MetricSchema
+from tallymark import AggType, Client, Event, InvalidRequestError, MetricSchema, PeriodType
 
 NOON = 1_796_040_000 * 10**9
 
@@ -55,7 +55,9 @@ def _fields(schema):
 def test_programs_say_later_what_their_numbers_mean(server, tally):
     """They have sent millionths from the first event on."""
     with Client(server) as client:
-        client.metrics.create(MetricSchema(code="scaled", agg_type=AggType.SUM))
+        client.metrics.create(
+            MetricSchema(code="scaled", agg_type=AggType.SUM, period_type=PeriodType.CALENDAR)
+        )
         client.ingest(Event("acme", "scaled", 1_500_000, NOON, id="a"))
     tally("metrics", "update", "scaled", "--decimals", 6)
     assert total(tally, "scaled") == ["1.5"]

@@ -121,7 +121,12 @@ def test_totals_without_accounts_are_not_compared(tally, tmp_path):
 def test_a_line_end_within_a_value_breaks_no_row(tally, api, tmp_path):
     """Whichever it is."""
     values = ["a\rb", "a\nb", "a\r\nb", "a,b"]
-    assert api("POST", "/v1/metrics", {"code": "notes", "dimensions": [{"key": "note"}]})[0] == 201
+    assert (
+        api("POST", "/v1/metrics", {"code": "notes", "period": "calendar", "dimensions": [{"key": "note"}]})[
+            0
+        ]
+        == 201
+    )
     events = [
         {"account": "x", "metric": "notes", "time": "2026-11-30T12:00:00Z", "properties": {"note": value}}
         for value in values

@@ -67,6 +67,8 @@ def example(kind):
     origin = typing.get_origin(kind)
     if origin in {typing.Union, types.UnionType}:
         return example(typing.get_args(kind)[0])
+    if origin is typing.Literal:
+        return typing.get_args(kind)[0]
     if origin is tuple:
         return tuple(map(example, typing.get_args(kind)))
     if origin is list:

@@ -221,6 +221,8 @@ async def answers(client: AsyncClient) -> dict[object, object]:
                 found[account, code, str(period)] = value.count, value.sum, value.last_value, value.unique
         rows = await client.breakdown(account, "seconds", ALWAYS, group_by=["region", "team"])
         found[account, "groups"] = sorted((str(row.group), row.value.sum) for row in rows)
+        left = await client.entitlement(account, "credits")  # first: it makes the recount that is due
+        found[account, "credits"] = left.left, left.used, left.overage
         events = [one async for one in client.list_events(account, 0, 2**62)]
         # A step of a correction nets overage otherwise where it has fewer accounts.
         overage = [one for one in events if one.metric_code.startswith("tallymark.overage.")]
@@ -232,8 +234,6 @@ async def answers(client: AsyncClient) -> dict[object, object]:
         found[account, "alerts"] = sorted(
             (one.account, one.threshold_code, one.value_at_cross) for one in alerts
         )
-        left = await client.entitlement(account, "credits")
-        found[account, "credits"] = left.left, left.used, left.overage
     found["ranking"] = sorted(
         [(row.account, row.value.sum) async for row in client.list_totals("seconds", JANUARY)]
     )
@@ -708,3 +708,40 @@ async def test_a_server_that_requires_keys_asks_for_the_clusters_secret(tmp_path
             await boss.keys.require()
         options = "--server", site.node.address, "--partitions", 4, "--data-dir", tmp_path / "4"
         assert "needs the cluster's secret" in await command("move", *options, status=2)
+
+
+@pytest.mark.ci
+async def test_closed_bills_and_their_adjustments_outlast_restarts_and_moves(tmp_path):
+    """So does the mark of a late event that no review has seen."""
+
+    async def bills(month):
+        return sorted(
+            [one async for one in site.client.bills(month, group_by="team")], key=lambda one: one.account_id
+        )
+
+    async with Site(tmp_path) as site:
+        await site.client.metrics.create(
+            MetricSchema(
+                code="billed",
+                agg_type=AggType.SUM,
+                period_type=PeriodType.CALENDAR,
+                filters=[DimensionFilter(key="team")],
+            )
+        )
+        events = [
+            Event(account, "billed", account, dt.datetime(2025, 3, 5, tzinfo=dt.UTC), {"team": "a"})
+            for account in range(1, 30)
+        ]
+        await site.client.ingest(events)
+        assert (await site.client.close_bills("2025-03")).closed == 29
+        await site.client.ingest(events[:10])
+        before = await bills("2025-03"), await bills("2025-04")
+        await site.node._store.checkpointer.take()
+        await site.restart(site.data)
+        assert (await bills("2025-03"), await bills("2025-04")) == before
+        await site.client.ingest([events[20], msgspec.structs.replace(events[0], account_id=99)])
+        await site.move(6)
+        assert await bills("2025-03") == before[0]
+        found = await bills("2025-04")
+        assert found[:10] == before[1]
+        assert [(one.account_id, one.adjustments[0].total) for one in found[10:]] == [(21, 21), (99, 1)]

@@ -30,6 +30,7 @@ from tallymark_protocol.audit import AUDIT_CODE, AUDIT_SCHEMA, NO_ACCOUNT
 from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.messages import BackfillRequest, OperationStatus, OperationSubmit
 from tallymark_protocol.periods import ALL_TIME
+from tallymark_runtime import operation_records
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.operation_records import RECORDS
 
@@ -108,7 +109,7 @@ def test_a_list_for_invoices_fails_if_an_operation_came_in_between(client, code)
 
 def test_changes_that_are_no_operations_disturb_no_reader(node, client, code, monkeypatch):
     """However many there were since the last operation: a sender would never report again."""
-    monkeypatch.setattr(calls, "KEPT_RECORDS", 1)
+    monkeypatch.setattr(operation_records, "KEPT_RECORDS", 1)
     monkeypatch.setattr(audit_log, "KEPT_RECORDS", 0)
     monkeypatch.setattr(audit_log, "_MOVED_AT_ONCE", 1)
     client.metrics.create(MetricSchema(code="unrelated"))

@@ -291,7 +291,7 @@ def test_a_retired_threshold_makes_room_and_keeps_its_position(client, code, tal
 
 
 def test_periods_and_exports_go_by_the_accounts_month(client, code, tally):
-    """Each event is in one export. An account without a billing day, and a metric with days, stay as they are."""
+    """Each event is in one export. An account without a billing day keeps the metric's 30-day windows, and a metric with days its days."""
     zone = ZoneInfo(AUCKLAND)
     billing = client.accounts.set_billing(code, day=31, time_zone=AUCKLAND, since="2025-01-15")
     assert (
@@ -314,7 +314,10 @@ def test_periods_and_exports_go_by_the_accounts_month(client, code, tally):
         account: [[int(row["total"]) for row in rows if row["account"] == account] for rows in exports]
         for account in (code, "plain")
     }
-    assert totals == {code: [[1, 2 + 4], [8 + 16], [32 + 64], [128]], "plain": [[15], [48], [192], []]}
+    assert totals == {code: [[1, 2 + 4], [8 + 16], [32 + 64], [128]], "plain": [[], [15], [48], [192]]}
+    assert [(row["from"], row["to"]) for row in exports[1] if row["account"] == "plain"] == [
+        ("2025-01-12T00:00:00Z", "2025-02-11T00:00:00Z")
+    ]
     assert [(row["from"], row["to"], row["region"]) for row in exports[1] if row["account"] == code] == [
         ("2025-01-30T11:00:00Z", "2025-02-27T11:00:00Z", "nz")
     ]

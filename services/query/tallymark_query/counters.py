@@ -9,6 +9,7 @@ from tallymark_protocol.messages import (
     Call,
     QueryAccounts,
     QueryAlerts,
+    QueryBills,
     QueryEvents,
     QueryLatest,
     QueryRealtime,
@@ -31,6 +32,7 @@ KINDS: dict[type[Call], str] = {
     QueryLatest: "events",
     QueryStatement: "statement",
     QueryAlerts: "alerts",
+    QueryBills: "bills",
 }
 
 

@@ -226,6 +226,7 @@ class JoinedReads:
                     consistency,
                     end_offset=answer.as_of,
                     as_members=True,
+                    unsealed=question.unsealed,
                 )
                 async with self._slots:
                     page = await self._asking.ask(answer.partition, asked, EventsResult)

@@ -1,7 +1,7 @@
 """A query node: it answers questions by asking the stores that have the partitions concerned.
 
 The node keeps caches only: the metrics, the joins of accounts, and the stores to ask, all followed from the coordinator (`asking`). `plan`
-knows what a question means and how answers merge; `joined_reads` answers for the accounts that joins concern.
+knows what a question means and how answers merge; `joined_reads` answers for the accounts that joins concern; `bills` makes bills.
 """
 
 from __future__ import annotations
@@ -9,11 +9,12 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
 from tallymark_framing.turns import in_steps
+from tallymark_protocol.access import EVERYTHING
 from tallymark_protocol.alert_offsets import offset_ahead
 from tallymark_protocol.codec import decode, encode
 from tallymark_protocol.errors import (
@@ -27,7 +28,9 @@ from tallymark_protocol.joins import Joins, is_joinable
 from tallymark_protocol.messages import (
     PROTOCOL_VERSION,
     AlertsResult,
+    BillsReview,
     Call,
+    ClosingStep,
     Consistency,
     EventsPage,
     EventsResult,
@@ -36,6 +39,7 @@ from tallymark_protocol.messages import (
     Message,
     QueryAccounts,
     QueryAlerts,
+    QueryBills,
     QueryEvents,
     QueryJoins,
     QueryLatest,
@@ -55,6 +59,8 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.partitioning import Move, Partitioning
 from tallymark_protocol.schema import MetricRecord
 from tallymark_query import plan, statements
+from tallymark_query.bills.calls import BillCalls
+from tallymark_query.bills.surroundings import Surroundings
 from tallymark_query.counters import QueryCounters
 from tallymark_query.joined_reads import JoinedReads
 from tallymark_runtime.access import OPEN, Guard
@@ -104,6 +110,9 @@ class QueryService(HandlerBase):
         self._joins = JoinCatalog(coordinator)
         self._asking = Asking(coordinator, config.node_id, rng)
         self._server = FrameServer(self, self._welcome, guard=guard)
+        self._access = guard.access
+        around = Surroundings(coordinator, clock, self._asking, self._joins, self._metrics)
+        self._bills = BillCalls(around, config.partition_count, self._metric)
         self._passed_on = 0  # questions under way without a task
 
     async def start(self) -> None:
@@ -118,6 +127,7 @@ class QueryService(HandlerBase):
     async def close(self) -> None:
         """Answer the queries under way, then stop. Call it once."""
         await self._server.close()
+        await self._bills.close()
         await self._metrics.close()
         await self._units.close()
         await self._joins.close()
@@ -227,13 +237,12 @@ class QueryService(HandlerBase):
             case QueryTotals():
                 return await self._totals(call)
             case QueryStatement():
-                record = await self._metric(call.metric_code)
-                if record.schema.grace_seconds is None:  # it may have been set a moment ago
-                    await self._metrics.catch_up()
-                    record = await self._metric(call.metric_code)
-                totals = await self._totals(statements.question_for(call, record.schema))
-                return StatementResult(
-                    statements.document_of(call.account_id, record, totals, self._clock.now_ns())
+                return StatementResult(await self._statement(call))
+            case QueryBills() | BillsReview() | ClosingStep():
+                access, caller = self._access, connection.caller
+                grants = EVERYTHING if access is None else access.grants(caller)
+                return await self._bills.answer(
+                    call, grants, is_node=access is None or access.is_open_to(caller)
                 )
             case QueryTop():
                 return await self._top(call)
@@ -273,6 +282,23 @@ class QueryService(HandlerBase):
                         await self._check_ahead(asked_page)
                 return plan.merge_alerts(call, wanted, pages)
         return await super().on_call(connection, call)
+
+    async def _statement(self, call: QueryStatement) -> dict[str, Any]:
+        record = await self._metric(call.metric_code)
+        period, closed = await self._bills.statement_line(call, record)
+        if closed is not None and not closed.line.is_sealed:
+            return statements.closed_document(call.account_id, record, closed)
+        if record.schema.grace_seconds is None:  # it may have been set a moment ago
+            await self._metrics.catch_up()
+            record = await self._metric(call.metric_code)
+        # A grace time has sealed the line first, so statements of it may exist.
+        totals = await self._totals(statements.question_for(call.account_id, period, record.schema))
+        document = statements.document_of(call.account_id, record, totals, self._clock.now_ns())
+        if closed is not None and not closed.line.stats.has_usage and document["lines"]:
+            return statements.closed_document(
+                call.account_id, record, closed
+            )  # these events came after the closing
+        return document
 
     async def _realtime(self, call: QueryRealtime) -> QueryResult:
         while True:

@@ -16,6 +16,7 @@ from tallymark_runtime.lease import LeaseKeeper, LeaseThread
 from tallymark_runtime.zone_data import ZoneKeeper
 from tallymark_store import memory_budget
 from tallymark_store.archive.archiving import Archiving
+from tallymark_store.calls.bills.calls import BillCalls
 from tallymark_store.calls.dispatch import Calls
 from tallymark_store.calls.entitlements import EntitlementCalls
 from tallymark_store.calls.erasures import ErasureCalls
@@ -23,6 +24,7 @@ from tallymark_store.calls.names import NameCalls
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.single_changes.calls import SingleChanges
+from tallymark_store.calls.single_changes.shifted_levels import ShiftedLevels
 from tallymark_store.calls.status import StatusCalls
 from tallymark_store.calls.threshold_watch import ThresholdWatch
 from tallymark_store.calls.withdrawals import WithdrawalCalls
@@ -82,6 +84,7 @@ class StoreParts(NamedTuple):
     purger: Purger
     threshold_watch: ThresholdWatch
     recounts: LedgerRecounts
+    levels: ShiftedLevels
     calls: Calls
 
     @property
@@ -263,7 +266,9 @@ def compose(
     )
     read_calls = ReadCalls(store, reads, definitions.metrics, clock, lease)
     tools = Tools(store, reads, offload, ports.rng)
-    recounts = LedgerRecounts(tools)
+    recounts, corrections = LedgerRecounts(tools), CorrectionCalls(tools, lease)
+    single_changes = SingleChanges(store, read_calls, ports.rng)
+    levels = ShiftedLevels(store, reads, single_changes.restore_levels)
     return StoreParts(
         store=store,
         news=news,
@@ -289,6 +294,7 @@ def compose(
         purger=purger,
         threshold_watch=ThresholdWatch(store, reads),
         recounts=recounts,
+        levels=levels,
         calls=Calls(
             store,
             read_calls,
@@ -302,11 +308,12 @@ def compose(
             StatusCalls(store, checkpointer, pins, opened.disk, node_id=config.node_id, offload=offload),
             backups,
             definitions.sources,
-            EntitlementCalls(store, lease, recounts, reads),
+            EntitlementCalls(store, lease, recounts, reads, corrections),
             WithdrawalCalls(store, ports.rng),
-            CorrectionCalls(tools, lease),
+            corrections,
             ErasureCalls(store, *erasures, purger, partition_count=partition_count),
-            SingleChanges(store, read_calls, ports.rng),
+            single_changes,
+            BillCalls(store, lease, reads, read_calls, recounts, corrections, levels),
         ),
     )
 

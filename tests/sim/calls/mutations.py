@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -14,13 +13,12 @@ from tallymark.events import ingesting
 from tallymark.events.unresolved import UnresolvedEvents
 from tallymark.history import explanations
 from tallymark.limits.unanswered_takes import UnansweredTakes
-from tallymark_core.library import core
 from tallymark_ingest import gateway, load_versions
 from tallymark_node.backup import cuts
 from tallymark_protocol.messages import PartitionFailure
 from tallymark_store.engine import bookkeeper
 from tallymark_store.partition.judged_state import JudgedState
-from tallymark_store.partition.ledger import Ledger, given_back
+from tallymark_store.partition.ledger import Ledger, state, usage_rows
 from tallymark_store.partition.ledger.postings import Postings
 from tallymark_store.partition.ledger.tables import Tables
 from tallymark_store.partition.partition import Partition
@@ -140,7 +138,11 @@ def _wait_for_an_event() -> list[Patch]:
 
 
 def _bill_voided_overage() -> list[Patch]:
-    return [(given_back, "core", SimpleNamespace(find_month=core.find_month, post_overage=lambda *_: None))]
+    def take_recount(ledger: Ledger, place: int, recount: Any, offset: int) -> None:
+        postings = [(time_ns, value) for time_ns, value in recount.postings if value > 0]
+        usage_rows.take_recount(ledger, place, replace(recount, postings=postings), offset)
+
+    return [(state, "take_recount", take_recount)]
 
 
 _PLANS = Options(scripts=("events",), count=1, plans=True, backup=False, copies=False)

@@ -91,7 +91,9 @@ def _use_nothing_up_again() -> list[Patch]:
         (
             Ledger,
             "take_correction",
-            lambda self, step, *more: original(self, replace(step, used_again=b""), *more),
+            lambda self, step, *more: original(
+                self, replace(step, charged=b"") if step.is_revert else step, *more
+            ),
         )
     ]
 

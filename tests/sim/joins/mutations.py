@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -36,7 +35,10 @@ def _add_sets_up() -> list[Patch]:
 
 
 def _join_sealed_periods() -> list[Patch]:
-    return [(join_admin, "NO_BILLINGS", SimpleNamespace(open_since=lambda *_: 0))]
+    async def open_since(*_: Any) -> dict[int, int]:
+        return {}
+
+    return [(join_admin.JoinAdmin, "_open_since", open_since)]
 
 
 def _tell_no_query_node() -> list[Patch]:

@@ -38,7 +38,7 @@ async def exported(client: AsyncClient, codes: Sequence[str]) -> Totals:
         found.update({(row[2], int(row[1])): int(row[5]) for row in rows if row[6] != "0"})
 
     schemas = [await client.metrics.get(code) for code in codes]
-    sources = [partial(invoice_lines.metric_lines, client, schema, ALL_TIME, (), 0) for schema in schemas]
+    sources = [partial(invoice_lines.Rows(client, ALL_TIME).of_metrics, schemas)]
     await invoice_lines.write_lines(client, codes, sources, writer)
     return found
 

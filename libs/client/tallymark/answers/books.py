@@ -6,10 +6,9 @@ import datetime as dt
 
 import msgspec
 
-from tallymark_protocol import int128
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
 from tallymark_protocol.instants import from_ns
-from tallymark_protocol.messages import BillingResult, MonthRow, RefusalsResult
+from tallymark_protocol.messages import BillingResult, RefusalsResult
 from tallymark_protocol.periods import Period
 
 
@@ -64,20 +63,6 @@ def billing_of(result: BillingResult) -> Billing:
         period=Period(result.start_ns, result.end_ns),
         next_day=result.next_day,
         next_time_zone=result.next_zone,
-    )
-
-
-def feature_usage_of(row: MonthRow, feature: str) -> FeatureUsage:
-    """Read a month of an account."""
-    included, over = int128.from_bytes(row.included), int128.from_bytes(row.over)
-    return FeatureUsage(
-        account_id=row.account_id,
-        account=row.account or str(row.account_id),
-        feature=feature,
-        period=Period(row.start_ns, row.end_ns),
-        used=included + over,
-        included=included,
-        over=over,
     )
 
 

@@ -24,7 +24,7 @@ class TotalChange(msgspec.Struct, frozen=True, kw_only=True):
     before: int | None  # None: there is no total, such as the largest value of no events
     after: int | None
     events: int  # by how many events the total grows
-    is_sealed: bool  # the total stays, and the change is an adjustment
+    is_sealed: bool  # the line is closed, so the change is an adjustment
 
     @property
     def difference(self) -> int:
@@ -42,8 +42,11 @@ class CorrectionEffect(msgspec.Struct, frozen=True, kw_only=True):
     change_count: int
     examples: list[StoredEvent]
     firsts: list[StoredEvent]  # for repeats: by example, the event that it repeats
-    uncorrected: list[str]  # metrics that have some of the events from `backfill`: call that again
+    uncorrected: list[
+        str
+    ]  # after a revert: metrics whose `backfill` has come since the correction, and runs again
     is_new: bool  # False: an earlier call had done all the work
+    joined: list[str] = []  # of a preview: accounts whose events count for the chosen one, and aren't covered
 
 
 class Correction(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,15 +73,15 @@ class Correction(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Adjustment(msgspec.Struct, frozen=True, kw_only=True):
-    """A change of a sealed total: a line of its own on a credit note, or on a later invoice."""
+    """A change of a closed line: a line of its own on a later bill, or on a credit note."""
 
     id: str
     change: TotalChange  # `before` has the earlier adjustments of the total
-    correction: str  # the name of its cause
+    correction: str  # the name of its cause; "": late usage, a load, or several changes
     is_revert: bool  # whether the end of that correction is the cause
     created_at: dt.datetime
-    settled_by: str | None  # "credit_note" or "invoice"; None: the adjustment is open
-    reference: str  # of the credit note or the invoice
+    settled_by: str | None  # "bill", "sender", "credit_note" or "invoice"; None: the adjustment is open
+    reference: str  # the bill's month, the sender's id, or the number of the credit note or the invoice
     settled_at: dt.datetime | None
 
 
@@ -119,6 +122,7 @@ def effect_of(
         firsts=[stored_event_of(event) for answer in answers for event in answer.firsts],
         uncorrected=sorted({code for answer in answers for code in answer.uncorrected}),
         is_new=any(answer.is_new for answer in answers),
+        joined=[name for answer in answers for name in answer.joined],
     )
 
 

@@ -30,8 +30,9 @@ from tallymark_protocol.messages import (
     EventRecord,
     EventsPage,
     Filter,
+    GroupValue,
+    LineSource,
     QueryResult,
-    Row,
     Stats,
 )
 from tallymark_protocol.model import AggType, OperationType
@@ -212,7 +213,7 @@ class AccountTotal(msgspec.Struct, frozen=True, kw_only=True):
     account: str  # the name, or the number as text for an account without a name
     value: Totals
     group: dict[str, str | Other | None] = {}  # of `list_totals`, as in `BreakdownRow`
-    period: Period | None = None  # of `list_billed`: the account's month
+    period: Period | None = None  # of a bill's line
 
 
 class Refused(msgspec.Struct, frozen=True, kw_only=True):
@@ -323,7 +324,7 @@ def wide(data: bytes) -> int:
 
 
 def totals_of(
-    stats: Stats | None, result: QueryResult, total_of_all: bytes = b"", accounts: int = -1
+    stats: Stats | None, result: QueryResult | LineSource, total_of_all: bytes = b"", accounts: int = -1
 ) -> Totals:
     """Return totals made of a message's statistics; without statistics, the totals of no event.
 
@@ -399,7 +400,7 @@ def breakdown_of(
     """Read the answer to a grouped query."""
     for row in result.rows:
         yield BreakdownRow(
-            group=_group(row, keys),
+            group=group_of(row.group, keys),
             value=totals_of(row.stats, result, row.total, row.accounts),
             period=Period(*result.buckets[row.bucket]) if has_periods else None,
         )
@@ -412,13 +413,14 @@ def ranking_of(result: QueryResult, keys: Sequence[str] = ()) -> Iterator[Accoun
             account_id=row.account_id,
             account=row.account or str(row.account_id),
             value=totals_of(row.stats, result),
-            group=_group(row, keys),
+            group=group_of(row.group, keys),
         )
 
 
-def _group(row: Row, keys: Sequence[str]) -> dict[str, str | Other | None]:
+def group_of(values: Sequence[GroupValue], keys: Sequence[str]) -> dict[str, str | Other | None]:
+    """Read the dimension values of a row."""
     group: dict[str, str | Other | None] = {}
-    for key, value in zip(keys, row.group, strict=True):
+    for key, value in zip(keys, values, strict=True):
         group[key] = value.value if value.kind == 0 else None if value.kind == 1 else OTHER
     return group
 

@@ -1,4 +1,4 @@
-"""Adjustments, the changes of sealed totals: `client.adjustments`."""
+"""Adjustments, the changes of closed lines: `client.adjustments`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,13 @@ from tallymark.connections.calling import some_at_once
 from tallymark.history.named_corrections import checked
 from tallymark_protocol.correction_terms import check_settlement
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
-from tallymark_protocol.messages import AdjustmentList, AdjustmentsPage, Settlement, SettleRequest
+from tallymark_protocol.messages import (
+    AdjustmentLine,
+    AdjustmentList,
+    AdjustmentsPage,
+    Settlement,
+    SettleRequest,
+)
 
 SETTLED_MAX: Final = 10_000  # adjustments in one operation
 
@@ -22,8 +28,8 @@ SETTLED_MAX: Final = 10_000  # adjustments in one operation
 class AsyncAdjustments:
     """The adjustments of metrics: `client.adjustments`.
 
-    A correction leaves a sealed total as it is, and makes an adjustment: a line for a credit note, or for the next invoice. An adjustment
-    never changes, and is settled once. Every call can be repeated, and takes `timeout`, in seconds for each step.
+    Whatever reaches into a closed line leaves it as it is, and makes an adjustment. An adjustment never changes, and is settled once: by
+    the closing of the next bill, or here by a credit note or an invoice. Every call can be repeated, and takes `timeout`, in seconds for each step.
     """
 
     def __init__(self, client: AsyncClusterCalls) -> None:
@@ -38,15 +44,19 @@ class AsyncAdjustments:
         timeout: float | None = None,
     ) -> Sequence[Adjustment]:
         """Return a metric's open adjustments, of one account or of all, the oldest first; with `settled`, the settled ones as well."""
+        found = await self._lines(metric_code, account, timeout)
+        return [adjustment_of(one) for one in found if settled or one.settlement is None]
+
+    async def _lines(
+        self, metric_code: str, account: Account | None, timeout: float | None
+    ) -> Sequence[AdjustmentLine]:
         number = None if account is None else await self._client._number_of(account, timeout)
 
-        async def read(partition: int) -> Sequence[Adjustment]:
+        async def read(partition: int) -> Sequence[AdjustmentLine]:
             call, found = AdjustmentList(partition, metric_code, number), []
             while True:
                 page: AdjustmentsPage = await self._client._call(call, AdjustmentsPage, timeout)
-                found += [
-                    adjustment_of(info) for info in page.adjustments if settled or info.settlement is None
-                ]
+                found += page.adjustments
                 if not page.cursor:
                     return found
                 call = msgspec.structs.replace(call, cursor=page.cursor)
@@ -54,7 +64,7 @@ class AsyncAdjustments:
         partitions = await self._client._partitions(number, timeout)
         pages = await some_at_once(map(read, partitions))
         await self._client._check_unmoved(partitions, number, timeout)
-        return sorted((one for page in pages for one in page), key=lambda one: one.created_at)
+        return sorted((one for page in pages for one in page), key=lambda one: one.created_ns)
 
     async def settle(
         self,

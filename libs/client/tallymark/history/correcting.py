@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping
 from typing import Any
 
-from tallymark.answers.results import AccountTotal, PeriodLike
+from tallymark.answers.results import PeriodLike
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.cluster.metrics import Backfilled
 from tallymark.connections.account_numbers import Account
-from tallymark.history import corrections, explanations, invoices, statements
+from tallymark.history import corrections, explanations, statements
 from tallymark.history.corrections import Voided
 from tallymark.history.explanations import Explanation
 from tallymark.history.named_corrections import checked
@@ -128,36 +128,17 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         """Return an account's voided events timed in `[start, end)`, with the reasons."""
         return corrections.all_voided(self, account_id, metric_code, start, end, timeout=timeout)
 
-    async def list_billed(
-        self,
-        metric_code: str,
-        period: PeriodLike | str,
-        *,
-        group_by: Sequence[str] | str = (),
-        timeout: float | None = None,
-    ) -> AsyncIterator[AccountTotal]:
-        """Iterate over what `list_totals` has, but by each account's own month, which a total has as `period`.
-
-        An account with a billing day has the totals of its months that the period stands for, as in `entitlement`: for "2026-11",
-        those whose last instant lies in November. Successive months have neither gap nor overlap. It waits for operations on the
-        metric, and raises as `list_totals`.
-        """
-        keys = [group_by] if isinstance(group_by, str) else list(group_by)
-        async with self.operations._reading([metric_code], timeout):
-            async for item in invoices.list_billed(self, metric_code, period, keys, timeout):
-                yield item
-
     async def explain(
         self,
         account_id: Account,
         metric_code: str,
-        period: PeriodLike,
+        period: PeriodLike | str,
         *,
         timeout: float | None = None,
     ) -> Explanation:
         """Say what an account's total is made of: events, loads, and what was voided; beside it what was refused.
 
-        Raises as `query` does.
+        A month, such as "2026-11", stands for the metric's line on the account's bill. Raises as `query` does.
         """
         return await explanations.explain(self, account_id, metric_code, period, timeout=timeout)
 
@@ -179,14 +160,16 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         self,
         account_id: Account,
         metric_code: str,
-        period: PeriodLike,
+        period: PeriodLike | str,
         *,
         timeout: float | None = None,
     ) -> Statement:
-        """Return a document with an account's totals in a period that is sealed. The same call returns the same text for ever.
+        """Return a closed line of a bill as a document with a digest. The same call returns the same text for ever.
+
+        The period is a month such as "2026-11", the line's range, or any range that the metric's grace time has sealed.
 
         Raises:
-            InvalidRequestError: the period isn't sealed yet, or the metric has no `grace_seconds`, and so no sealed periods.
+            InvalidRequestError: the bill isn't closed, and no grace time has sealed the period.
             (Otherwise as `query` does.)
         """
         return await statements.make(self, account_id, metric_code, period, timeout=timeout)

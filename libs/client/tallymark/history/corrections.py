@@ -29,8 +29,7 @@ class Voided(msgspec.Struct, frozen=True, kw_only=True):
     event: StoredEvent  # as it was stored
     reason: str
     is_new: bool = False  # whether this call has voided it; False: an earlier one had
-    # Metrics that count the event among those from before their creation: `backfill` leaves it out there.
-    counted_before: list[str] = []
+    counted_before: list[str] = []  # always empty: a void reaches the copies that a `backfill` has made
     kept_by: list[str] = []  # second metrics that can't be counted again, and so keep the event
 
 
@@ -57,7 +56,6 @@ async def void(
         event=stored_event_of(found.event or first.event),  # type: ignore[arg-type]
         reason=found.reason or first.reason,
         is_new=found.is_new,
-        counted_before=found.counted_before,
         kept_by=found.kept_by,
     )
 

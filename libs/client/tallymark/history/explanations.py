@@ -11,11 +11,14 @@ from tallymark.answers.results import (
     PeriodLike,
     Refused,
     Totals,
+    months_of_argument,
     refused_of,
     totals_of,
 )
 from tallymark.connections.account_numbers import Account
+from tallymark.reading.bill_pages import billed_range, line_page
 from tallymark.reading.querying import AsyncQueryCalls
+from tallymark_protocol.bill_periods import named_month
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
     EventsPage,
@@ -27,6 +30,7 @@ from tallymark_protocol.messages import (
     Row,
 )
 from tallymark_protocol.part_sums import sum_of_parts
+from tallymark_protocol.period_names import PeriodKind, to_spec
 from tallymark_protocol.periods import Period
 from tallymark_protocol.zones import TIME_END_NS
 
@@ -54,16 +58,30 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     refusals: Refusals | None = (
         None  # of the feature that the metric draws on, whatever the period; None: there is no such feature
     )
+    closed: Totals | None = None  # the line on the closed bill; what has changed since then is in adjustments
 
 
 async def explain(
-    client: AsyncQueryCalls, account: Account, metric_code: str, period: PeriodLike, *, timeout: float | None
+    client: AsyncQueryCalls,
+    account: Account,
+    metric_code: str,
+    period: PeriodLike | str,
+    *,
+    timeout: float | None,
 ) -> Explanation:
     """Say what a total is made of; see `AsyncClient.explain`."""
+    spec, closed = months_of_argument(period), None
+    number = await client.account_number(account, timeout=timeout)
+    is_month = named_month(spec, client._server_ns()) is not None
+    if is_month or spec.kind is PeriodKind.LAST_BILLING_PERIOD:
+        billed = await line_page(client, number, metric_code, spec, timeout)
+        spec = to_spec(billed_range(billed))
+        if len(billed.bills) == len(billed.bills[0].usage) == 1 and billed.bills[0].state == "closed":
+            closed = totals_of(billed.bills[0].usage[0].stats, billed.sources[0])
     # Events come in meanwhile, so the total is taken from the answer that has the lines.
-    result = await by_part(client, account, metric_code, period, alone=False, timeout=timeout)
+    result = await by_part(client, account, metric_code, spec, alone=False, timeout=timeout)
     asked = QueryEvents(
-        await client.account_number(account, timeout=timeout),
+        number,
         result.start_ns,
         min(result.end_ns, TIME_END_NS),
         metric_code,
@@ -79,6 +97,7 @@ async def explain(
         lines=lines_of(result),
         refused=refused_of(page, client._server_ns()),
         refusals=await _refusals(client, asked.account_id, metric_code, timeout),
+        closed=closed,
     )
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from tallymark.answers.results import PeriodLike, period_of_argument
+from tallymark.answers.results import PeriodLike, months_of_argument
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.connections.account_numbers import Account
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
@@ -51,13 +51,13 @@ async def make(
     client: AsyncClusterCalls,
     account: Account,
     metric_code: str,
-    period: PeriodLike,
+    period: PeriodLike | str,
     *,
     timeout: float | None,
 ) -> Statement:
     """Return the statement of a sealed period; see `AsyncClient.statement`."""
     asked = QueryStatement(
-        await client._registered_number(account, timeout), metric_code, period_of_argument(period)
+        await client._registered_number(account, timeout), metric_code, months_of_argument(period)
     )
     found: StatementResult = await client._call_new(asked, StatementResult, timeout, "query")
     return _signed({**found.document, "account": str(account)})

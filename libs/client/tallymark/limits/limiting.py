@@ -10,7 +10,8 @@ from typing import overload
 
 from msgspec import UNSET, UnsetType
 
-from tallymark.answers.books import FeatureUsage, Refusals, feature_usage_of, refusals_of
+from tallymark.answers.bills import feature_usage_of
+from tallymark.answers.books import FeatureUsage, Refusals, refusals_of
 from tallymark.answers.entitlements import (
     Entitlement,
     GrantState,
@@ -24,7 +25,6 @@ from tallymark.answers.results import PeriodLike, months_of_argument
 from tallymark.cluster.operations import AsyncOperations
 from tallymark.connections.account_numbers import Account
 from tallymark.events.sender import Flight, hold_chunks
-from tallymark.limits.joined_months import joined_months
 from tallymark.limits.reservations import SECONDS as RESERVED_SECONDS
 from tallymark.limits.reservations import (
     Aggregations,
@@ -39,6 +39,7 @@ from tallymark.limits.reservations import (
     usage_of,
 )
 from tallymark.limits.unanswered_takes import UnansweredTakes
+from tallymark.reading.bill_pages import bill_page, bill_pages
 from tallymark.reading.querying import AsyncQueryCalls
 from tallymark_protocol.errors import (
     InvalidRequestError,
@@ -56,9 +57,7 @@ from tallymark_protocol.instants import Instant, rfc3339
 from tallymark_protocol.messages import Entitlement as EntitlementCall
 from tallymark_protocol.messages import (
     EntitlementResult,
-    FeatureMonths,
-    FeatureMonthsList,
-    MonthsPage,
+    QueryBills,
     RefusalList,
     RefusalsResult,
 )
@@ -384,25 +383,23 @@ class AsyncLimitCalls(AsyncQueryCalls):
     async def feature_usage(
         self, account: Account, feature: str, period: PeriodLike | str, *, timeout: float | None = None
     ) -> list[FeatureUsage]:
-        """Return what an account has used of a feature in each of its months that a period stands for, as in `entitlement`."""
-        asked = FeatureMonths(await self._number_of(account, timeout), feature, months_of_argument(period))
-        page: MonthsPage = await self._call(asked, MonthsPage, timeout)
-        return [feature_usage_of(row, feature) for row in page.rows]
+        """Return a feature's lines on the account's bills that a period stands for, as in `entitlement`; also those without usage."""
+        number = await self._number_of(account, timeout)
+        page = await bill_page(
+            self, QueryBills(months_of_argument(period), number, [], [feature], by_line=True), timeout
+        )
+        return [feature_usage_of(bill, line, feature) for bill in page.bills for line in bill.features]
 
     async def list_feature_usage(
         self, feature: str, period: PeriodLike | str, *, timeout: float | None = None
     ) -> AsyncIterator[FeatureUsage]:
-        """Iterate over what `feature_usage` returns for every account, without months in which nothing was used, for invoices.
-
-        The months of a joined account are added to those of the account that stays.
-        """
-        spec = months_of_argument(period)
-        rows = self._month_rows(
-            lambda partition, cursor: FeatureMonthsList(partition, feature, spec, cursor), timeout
-        )
+        """Iterate over one feature's lines on the bills of a period, without adjustments. Raises as `bills`."""
+        asked = QueryBills(months_of_argument(period), None, [], [feature], by_line=True)
         async with self.operations._reading([grants_metric(feature)], timeout):
-            async for row in joined_months(self, rows, timeout):
-                yield feature_usage_of(row, feature)
+            async for page in bill_pages(self, asked, timeout):
+                for bill in page.bills:
+                    for line in bill.features:
+                        yield feature_usage_of(bill, line, feature)
 
     async def refusals(self, account: Account, feature: str, *, timeout: float | None = None) -> Refusals:
         """Return an account's last takes and reservations for which too little was left, and the count of all.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -51,8 +51,6 @@ from tallymark_protocol.messages import (
     AlertsPage,
     EventsPage,
     Message,
-    MonthRow,
-    MonthsPage,
     QueryAccounts,
     QueryAlerts,
     QueryEvents,
@@ -338,20 +336,6 @@ class AsyncQueryCalls(AsyncIngestCalls):
             assert topology is not None, "the cluster has answered"
             if partition >= topology.partition_count:
                 return
-
-    async def _month_rows(
-        self, question: Callable[[int, int], Message], timeout: float | None
-    ) -> AsyncIterator[MonthRow]:
-        """Iterate over the months of accounts in all partitions; `question` asks for a page by a partition and a cursor."""
-        partitions = await self._partitions(None, timeout)
-        for partition in partitions:
-            cursor = 0
-            while cursor >= 0:
-                page: MonthsPage = await self._call(question(partition, cursor), MonthsPage, timeout)
-                await self._check_unmoved(partitions, None, timeout)
-                for row in page.rows:
-                    yield row
-                cursor = page.cursor
 
     async def list_events(
         self,

@@ -303,7 +303,8 @@ static bool is_soft(const tm_ledger *ledger, chain grants) {
 static bool draw_recounted(const tm_ledger *ledger, const use *event, chain grants) {
     int64_t since = last_change(ledger, event, grants), month_row = -1;
     if (event->source == 0 && event->time >= since) {
-        if ((month_row = month_of(ledger, event, grants.first)) < 0) return false;
+        month_row = month_of(ledger, event, grants.first);
+        if (month_row < 0) return false;
         tm_interval month = ledger->months[month_row].period;
         since = event->append_ns < month.end ? max_i64(since, month.start) : TIME_END;
     }

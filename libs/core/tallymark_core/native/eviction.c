@@ -8,7 +8,7 @@
 #include "defects.h"
 #include "units.h"
 
-#define OWN_MONTH_NS_MAX (35 * 86400 * 1000000000ll)
+#define OWN_MONTH_NS_MAX (1000000000ll * 86400 * 35)
 
 /* Whether a unit whose interval ends at `ends` may leave memory. `touched` is the offset that last changed it. */
 static bool is_cold(const tm_cut *cut, bool is_set, int64_t ends, int64_t touched) {

@@ -324,6 +324,7 @@ static inline void update_cells(const pass *p, int64_t i, const planned *event) 
     tm_cell *day = event->day_row >= 0 ? &fold->cells[event->day_row] : NULL; /* NULL: its combination has no cell */
     tm_cell *month = event->month_row >= 0 ? &fold->cells[event->month_row] : NULL;
     int64_t offset = p->base_offset + i;
+    if (event->time < fold->counters->earliest) fold->counters->earliest = event->time;
     if (event->aggregation == AGGREGATION_COUNT) {
         add_count(cell, event->time, offset, p->order);
         if (day) add_count(day, event->time, offset, p->order);

@@ -540,6 +540,7 @@ typedef struct {
     int64_t ordered_since; /* see event_order.h */
     int64_t changes_from;  /* no change of a metric over time is timed earlier; TIME_END: there is none */
     int64_t changes;       /* grows whenever cells of such a metric change; of this process only */
+    int64_t earliest;      /* no event was timed earlier since Python has set this; of this process only */
 } tm_counters;
 
 /* ---------------------------------------------------------------- the months of accounts: billings.c */

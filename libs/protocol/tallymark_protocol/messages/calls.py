@@ -3,6 +3,7 @@
 from tallymark_protocol.messages import (
     accounts,
     alerts,
+    bills,
     books,
     cluster,
     corrections,
@@ -79,6 +80,8 @@ Call = (
     | features.FeatureDelete
     | features.FeatureList
     | features.Entitlement
+    | bills.BillsCall
+    | bills.StoreBills
     | books.StoreBooks
     | books.BooksCall
     | corrections.StoreCorrections

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from tallymark_protocol.messages.base import Message
 from tallymark_protocol.messages.events import EventRecord
-from tallymark_protocol.messages.totals import Filter
+from tallymark_protocol.messages.totals import Filter, GroupValue
 
 
 class EventChoice(Message, frozen=True):
@@ -72,7 +72,7 @@ class TotalChange(Message, frozen=True):
     before: bytes | None
     after: bytes | None
     events: int  # by how many events the total grows
-    is_sealed: bool  # the total stays, and the change is an adjustment
+    is_sealed: bool  # the line is closed or sealed, so the change is an adjustment
     account: str = ""  # the account's name, if it has one
 
 
@@ -87,8 +87,9 @@ class CorrectionEffect(Message, frozen=True):
     change_count: int = 0
     examples: list[EventRecord] = []
     firsts: list[EventRecord] = []  # for repeats: by example, the event that it repeats
-    uncorrected: list[str] = []  # metrics that have some of the events in a load of their own, which stays
+    uncorrected: list[str] = []  # after a revert: metrics whose backfill lacks the events
     is_new: bool = True  # False: an earlier call had done the work
+    joined: list[str] = []  # of a preview: accounts whose events count for the chosen one, and aren't covered
 
 
 class CorrectionList(Message, frozen=True, tag="correction_list"):
@@ -123,20 +124,63 @@ class CorrectionsPage(Message, frozen=True):
 class Settlement(Message, frozen=True):
     """How an adjustment was settled."""
 
-    way: str  # "credit_note" or "invoice"
-    reference: str  # names the credit note or the invoice
+    way: str  # "credit_note" or "invoice"; from the server also "bill" or "sender"
+    reference: str  # names the credit note, the invoice, the bill's month or the sender
 
 
 class AdjustmentInfo(Message, frozen=True):
-    """A change of a sealed total."""
+    """A change of a closed line. For a feature, the metric and the totals are those of its overage."""
 
     id: str
     change: TotalChange
-    correction: str  # its name
+    correction: str  # its name; "": the cause is late usage, a load, or several changes
     is_revert: bool  # whether the end of the correction is the cause
     created_ns: int
     settlement: Settlement | None = None
     settled_ns: int = 0
+
+
+class LineSource(Message, frozen=True):
+    """The metric or the feature of some lines."""
+
+    uid: int
+    code: str
+    agg_type: int
+    decimals: int | None = None
+    is_feature: bool = False
+    keys: list[str] = []  # by which the lines are grouped
+    free: list[bool] = []  # by key, whether the dimension declares no values
+    has_grace: bool = False
+    is_deleted: bool = False
+
+
+class GroupChange(Message, frozen=True):
+    """The change of a line's total for some dimension values."""
+
+    group: list[GroupValue]
+    difference: bytes  # 16 bytes
+    events: int
+
+
+class AdjustmentDetails(Message, frozen=True):
+    """What an adjustment has that a review has made."""
+
+    source: LineSource
+    groups: list[GroupChange] | None = None  # None: they aren't known
+    included: bytes = bytes(16)  # the difference, for a feature
+    hard: int = 0  # that of `FeatureLine.hard`
+
+
+class AdjustmentLine(AdjustmentInfo, frozen=True):
+    """An adjustment, as answers have it."""
+
+    uid: int = 0  # of the metric
+    details: AdjustmentDetails | None = (
+        None  # None: a correction has made it, for a sealed period of one account
+    )
+    due_ns: int = 0  # while it is open, it stands on the first open bill that ends later
+    bill: tuple[int, int] | None = None  # the account and the end of the bill that has settled it
+    payer: tuple[int, str] | None = None  # the account that has the adjusted line, if another one
 
 
 class AdjustmentList(Message, frozen=True, tag="adjustment_list"):
@@ -161,8 +205,9 @@ class AdjustmentSettle(Message, frozen=True, tag="adjustment_settle"):
 class AdjustmentsPage(Message, frozen=True):
     """Adjustments."""
 
-    adjustments: list[AdjustmentInfo]
+    adjustments: list[AdjustmentLine]
     cursor: int = 0  # as in CorrectionsPage
+    is_due: bool = False  # from a store: a review may find further adjustments
 
 
 CorrectionCall = (
@@ -180,3 +225,5 @@ class StoreCorrections(Message, frozen=True, tag="store_corrections"):
 
     call: CorrectionCall
     second_metrics: list[str] = []  # that count the metric's events as well, or once did
+    # The times in which joins concern accounts, as `joins.Term` has them. A review makes the adjustments of these.
+    joined: list[tuple[int, dict[int, int], dict[int, int] | None]] = []

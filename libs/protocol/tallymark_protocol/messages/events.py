@@ -115,6 +115,7 @@ class StoreEvents(Message, frozen=True, tag="store_events"):
     # The newest events of the log, the newest first, also refused ones. Only account, metric, ids and limit choose among them.
     latest: bool = False
     only_refused: bool = False  # of the latest events
+    unsealed: bool = False  # as in StoreTotals
 
 
 class EventRecord(Message, frozen=True):

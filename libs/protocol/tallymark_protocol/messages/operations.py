@@ -73,6 +73,14 @@ class EraseRequest(Message, frozen=True, tag="erase"):
     account_id: int
 
 
+class CloseRequest(Message, frozen=True, tag="close"):
+    """Close the bills of a month that have ended. The result is a ClosingResult."""
+
+    month: int
+    account_id: int | None = None  # None: all accounts
+    days: int = 0  # only bills that have ended so many days ago
+
+
 OperationRequest = (
     CorrectRequest
     | RevertRequest
@@ -83,6 +91,7 @@ OperationRequest = (
     | LoadsRequest
     | SettleRequest
     | EraseRequest
+    | CloseRequest
 )
 
 

@@ -57,7 +57,6 @@ class VoidResult(Message, frozen=True):
     event: EventRecord | None = None
     reason: str = ""
     is_new: bool = False
-    counted_before: list[str] = []  # second metrics that have the event from a backfill
     kept_by: list[str] = []  # second metrics that could not be counted again
     # Corrections that have to count metrics again. Only an operation applies them: other callers' calls change nothing then.
     recounts: list[CorrectionTerms] = []

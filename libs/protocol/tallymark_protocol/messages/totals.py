@@ -103,6 +103,7 @@ class StoreTotals(Message, frozen=True, tag="store_totals"):
     with_name: bool = False  # whether the answer has the account's name
     # For one account's amounts over time: the only ranges of time in which they count, as start, end, start, end. None: all.
     spans: list[int] | None = None
+    unsealed: bool = False  # for one account's whole totals: with the corrections of sealed periods
 
 
 class TotalsResult(Message, frozen=True):
@@ -243,7 +244,6 @@ class QueryResult(Message, frozen=True):
     decimals: int | None = None  # of the metric's units
     loads: list[str] = []  # as in TotalsResult
     log_ns: int = 0  # as in TotalsResult
-    sealed_ns: int = 0  # as in TotalsResult
     metric_uid: int = 0  # set for one account's totals
     zone: str = ""  # that of the question, if it has cut the series
     counting: int = 0  # as in TotalsResult, for QueryAccounts
@@ -252,3 +252,4 @@ class QueryResult(Message, frozen=True):
     # Rows of other accounts than that of the question have their `account_id`.
     shares: dict[int, list[tuple[int, int]]] | None = None
     total: Stats | None = None
+    sealed_ns: int = 0  # as in TotalsResult

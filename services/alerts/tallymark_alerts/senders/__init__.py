@@ -29,7 +29,6 @@ from tallymark_alerts.senders.metrics import corrections_of, metric_and_problem
 from tallymark_alerts.senders.pace import ACCOUNTS_MAX
 from tallymark_alerts.senders.ports import Books, Outlet
 from tallymark_alerts.senders.records import (
-    SENDERS,
     Sender,
     SenderCatalog,
     State,
@@ -51,6 +50,7 @@ from tallymark_protocol.messages import (
     SenderSettle,
 )
 from tallymark_runtime.clock import Clock
+from tallymark_runtime.cluster_records import SENDERS
 from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, unchanged
 
 if TYPE_CHECKING:

@@ -1,7 +1,6 @@
 """Usage and ledger of a sender, read and written by the SDK.
 
-Both stay with the account to which events were sent, so a join moves nothing that was reported. The next reports of a joined account
-name the account that stays.
+Both stay with the account to which events were sent, so a join moves nothing that was reported. `payers` says whom reports name.
 """
 
 from __future__ import annotations
@@ -17,12 +16,13 @@ from tallymark import (
     AlreadyExistsError,
     AsyncClient,
     Event,
-    Join,
     StoredEvent,
     TotalChange,
     Totals,
 )
 from tallymark.answers.books import is_unknown_call
+from tallymark.answers.corrections import change_of
+from tallymark.cluster.erasures import unless_erased
 from tallymark.connections.calling import some_at_once
 from tallymark_alerts.senders.ledger import (
     NO_MARKS,
@@ -35,19 +35,28 @@ from tallymark_alerts.senders.ledger import (
     event_of,
     filed_in,
 )
+from tallymark_alerts.senders.payers import Payers
 from tallymark_alerts.senders.ports import Part, Used, Written
 from tallymark_alerts.senders.records import Sender
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
-from tallymark_protocol.instants import SECOND_NS, Period, to_ns
+from tallymark_protocol.instants import SECOND_NS, Period
 from tallymark_protocol.messages import (
     BeginsResult,
+    BillingGet,
+    BillingResult,
     CorrectionList,
     CorrectionsPage,
+    JoinInfo,
+    JoinList,
+    JoinsResult,
+    JoinTerm,
     MetricBegins,
     OperationsCheck,
     OperationsRevision,
+    Settlement,
 )
 from tallymark_protocol.sent_usage import ledger_code, reported_metric
+from tallymark_protocol.zones import TIME_END_NS
 
 TIMEOUT_S: Final = 30.0  # of a call
 # By which a store's clock may be behind: no settlement is timed before the sender's start.
@@ -72,11 +81,12 @@ class ClusterBooks:
         self._sender = sender
         self._ledger = ledger_code(sender_id)
         self._client = client
-        self._joins: dict[int, Join] = {}  # by joined account
+        self._joins: dict[int, JoinInfo] = {}  # by account that was ever joined
+        self._terms: dict[int, list[JoinTerm]] = {}
+        self._payers: dict[int, Payers] = {}
         self._joins_version = 0
-        self._operations_revision: int | None = (
-            None  # at the start of the round; None: operations don't matter
-        )
+        # At the start of the round; None: operations don't matter.
+        self._operations_revision: int | None = None
 
     async def totals(self, span: Period) -> dict[int, Used]:
         """Return every account that has usage, or entries in the ledger, in a span of time."""
@@ -94,13 +104,46 @@ class ClusterBooks:
                 found[row.account_id] = Used(row.account)
         found |= await self._usage(span)
         if version != self._joins_version:
-            joins = await self._client.accounts.joins(timeout=TIMEOUT_S)
-            self._joins = {join.account_id: join for join in joins if join.is_joined}
+            joins: JoinsResult = await self._client._call(
+                JoinList(None, reported_metric(self._sender.metric_code)), JoinsResult, TIMEOUT_S
+            )
+            self._joins, self._terms = {join.account_id: join for join in joins.joins}, {}
+            for term in joins.terms:
+                self._terms.setdefault(term.account_id, []).append(term)
             self._joins_version = version
         for account in self._joins.keys() & found.keys():
             join = self._joins[account]
-            found[account] = found[account]._replace(account=join.into, into_id=join.into_id)
+            payers = self._payers[account] = self._payers_of(join, found[account].account)
+            if join.is_joined:
+                found[account] = found[account]._replace(
+                    account=payers.names[join.into_id], into_id=join.into_id
+                )
         return {account: used._replace(marks=marks.get(account, NO_MARKS)) for account, used in found.items()}
+
+    def _payers_of(self, join: JoinInfo, name: str) -> Payers:
+        terms = self._terms_of(join.account_id)
+        names = {one.into_id: one.into or str(one.into_id) for one in terms}
+        names |= {join.account_id: name, join.into_id: join.into or str(join.into_id)}
+        spans = [(Period(one.start_ns, one.end_ns), one.into_id) for one in terms]
+        return Payers(join.account_id, names, spans, join.changed_ns * join.is_joined)
+
+    def _terms_of(self, account_id: int) -> list[JoinTerm]:
+        return self._terms.get(account_id, [])
+
+    def payers(self, account_id: int) -> Payers | None:
+        """Return who may pay for an account that `totals` has returned; None where the account was never joined."""
+        return self._payers.get(account_id)
+
+    async def month_ends(self, account_id: int, span: Period) -> list[int]:
+        """Return when months of an account with a billing day have ended within a span."""
+        ends = [span.start_ns]
+        with _unless_too_old(), unless_erased():
+            while ends[-1] < span.end_ns:
+                month: BillingResult = await self._client._call(
+                    BillingGet(account_id, ends[-1]), BillingResult, TIMEOUT_S
+                )
+                ends.append(month.end_ns if month.day else span.end_ns)
+        return [end_ns for end_ns in ends[1:] if end_ns < span.end_ns]
 
     async def parts(self, account_id: int, span: Period, unit: str) -> list[Part]:
         """Return the days or hours of a span (`unit`) in which an account has usage or entries in the ledger."""
@@ -280,6 +323,16 @@ def _grown(before: Fraction | int, totals: Totals) -> int:
 class AdjustmentBooks(ClusterBooks):
     """The books of a sender of adjustments. The sender settles each open one, which is usage of that moment from then on."""
 
+    def __init__(self, sender_id: str, sender: Sender, client: AsyncClient) -> None:
+        super().__init__(sender_id, sender, client)
+        self._earlier: dict[
+            int, JoinTerm
+        ] = {}  # by joined account for which an earlier release has made adjustments
+
+    def _terms_of(self, account_id: int) -> list[JoinTerm]:
+        """Return nothing for adjustments that are stored at the account whose bill they adjust."""
+        return [self._earlier[account_id]] if account_id in self._earlier else []
+
     async def take_corrections(self) -> int:
         """Settle the open adjustments, unless the sender is paused. Return 0: a settled adjustment never changes."""
         sender, code = self._sender, reported_metric(self._sender.metric_code)
@@ -299,12 +352,14 @@ class AdjustmentBooks(ClusterBooks):
     async def _settled(self, account_id: int | None, span: Period) -> list[tuple[int, TotalChange]]:
         """Return the changes that the sender has settled within a span, each with that instant."""
         code = reported_metric(self._sender.metric_code)
-        found = await self._client.adjustments.list(code, account=account_id, settled=True, timeout=TIMEOUT_S)
-        own = [
-            (to_ns(one.settled_at), one.change)
-            for one in found
-            if one.settled_at and one.reference == self._sender_id
-        ]
+        own = []
+        for one in await self._client.adjustments._lines(code, account_id, TIMEOUT_S):
+            if one.settlement == Settlement("invoice", self._sender_id):
+                own.append((one.settled_ns, change_of(one.change)))
+                if one.payer is not None:
+                    self._earlier[one.change.account_id] = JoinTerm(
+                        one.change.account_id, *one.payer, 0, TIME_END_NS
+                    )
         return [(time_ns, change) for time_ns, change in own if span.start_ns <= time_ns < span.end_ns]
 
     async def _usage(self, span: Period) -> dict[int, Used]:

@@ -32,7 +32,6 @@ from tallymark_alerts.senders.metrics import (
 )
 from tallymark_alerts.senders.ports import Written
 from tallymark_alerts.senders.records import (
-    SENDERS,
     STATES,
     Sender,
     State,
@@ -42,7 +41,6 @@ from tallymark_alerts.senders.records import (
     state_key,
 )
 from tallymark_alerts.senders.rejections import take_back
-from tallymark_alerts.senders.spans import oldest
 from tallymark_alerts.webhooks.addresses import check_url
 from tallymark_protocol import limits
 from tallymark_protocol.errors import (
@@ -68,9 +66,15 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.periods import hour_of
 from tallymark_protocol.schema import MetricRecord
-from tallymark_protocol.sent_usage import REPORT_TIMES, SenderKind, ledger_code, reported_metric
+from tallymark_protocol.sent_usage import (
+    REPORT_TIMES,
+    SenderKind,
+    ledger_code,
+    oldest_reportable,
+    reported_metric,
+)
 from tallymark_runtime.clock import Clock
-from tallymark_runtime.cluster_records import decode_value, read_cluster
+from tallymark_runtime.cluster_records import SENDERS, decode_value, read_cluster
 from tallymark_runtime.coordinator import Coordinator, Delete, Get, KeyValue, Put, absent, unchanged
 from tallymark_runtime.late_changes import check_same, check_unchanged
 
@@ -217,7 +221,7 @@ class SenderCalls:
         if start_ns > now_ns:
             raise InvalidRequestError("a sender can't start in the future")
         start_ns = hour_of(start_ns or now_ns, metric.zone).start_ns
-        if start_ns < oldest(now_ns, metric.zone):
+        if start_ns < oldest_reportable(now_ns, metric.zone):
             raise InvalidRequestError(
                 f"usage is reported up to {limits.SENDER_AGE_DAYS_MAX} days back, as Stripe takes no older usage: "
                 "choose a later start"

@@ -114,11 +114,11 @@ class Dispatch:
     async def send(self, plan: Plan, account: str, customer: str) -> Answer:
         """Send a report, several times if needed. The answer says whether any attempt may have been taken.
 
-        `account` is the account's name, and `customer` that of Stripe, or "".
+        `account` is the name of the plan's payer, and `customer` that of Stripe, or "".
         """
         report = Report(
             self._identify(plan),
-            self._tally.stayed.get(plan.account_id, plan.account_id),
+            plan.account_id if plan.payer is None else plan.payer,
             account,
             customer,
             plan.hour,

@@ -42,6 +42,7 @@ STEP: Final = "step"  # the ledger's dimension
 END: Final = "end"  # of an hour, in seconds
 TIME: Final = "time"  # that the endpoint gets, in seconds; without it the last second of the hour
 CUSTOMER: Final = "customer"  # whom the report named; in a rejection: whom Stripe doesn't know
+PAYER: Final = "payer"  # the account that the report named: its number, or "own"
 CAUSE: Final = "cause"  # why a report was rejected
 _CAUSE_CHARACTERS_MAX: Final = 200
 
@@ -96,6 +97,7 @@ class Plan(NamedTuple):
     stored_ns: int = 0  # when the ledger got it, or shortly before
     customer: str = ""  # of Stripe, whom all attempts name; "" in ledgers of earlier releases
     time_ns: int = 0  # that the endpoint gets; 0: the last second of the hour
+    payer: int | None = None  # the account that all attempts name; None in ledgers of earlier releases
 
     @property
     def key(self) -> str:
@@ -169,7 +171,8 @@ def event_of(
     elif step is not Step.PLANNED:
         suffix = "/again"
     else:
-        said = {CUSTOMER: plan.customer, TIME: str(plan.time_ns // SECOND_NS or "")}
+        payer = "" if plan.payer is None else "own" if plan.payer == plan.account_id else str(plan.payer)
+        said = {CUSTOMER: plan.customer, TIME: str(plan.time_ns // SECOND_NS or ""), PAYER: payer}
         properties |= {key: text for key, text in said.items() if text}
     value = {Step.PLANNED: plan.amount, Step.WITHDRAWN: -plan.amount, Step.REJECTED: -plan.amount}.get(
         step, 0
@@ -198,7 +201,9 @@ def plan_of(event_id: object, event: Event, stored_ns: int) -> Plan | None:
     span = Period(int(hour) * SECOND_NS, int(end) * SECOND_NS)
     customer, time = event.properties.get(CUSTOMER, ""), event.properties.get(TIME, "")
     time_ns = int(time) * SECOND_NS if time.isdecimal() else 0
-    return Plan(event.account_id, span, int(number), event.value, stored_ns, customer, time_ns)
+    named = event.properties.get(PAYER, "")
+    payer = event.account_id if named == "own" else int(named) if named.isdecimal() else None
+    return Plan(event.account_id, span, int(number), event.value, stored_ns, customer, time_ns, payer)
 
 
 def filed_in(entries: Iterable[tuple[object, Event, int]]) -> list[Filed]:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
 from tallymark_alerts.senders.ledger import NO_MARKS, Filed, Marks, Plan, Refusal, Step
+from tallymark_alerts.senders.payers import Payers
 from tallymark_protocol.instants import Period
 
 
@@ -66,6 +67,14 @@ class Books(Protocol):
 
     async def parts(self, account_id: int, span: Period, unit: str) -> list[Part]:
         """Return the days or hours of a span (`unit`) in which an account has usage or entries in the ledger. Otherwise as `totals`."""
+        ...
+
+    def payers(self, account_id: int) -> Payers | None:
+        """Return who may pay for an account that `totals` has returned; None where the account was never joined."""
+        ...
+
+    async def month_ends(self, account_id: int, span: Period) -> list[int]:
+        """Return when months of an account with a billing day have ended within a span."""
         ...
 
     async def voided(self, code: str, span: Period) -> dict[int, int]:

@@ -17,10 +17,9 @@ from tallymark_alerts.webhooks.coordinator_records import RecordCatalog
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.messages import SenderBacklog, SenderInfo, UnclearReport
 from tallymark_protocol.sent_usage import SenderKind, ledger_code
-from tallymark_runtime.cluster_records import decode_value
+from tallymark_runtime.cluster_records import SENDERS, decode_value
 from tallymark_runtime.coordinator import Coordinator, KeyValue
 
-SENDERS: Final = b"senders/"
 STATES: Final = b"sender_states/"
 
 

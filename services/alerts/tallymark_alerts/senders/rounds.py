@@ -33,11 +33,12 @@ from tallymark_alerts.senders.ports import Books, Customers, Outlet, Part, Verdi
 from tallymark_alerts.senders.records import Sender
 from tallymark_alerts.senders.redaction import without_secrets
 from tallymark_alerts.senders.rejections import CUSTOMER_PREFIX, Rejections, take_back
-from tallymark_alerts.senders.spans import DELAY_NS, Look, oldest
+from tallymark_alerts.senders.spans import DELAY_NS, Look
 from tallymark_alerts.senders.survey import Surveyed, Surveyor
 from tallymark_alerts.senders.tally import Tally
 from tallymark_protocol.instants import Period
 from tallymark_protocol.periods import hour_of
+from tallymark_protocol.sent_usage import oldest_reportable
 from tallymark_protocol.zones import TIME_END_NS, ZoneTable
 from tallymark_runtime.clock import Clock
 
@@ -106,6 +107,7 @@ class Rounds:
         # By account and kind of span: how many rejected reports have a known cause.
         self._rejected: dict[tuple[int, bool], int] = {}
         self._ends = PeriodEnds(outlet, zone)
+        self._month_ends: dict[int, list[int]] = {}  # by account, for the hours of this round
         self._undone: set[int] = set()  # accounts of which this round has left something
 
     def _identifier(self, plan: Plan) -> str:
@@ -153,7 +155,7 @@ class Rounds:
         """
         if self._kind.is_stripe:
             now_ns = self._clock.now_ns()
-            await self._rejections.follow(now_ns, Period(oldest(now_ns, self._zone), now_ns))
+            await self._rejections.follow(now_ns, Period(oldest_reportable(now_ns, self._zone), now_ns))
             self._dispatch.is_halted = self._dispatch.is_halted or bool(self._rejections.stopped)
 
     async def run(self, corrections: Corrections = Corrections()) -> Tally:  # noqa: B008 - it can't change
@@ -180,6 +182,7 @@ class Rounds:
             await self._ends.follow(now_ns)
         self._dispatch.begin(tally, is_paused=self.is_paused)
         self._undone.clear()
+        self._month_ends.clear()
         corrections = corrections._replace(steps=await self._books.take_corrections())
         work = await self._surveyor.survey(now_ns, corrections, tally)
         if self._kind.is_stripe:
@@ -315,14 +318,19 @@ class Rounds:
         """Report some hours of an account. Return whether nothing is left of them."""
         due: list[Part] = []
         is_done = True
+        await self._learn_month_ends(look, account_id, hours)
         for hour in hours:
             if hour.marks.open:
                 if not await self._settle(account_id, customer, hour):
                     is_done = False
                     continue
                 hour = hour._replace(marks=hour.marks._replace(ended=hour.marks.planned))
-            if hour.due and customer and self._ends.within(customer, hour.span):
+            cuts = self._month_ends_in(account_id, hour.span)
+            if customer is not None and (cuts or (hour.due and self._ends.within(customer, hour.span))):
                 await self._report_periods(account_id, customer, hour.span, hour.span.end_ns)
+                if cuts and not await self._report_months(account_id, customer, hour.span, cuts):
+                    is_done = False
+                    continue
                 (hour,) = await self._books.parts(account_id, hour.span, "hour")
                 if hour.marks.open:
                     is_done = False
@@ -340,16 +348,50 @@ class Rounds:
         return is_done and not due
 
     def _customer(self, tally: Tally, account_id: int) -> str | None:
-        """Return whom reports of an account name; None where nobody is known, or the endpoint refuses the account."""
+        """Return whom new usage of an account goes to; None where nobody is known, or the endpoint refuses the account."""
+        return self._customer_of(
+            tally, account_id, tally.stayed.get(account_id, account_id), tally.names[account_id]
+        )
+
+    def _customer_of(self, tally: Tally, account_id: int, payer: int, name: str) -> str | None:
         customer = ""
         if self._kind.is_stripe:
-            name = tally.names[account_id]
-            stored = self._customers.get(tally.stayed.get(account_id, account_id))
-            customer = stored or (name if name.startswith(CUSTOMER_PREFIX) else "")
+            customer = self._customers.get(payer) or (name if name.startswith(CUSTOMER_PREFIX) else "")
             if not customer:
                 tally.unknown.add(account_id)
                 return None
         return None if self._dispatch.is_held(account_id, customer) else customer
+
+    async def _learn_month_ends(self, look: Look, account_id: int, hours: Sequence[Part]) -> None:
+        """Find the months of an account's payer that end within one of some hours, as those of a zone like India's do."""
+        self._month_ends.pop(account_id, None)
+        if hours and not look.is_expired:
+            span = Period(hours[0].span.start_ns, hours[-1].span.end_ns)
+            if ends := await self._books.month_ends(self.tally.stayed.get(account_id, account_id), span):
+                self._month_ends[account_id] = ends
+
+    def _month_ends_in(self, account_id: int, span: Period) -> list[int]:
+        return [one for one in self._month_ends.get(account_id, ()) if span.start_ns < one < span.end_ns]
+
+    async def _report_months(self, account_id: int, customer: str, hour: Period, cuts: Sequence[int]) -> bool:
+        """Report the usage of an hour up to the end of each month in it. Return whether nothing is left of that."""
+        for end_ns in cuts:
+            filed = await self._books.filed(account_id, hour)
+            if any(one.fate is Fate.OPEN for one in filed):
+                return False
+            sent = [one.plan for one in filed if one.fate is Fate.SENT]
+            earlier = [plan.amount for plan in sent if plan.hour.end_ns <= end_ns]
+            for part in await self._books.parts(account_id, Period(hour.start_ns, end_ns), "hour"):
+                due = part.amount - sum(earlier)
+                if sent and not earlier:  # the hour may have been reported whole, and invoiced
+                    (whole,) = await self._books.parts(account_id, hour, "hour")
+                    due = sorted((0, due, whole.due))[1]
+                left: list[Part] | None = [part._replace(amount=part.marks.amount + due)] if due else []
+                while left:
+                    left = await self._report(account_id, customer, left)
+                if left is None:
+                    return False
+        return True
 
     async def _report_periods(
         self, account_id: int, customer: str, hour: Period, until_ns: int, *, is_open: bool = False
@@ -377,13 +419,12 @@ class Rounds:
         """Plan and send what is due in some hours. Return the hours that need a further report; None where the account has to wait."""
         if self._dispatch.is_halted:
             return None
-        now_ns = self._clock.now_ns()
-        plans = [
-            next_plan(account_id, hour.span, hour.marks, hour.due, self._kind.amount_max)._replace(
-                stored_ns=now_ns, customer=customer, time_ns=self._time_of(customer, hour.span)
-            )
-            for hour in hours
-        ]
+        plans = []
+        for hour in hours:
+            plan = await self._plan(account_id, customer, hour)
+            if plan is None:
+                return None
+            plans.append(plan)
         written = await self._books.write([(plan, Step.PLANNED) for plan in plans])
         steps: list[tuple[Plan, Step]] = []
         is_well = True
@@ -394,7 +435,7 @@ class Rounds:
             elif not is_well:
                 steps.append((plan, Step.WITHDRAWN))
             else:
-                answer = await self._dispatch.send(plan, self.tally.names[account_id], customer)
+                answer = await self._dispatch.send(plan, self._name_in(plan), plan.customer)
                 if answer.verdict is Verdict.TAKEN:
                     steps.append((plan, Step.SENT))
                     self.tally.sent(plan)
@@ -409,11 +450,35 @@ class Rounds:
         after = [hour.after(plan) for hour, plan in zip(hours, plans, strict=True)]
         return [hour for hour in after if hour.due]
 
-    def _time_of(self, customer: str, span: Period) -> int:
+    async def _plan(self, account_id: int, customer: str, hour: Part) -> Plan | None:
+        """Return the next report of an hour; None where its payer has no customer."""
+        payer, due, payers = account_id, hour.due, self._books.payers(account_id)
+        if payers is not None:
+            filed = await self._books.filed(account_id, hour.span) if hour.marks.planned else []
+            payer, due = payers.choose(hour.span, due, filed)
+            found = self._customer_of(self.tally, account_id, payer, payers.names[payer])
+            if found is None:
+                return None
+            customer = found
+        return next_plan(account_id, hour.span, hour.marks, due, self._kind.amount_max)._replace(
+            stored_ns=self._clock.now_ns(),
+            customer=customer,
+            time_ns=self._time_of(account_id, customer, hour.span),
+            payer=payer,
+        )
+
+    def _name_in(self, plan: Plan) -> str:
+        """Return the name of the account that a report names."""
+        payers = self._books.payers(plan.account_id)
+        return self.tally.names[plan.account_id] if payers is None else payers.names[payers.of(plan)]
+
+    def _time_of(self, account_id: int, customer: str, span: Period) -> int:
         """Return the time that a report carries; 0 for the last second of its hour."""
         if self._sender.report_time == "end":
             return 0
-        return max([span.start_ns, *self._ends.within(customer, span)])
+        return max(
+            [span.start_ns, *self._ends.within(customer, span), *self._month_ends_in(account_id, span)]
+        )
 
     async def _settle(self, account_id: int, customer: str | None, hour: Part) -> bool:
         """Find out what became of the open report of an hour. Return whether the endpoint has it."""
@@ -428,7 +493,9 @@ class Rounds:
             return False
         if await self._books.write([(plan, Step.ADOPTED)]) == [Written.CONFLICT]:
             return False  # the process that planned it has withdrawn it
-        answer = await self._dispatch.send(plan, self.tally.names[account_id], customer)
+        if (payers := self._books.payers(account_id)) is not None:
+            plan = plan._replace(payer=payers.of(plan))
+        answer = await self._dispatch.send(plan, self._name_in(plan), customer)
         if answer.verdict is Verdict.REFUSED and plan.customer:
             # Stripe has no such customer, or has none any more. Either way the report is on no invoice.
             await take_back(self._books, Filed(plan, Fate.OPEN), Refusal(answer.error, plan.customer))

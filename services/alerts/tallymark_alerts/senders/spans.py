@@ -8,14 +8,13 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from tallymark_protocol import limits
-from tallymark_protocol.instants import DAY_S, SECOND_NS, Period
+from tallymark_protocol.instants import SECOND_NS, Period
 from tallymark_protocol.periods import day_of, hour_of
+from tallymark_protocol.sent_usage import oldest_reportable
 from tallymark_protocol.zones import ZoneTable
 
 # After the end of an hour, so that most of its events are there: what comes later makes a report of its own.
 DELAY_NS: Final = 120 * SECOND_NS
-_AGE_NS: Final = limits.SENDER_AGE_DAYS_MAX * DAY_S * SECOND_NS
 
 
 class Look(NamedTuple):
@@ -29,7 +28,7 @@ class Look(NamedTuple):
 def looks(start_ns: int, now_ns: int, zone: ZoneTable) -> list[Look]:
     """Return the spans from a sender's start to the end of the last hour that is over."""
     end_ns = hour_of(now_ns - DELAY_NS, zone).start_ns
-    oldest_ns = oldest(now_ns, zone)
+    oldest_ns = oldest_reportable(now_ns, zone)
     today_ns = day_of(end_ns, zone).start_ns
     found = [
         Look(Period(start_ns, max(oldest_ns, start_ns)), is_expired=True),
@@ -37,8 +36,3 @@ def looks(start_ns: int, now_ns: int, zone: ZoneTable) -> list[Look]:
         Look(Period(max(start_ns, today_ns), max(end_ns, start_ns)), is_day=True),
     ]
     return [look for look in found if look.span.start_ns < look.span.end_ns]
-
-
-def oldest(now_ns: int, zone: ZoneTable) -> int:
-    """Return the start of the oldest day whose usage may be sent."""
-    return day_of(now_ns - _AGE_NS + 2 * 3_600 * SECOND_NS, zone).start_ns

@@ -123,6 +123,13 @@ class MemoryBooks:
         """Return 0: these books have no corrections with a name."""
         return 0
 
+    def payers(self, account_id):
+        """Return None: no account is joined."""
+
+    async def month_ends(self, account_id, span):
+        """Return nothing: no account has a billing day."""
+        return []
+
     async def voided(self, code: str, span: Period) -> dict[int, int]:
         """As in the port."""
         assert code == "voids"

@@ -1,6 +1,6 @@
 // One account: what it uses, what is left, and which events made a total.
 
-import { adjustments, corrections } from "./adjustments.js";
+import { adjustments, correctionForm, corrections } from "./adjustments.js";
 import { latestAlerts } from "./alerts.js";
 import { allowance } from "./allowances.js";
 import { allFeatures, allMetrics, ask, isSealing, isUnknown, key, metricOf, namesLike } from "./api.js";
@@ -13,7 +13,7 @@ import { change, day, difference, number, time } from "./format.js";
 import { latestEvents } from "./log.js";
 import { act, each, folded, live } from "./parts.js";
 import { grantForm } from "./plans.js";
-import { asked, before, chosen, days, daysLater, later, spanLinks, spanOf } from "./spans.js";
+import { asked, before, chosen, days, daysLater, later, spanLinks, spanOf, thisMonth } from "./spans.js";
 import { breakdowns, course, hasUsage, shownSpan, totals } from "./usage.js";
 
 const [LINES, CURVE_DAYS, MONTHS_DAYS] = [8, 30, 366];
@@ -49,7 +49,7 @@ async function curve(account, { draws, time_zone: zone }, metrics) {
 /** Returns the days on which an account's months begin, if it has a billing day. */
 function ownMonths(billing) {
   const isChanged = billing.next_day !== billing.day || billing.next_time_zone !== billing.time_zone;
-  return billing.day && `Its months begin on day ${billing.day}, ${billing.time_zone}${isChanged ? `; after this month on day ${billing.next_day}, ${billing.next_time_zone}` : ""}. `;
+  return billing.day && `Its months begin on day ${billing.day}, ${billing.time_zone}${isChanged ? `; after this month on day ${billing.next_day}, ${billing.next_time_zone}` : ""}, so its bills have other totals than these calendar months. `;
 }
 
 /** Returns what an account has used of some features in its last months, the newest first. */
@@ -116,7 +116,7 @@ export async function account([name], settings) {
   const hasNone = isEmpty && !joined.some(Boolean);
   const tiles = features.length > 0 && h("div", { class: "tiles wide", hidden: hasNone }, features.map((one) => allowance(name, one.code, timeOf(one), () => curve(name, one, metrics))));
   return [name,
-    h("h1", {}, name, h("small", {}, `Usage in ${note} `, ownMonths(billing), link(["events"], "All its events", { account: name, ...span.settings }))),
+    h("h1", {}, name, h("small", {}, `Usage in ${note} `, ownMonths(billing), link(["bills", name], "Its bill", span.period?.length === 7 && span.period !== thisMonth("UTC") ? { period: span.period } : {}), " · ", link(["events"], "All its events", { account: name, ...span.settings }))),
     hasNone && withoutUsage(name, tiles),
     ...joined,
     tiles,
@@ -142,7 +142,8 @@ export async function accountMetric([name, code], settings) {
     breakdowns(metric, name, span, screen),
     !Object.keys(span.filters).length && explanation(metric, name, span),
     corrections(metric, name),
-    isSealing(metric) && adjustments(metric, name),
+    adjustments(metric, name),
+    correctionForm(metric, name, span),
     isSealing(metric) && statement(metric, name, span),
     h("section", { class: "wide" }, h("h2", {}, `Events of ${span.name}`), eventList(name, code, span))];
 }

@@ -1,9 +1,10 @@
-// The corrections of a metric, and the adjustments that they have made to sealed totals.
+// The corrections of a metric, and the adjustments of its closed lines.
 
 import { ask, metricPath } from "./api.js";
 import { h, link, moment, table } from "./elements.js";
-import { day, time } from "./format.js";
-import { live, renewAll, sure } from "./parts.js";
+import { day, many, number, time } from "./format.js";
+import { causeOf } from "./lines.js";
+import { asking, changing, folded, live, renewAll, sure } from "./parts.js";
 
 const STATES = { in_force: "in force", reverted: "reverted", incomplete: "incomplete: the call was cut off" };
 
@@ -39,13 +40,35 @@ export function corrections(metric, account) {
   ]));
 }
 
-/** Returns the section with the changes of a metric's sealed totals, of one account or of all. */
+const WAYS = [["repeats", "Take out events that came twice"], ["all", "Take out all events"], ["factor", "Multiply their values by the factor"]];
+
+/** Returns the section that corrects an account's events of a range, after a preview. */
+export function correctionForm(metric, account, span) {
+  const fields = [["way", "What to do", { options: WAYS }], ["factor", "Factor", { placeholder: "1/1000", size: 8 }], ["name", "Name of the correction", { required: true }], ["reason", "Reason"]];
+  const where = Object.fromEntries(Object.entries(span.filters).filter(([, value]) => value).map(([name, value]) => [name.slice("filter.".length), value]));
+  const plan = async ({ way, factor, name, reason }) => {
+    if ((way === "factor") !== Boolean(factor)) throw new Error("A factor goes with multiplying the values, and with nothing else.");
+    const choice = { account, from: span.from, to: span.to, where, repeats: way === "repeats", ...(factor && { factor }) };
+    const found = await ask(metricPath(metric.code, "corrections/preview"), {}, { method: "POST", document: choice });
+    if (!found.events) throw new Error(`No such event is timed in ${span.name}.`);
+    const changes = found.changes.map((one) => ` ${one.metric} from ${day(one.period.start, metric.time_zone)} on: ${number(one.before ?? "0")} becomes ${number(one.after ?? "0")}${one.is_sealed ? ", by an adjustment on the next bill" : ""}.`);
+    return {
+      says: `This covers ${many(found.events, "event")}.${changes.join("")}${found.joined ? ` The events of ${found.joined.join(", ")} are corrected on their own screens.` : ""}`,
+      work: () => changing("POST", metricPath(metric.code, "corrections"), { ...choice, name, reason, until: found.until }),
+      done: () => ["The correction is in force. ", link(["bills", account], "Show the running bill"), " "],
+      undo: () => changing("POST", metricPath(metric.code, `corrections/${encodeURIComponent(name)}/revert`)),
+    };
+  };
+  return h("section", { class: "wide line" }, h("div", {}, folded(`Correct the events of ${span.name}`, async () => asking(fields, "Correct", plan))));
+}
+
+/** Returns the section with the changes of a metric's closed lines, of one account or of all. */
 export function adjustments(metric, account) {
   const of = account === undefined ? {} : { account };
-  const columns = [["account", false], ["period from", false], ["before", true], ["after", true], ["difference", true], ["correction", false], ["settled by", false]];
-  return listed("Adjustments of sealed totals", columns, async () => (await ask(metricPath(metric.code, "adjustments"), { ...of, settled: "true" })).adjustments.reverse().map((one) => [
+  const columns = [["account", false], ["period from", false], ["before", true], ["after", true], ["difference", true], ["cause", false], ["settled by", false]];
+  return listed("Adjustments of closed bills", columns, async () => (await ask(metricPath(metric.code, "adjustments"), { ...of, settled: "true" })).adjustments.reverse().map((one) => [
     link(["accounts", one.account, metric.code], one.account), day(one.period.start, metric.time_zone), one.before, one.after, one.difference,
-    one.is_revert ? `end of ${one.correction}` : one.correction,
+    causeOf(one),
     one.settled_by ? `${one.settled_by.replace("_", " ")} ${one.reference}` : "open",
   ]));
 }

@@ -79,8 +79,8 @@ export const explanation = (metric, account, span) => live("What the total is ma
 }, { class: "wide" });
 
 /** Saves an account's statement of a sealed billing period. */
-export const saveStatement = async (metric, account, span, period = { from: span.from, to: span.to }) =>
-  saveText(`${account} ${metric} ${span.name} statement`, "json", await textOf("/v1/statement", { account, metric, ...period }));
+const saveStatement = async (metric, account, span) =>
+  saveText(`${account} ${metric} ${span.name} statement`, "json", await textOf("/v1/statement", { account, metric, from: span.from, to: span.to }));
 
 /** Returns the section with the statement of a billing period, which is sealed a while after its end. */
 export function statement(metric, account, span) {

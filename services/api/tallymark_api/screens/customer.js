@@ -8,10 +8,11 @@ import { chart } from "./chart.js";
 import { figure, h } from "./elements.js";
 import { change, dateIn, day, number, speak } from "./format.js";
 import { showFreshness } from "./freshness.js";
+import { linesOf, stateOf } from "./lines.js";
 import { allLoaded, leave, live, renewAll } from "./parts.js";
 import { asked, daysLater, later, monthOf, nameOf, spanOf } from "./spans.js";
 
-const LIVE_MS = 1_000;
+const [LIVE_MS, BILL_MS] = [1_000, 30_000];
 
 let month; // the chosen one; none: the present month of each metric
 let own; // of an account with a billing day: the answer of /v1/billing for the chosen month
@@ -54,6 +55,27 @@ function ownUsage(metric) {
       ...chart(bars, metric, "day", `${metric}-${day(period.start, zone)}`),
     ];
   }, { class: "wide" });
+}
+
+/** Returns the bill of the chosen month, with the lines that the address names. It is hidden until the bill is closed or has adjustments. */
+function bill(metrics, features) {
+  const section = live("Bill", async () => {
+    const [found] = (await ask("/v1/bills", own?.day ? { from: own.period.start, to: own.period.end } : { period: month ?? "current" })).bills;
+    const named = (lines) => lines.filter((one) => (one.feature ? features.includes(one.feature) : metrics.includes(one.metric)));
+    const shown = found && { ...found, usage: named(found.usage), features: named(found.features), adjustments: named(found.adjustments) };
+    section.hidden = !shown || (shown.state !== "closed" && !shown.adjustments.length);
+    // A customer token doesn't read the zones of metrics.
+    const zone = ({ period }) => own?.time_zone ?? `Etc/GMT${offsetOf(period.end)}`;
+    return section.hidden ? [] : [h("p", {}, stateOf(shown)), linesOf(shown, zone)];
+  }, { class: "wide" }, BILL_MS);
+  section.hidden = true;
+  return section;
+}
+
+/** Returns the whole hours by which a zone is behind UTC, with a sign, given one of its midnights. */
+function offsetOf(midnight) {
+  const hours = new Date(midnight).getUTCHours();
+  return hours < 11 ? `+${hours}` : `-${24 - hours}`;
 }
 
 function ownMonths() {
@@ -103,6 +125,7 @@ async function show() {
     h("img", { class: "logo wide", alt: "" }),
     features.length > 0 && h("div", { class: "tiles wide" }, features.map((code) => allowance(undefined, code, (instant) => dateOf(day(instant, own?.time_zone ?? undefined))))),
     metrics.length > 0 && (own?.day ? [ownMonths(), metrics.map(ownUsage)] : [months(), metrics.map(usage)]),
+    bill(metrics, features),
   ];
   const main = h("main", { "aria-busy": "true" }, isNamed ? shown() : h("p", { class: "bad" }, `The address of this page names no ${token ? "metrics" : "token"}.`));
   document.body.replaceChildren(main);

@@ -6,7 +6,7 @@ import { showFreshness } from "./freshness.js";
 import { allLoaded, leave, renewAll } from "./parts.js";
 
 const NAMES = [
-  [["overview", "Overview"], ["customers", "Customers"], ["log", "Events"], ["alerts", "Alerts"]],
+  [["overview", "Overview"], ["customers", "Customers"], ["bills", "Bills"], ["log", "Events"], ["alerts", "Alerts"]],
   [["plans", "Plans"], ["files", "Files"], ["senders", "Senders"], ["webhooks", "Webhooks"]],
   [["operations", "Operations"], ["keys", "Keys"], ["cluster", "Cluster"]],
 ];
@@ -19,6 +19,8 @@ const SCREENS = [
   [["metrics", null], "metrics", "metric"],
   [["accounts", null], "accounts", "account"],
   [["accounts", null, null], "accounts", "accountMetric"],
+  [["bills"], "bills", "bills"],
+  [["bills", null], "bills", "bill"],
   [["alerts"], "alerts", "alerts"],
   [["webhooks"], "webhooks", "webhooks"],
   [["webhooks", null], "webhooks", "webhook"],

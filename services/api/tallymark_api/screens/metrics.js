@@ -1,7 +1,7 @@
 // One metric over all accounts.
 
 import { adjustments, corrections } from "./adjustments.js";
-import { isSealing, metricOf } from "./api.js";
+import { metricOf } from "./api.js";
 import { loads } from "./corrections.js";
 import { h } from "./elements.js";
 import { number } from "./format.js";
@@ -23,5 +23,5 @@ export async function metric([code], settings) {
     largest(found, span),
     loads(found),
     corrections(found),
-    isSealing(found) && adjustments(found)];
+    adjustments(found)];
 }

@@ -29,14 +29,14 @@ from tallymark_protocol.errors import (
     Reason,
     ServerError,
     UnavailableError,
+    erased_account,
 )
-from tallymark_protocol.loads import LoadState, version_code
+from tallymark_protocol.loads import BACKFILL_PREFIX, LoadState, version_code
 from tallymark_protocol.messages import BackfillRequest, BackfillResult, BeginsResult, LoadApply, MetricBegins
 from tallymark_protocol.model import Event
 from tallymark_protocol.periods import ALL_TIME
 from tallymark_protocol.zones import TIME_END_NS
 
-LOAD_PREFIX: Final = "backfill from "
 _PAGE: Final = 2_000  # events; the gateway's other callers wait while Python handles a page
 _PAGE_S: Final = 60.0  # for reading or storing a page, which may lie in an archive's home
 
@@ -63,13 +63,17 @@ async def backfill(run: Run, request: BackfillRequest) -> Outcome:
         )
     state = run.saved(_Copying)
     counted = schema.source.metric if state is None else state.begins.source_metric
-    name = LOAD_PREFIX + counted
+    name = BACKFILL_PREFIX + counted
     while state is None or not state.is_complete:
         begins = await _begins(client, code, counted)
         if state is None or state.begins.source_revision != begins.source_revision:
             known = await client.loads.list(code, timeout=STEP_S)
-            is_again = any(load.name == name and load.state is LoadState.APPLIED for load in known)
-            state = await run.save(_Copying(begins, client.loads.new_mark(), is_again))
+            applied = [
+                load.applied_code for load in known if load.name == name and load.state is LoadState.APPLIED
+            ]
+            for version in applied:
+                await _check_unerased(run, code, version)
+            state = await run.save(_Copying(begins, client.loads.new_mark(), bool(applied)))
         if not state.events:
             await client.loads.begin(code, name, mark=state.mark, timeout=STEP_S)
         await _copy_accounts(run, schema, state)
@@ -79,6 +83,20 @@ async def backfill(run: Run, request: BackfillRequest) -> Outcome:
     await client.loads.complete(code, name, version, timeout=STEP_S)
     await loads.switch(run, LoadApply(code, name, version))
     return Outcome(result=BackfillResult(name, state.events, state.accounts))
+
+
+async def _check_unerased(run: Run, code: str, version: str) -> None:
+    """Refuse to replace a backfill that has events of an erased account. Raises InvalidRequestError."""
+    async for account in _accounts(run.client, version):
+        try:
+            await run.client.page_of_events(account, 0, 1, metric_code=version, timeout=STEP_S)
+        except InvalidRequestError as error:
+            if erased_account(error) is not None:
+                raise InvalidRequestError(
+                    f"the earlier backfill of {code!r} has usage of an erased account, which another one would lose. Corrections of "
+                    f"the source reach {code!r} by themselves; send other events to it"
+                ) from error
+        run.heartbeat()
 
 
 async def _copy_accounts(run: Run, schema: MetricSchema, state: _Copying) -> None:

@@ -12,7 +12,7 @@ import msgspec
 
 from tallymark_ingest.load_admin import LoadAdmin
 from tallymark_ingest.node_releases import ALL_ROLES, check_nodes
-from tallymark_ingest.operations.kinds import WITH_HALF_STATES, concerned_by
+from tallymark_ingest.operations.kinds import concerned_by
 from tallymark_ingest.operations.runner import Runner, blockers
 from tallymark_protocol import audit, limits
 from tallymark_protocol.access import check
@@ -51,8 +51,8 @@ from tallymark_runtime.join_records import join_key, join_records
 from tallymark_runtime.late_changes import changed
 from tallymark_runtime.operation_records import (
     ALL_FEATURES,
-    KEPT_RECORDS,
     VERSION,
+    WITH_HALF_STATES,
     OperationRecord,
     concerns,
     owner_key,
@@ -272,10 +272,8 @@ class OperationCalls:
                         f"the operation {record.entry.name} is changing these totals: `tallymark operations` shows it"
                     )
             return OperationsRevision(self._catalog.revision)
-        finished = [one for one in self._catalog.records.values() if one.request is None]
-        later = [one for one in finished if self._catalog.item_of(one).mod_revision > call.since]
-        may_lack_some = latest > call.since and len(later) == len(finished) >= KEPT_RECORDS
-        if may_lack_some or concerned([*self._catalog.unfinished(), *later]):
+        entries = self._catalog.half_states(call.since, latest)
+        if entries is None or any(concerns(entry, metrics, accounts) for entry in entries):
             raise changed("the totals", "were changed by an operation")
         return OperationsRevision(self._catalog.revision)
 

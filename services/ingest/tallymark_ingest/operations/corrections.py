@@ -6,6 +6,7 @@ A correction that can't be finished is reverted, so that the totals are the old 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import itertools
 from collections.abc import Sequence
 from typing import Final
@@ -22,6 +23,7 @@ from tallymark_protocol.correction_terms import check_same, reverted_error
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     InvalidRequestError,
+    NotAllowedError,
     NotFoundError,
     TallymarkError,
     UnavailableError,
@@ -31,6 +33,9 @@ from tallymark_protocol.errors import (
 )
 from tallymark_protocol.loads import LoadState
 from tallymark_protocol.messages import (
+    BackfillRequest,
+    BillsPage,
+    BillsReview,
     CorrectionApply,
     CorrectionEffect,
     CorrectionPreview,
@@ -40,6 +45,8 @@ from tallymark_protocol.messages import (
     CorrectRequest,
     LoadApply,
     LoadRevert,
+    OperationStatus,
+    OperationSubmit,
     RevertRequest,
     VoidRequest,
     VoidResult,
@@ -47,6 +54,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.partitioning import Partitioning
 from tallymark_runtime.delegation import current_grants, with_metrics
 
+_REVIEW_S: Final = 2.0  # a longer review goes on by itself
 _RECOUNTS_MAX: Final = 8  # of an event that other corrections keep replacing
 
 
@@ -88,7 +96,7 @@ async def correct(run: Run, request: CorrectRequest) -> Outcome:
             plan = msgspec.structs.replace(plan, failure=to_wire(error))
             await run.save(plan)
         else:
-            return _outcome(terms, effects, is_new=plan.is_new)
+            return _outcome(terms, await _reviewed(run, terms, effects), is_new=plan.is_new)
     assert plan.failure is not None, "the operation undoes its steps"
     # A released SDK gets that advice, and has to follow it.
     cause = plan.failure.message.removesuffix(f": revert the correction {request.terms.name!r}")
@@ -201,7 +209,9 @@ async def revert(run: Run, request: RevertRequest) -> Outcome:
         if plan.load_version:
             await loads.switch(run, LoadRevert(code, terms.with_load, plan.load_version))
         try:
-            return _outcome(terms, await _in_partitions(run, CorrectionRevert, terms), is_new=plan.is_new)
+            effects = await _in_partitions(run, CorrectionRevert, terms)
+            await _backfill_again(run, {code for effect in effects for code in effect.uncorrected})
+            return _outcome(terms, await _reviewed(run, terms, effects), is_new=plan.is_new)
         except TallymarkError as error:
             if is_transient(error) or not plan.load_version:
                 raise
@@ -215,6 +225,17 @@ async def revert(run: Run, request: RevertRequest) -> Outcome:
         )
     await loads.switch(run, LoadApply(code, terms.with_load, plan.load_version))
     raise _error_of(plan.failure, "")
+
+
+async def _backfill_again(run: Run, codes: set[str]) -> None:
+    """Submit the backfills that have left out the events which a revert has put back. They run after the revert."""
+    for code in sorted(codes):
+        name = (
+            "backfill-"
+            + hashlib.blake2b(f"{run.record.entry.name} {code}".encode(), digest_size=8).hexdigest()
+        )
+        with with_metrics([code]), contextlib.suppress(NotAllowedError):
+            await run.client._call(OperationSubmit(name, BackfillRequest(code), 0), OperationStatus, STEP_S)
 
 
 async def _plan_of_revert(run: Run, request: RevertRequest, known: Correction) -> _Plan:
@@ -251,7 +272,7 @@ async def void(run: Run, request: VoidRequest) -> Outcome:
     for _ in range(_RECOUNTS_MAX):
         if own is not None:
             (effect,) = await _in_partitions(run, CorrectionApply, own)
-            found = msgspec.structs.replace(found, reason=own.reason, counted_before=effect.uncorrected)
+            found = msgspec.structs.replace(found, reason=own.reason)
             if effect.events and own.amendment is not None:
                 return _voided(found)
         # Another correction may have stored an event in the place of a voided one meanwhile.
@@ -263,7 +284,6 @@ async def void(run: Run, request: VoidRequest) -> Outcome:
         found = msgspec.structs.replace(
             answer,
             event=found.event if is_same else answer.event,
-            counted_before=answer.counted_before or found.counted_before,
         )
         if own is None:
             return _voided(
@@ -305,6 +325,18 @@ async def _in_partitions(
             run.heartbeat()
 
     return await run.client.corrections._ask(kind, terms, sorted(terms.until), STEP_S, on_answer)
+
+
+async def _reviewed(
+    run: Run, terms: CorrectionTerms, effects: Sequence[CorrectionEffect]
+) -> Sequence[CorrectionEffect]:
+    """Have the adjustments of closed bills made now, so that they name this correction alone. Else the next review makes them."""
+    if any(change.is_sealed for effect in effects for change in effect.changes):
+        with contextlib.suppress(TallymarkError):
+            await run.client._query(
+                BillsReview(terms.choice.account_id, operation=run.record.entry.name), BillsPage, _REVIEW_S
+            )
+    return effects
 
 
 def _outcome(terms: CorrectionTerms, effects: Sequence[CorrectionEffect], *, is_new: bool) -> Outcome:

@@ -9,10 +9,9 @@ import random
 from typing import Final
 
 from tallymark_ingest.load_admin import LoadAdmin
-from tallymark_ingest.operations.backfill import LOAD_PREFIX
 from tallymark_ingest.operations.calls import OperationCalls
 from tallymark_protocol.errors import UnavailableError
-from tallymark_protocol.loads import MARK_DIGITS, version_code
+from tallymark_protocol.loads import BACKFILL_PREFIX, MARK_DIGITS, version_code
 from tallymark_protocol.messages import (
     BackfillRequest,
     LoadApply,
@@ -29,7 +28,9 @@ _EARLY: Final = "0" * 8  # begins the mark of such a version
 def is_of_early_backfill(call: LoadCreate | LoadApply) -> bool:
     """Return whether a call may be the first or the last step of such a backfill."""
     return (
-        call.name.startswith(LOAD_PREFIX) and not call.code and (isinstance(call, LoadApply) or call.replaces)
+        call.name.startswith(BACKFILL_PREFIX)
+        and not call.code
+        and (isinstance(call, LoadApply) or call.replaces)
     )
 
 

@@ -1,14 +1,13 @@
 """Moving the credits of a joined account, and moving them back.
 
-Two accounts may lie in different partitions, so no record can take from the one and give to the other. A move has three steps, each of
+Two accounts may lie in different partitions, so no record can take from the one and give to the other. A move has two steps, each of
 which counts once, whoever repeats it:
 
 1. The amount of the grant becomes 0. Its usage stays granted, so nothing is left.
 2. The other account gets a grant of what the first step has taken, from the time of that step on. The id of that grant is used once for ever.
-3. The amount of the grant becomes what stayed granted. Usage that a correction takes out then comes back to the grant, and pays for
-   the amended event, or for the event that a revert puts back.
 
-Between the first two steps the credits are in neither account. The amount that the first step has taken follows from the grant's events and its balance.
+Between the steps the credits are in neither account. The amount that the first step has taken follows from the grant's events and its balance.
+Where a recount finds that more or less was used before the move, `rebalance` revises the new grant, from its start on.
 """
 
 from __future__ import annotations
@@ -21,9 +20,17 @@ from tallymark.answers.results import StoredEvent
 from tallymark.reading.querying import AsyncQueryCalls
 from tallymark_protocol import int128, limits
 from tallymark_protocol.errors import AlreadyExistsError, InvalidRequestError, NotFoundError, erased_account
-from tallymark_protocol.features import UNLIMITED, change_event, grant_event, grants_metric, terms_of
+from tallymark_protocol.features import (
+    UNLIMITED,
+    change_event,
+    grant_event,
+    grants_metric,
+    revision_event,
+    terms_of,
+)
 from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.instants import rfc3339
+from tallymark_protocol.joins import JoinRecord
 from tallymark_protocol.messages import (
     Entitlement,
     EntitlementResult,
@@ -139,7 +146,7 @@ async def move(
         own, other = (
             _Grants(client, one, credit.feature, timeout) for one in (join.account_id, join.into_id)
         )
-        name = f"join/{join.account_id}/{(join.changes + 1) // 2}/{credit.offset}"
+        name = _name_of(join, credit)
         try:
             await other.check_unerased()
             made = await _move(own, credit.offset, other, name)
@@ -179,17 +186,78 @@ async def _move(source: _Grants, offset: int, target: _Grants, name: str) -> Sto
     )
     with suppress(AlreadyExistsError):  # an earlier call has decided the amount
         granted(await client.ingest(event, timeout=timeout), feature)
-    arrived = await target.with_id(name)
-    if had != UNLIMITED and (kept := had - int(arrived.value)) > 0:
-        keeping = change_event(source.account, feature, made.id, amount=kept, id=f"{name}/kept")
-        granted(await client.ingest(keeping, timeout=timeout), feature)
-    return arrived
+    return await target.with_id(name)
+
+
+async def rebalance(
+    client: AsyncQueryCalls, join: JoinRecord, seen: dict[str, bytes], timeout: float | None
+) -> None:
+    """Have the moves of a join, and of its separation, follow what is now known to have been used before them.
+
+    `seen` remembers that, so that a repeat reads no events.
+    """
+    for credit in join.credits:
+        own, other = (
+            _Grants(client, one, credit.feature, timeout) for one in (join.account_id, join.into_id)
+        )
+        name = _name_of(join, credit)
+        with suppress(InvalidRequestError, NotFoundError):  # an account is erased, or an event is gone
+            if await _rebalance(own, credit.offset, other, name, seen):
+                seen.pop(f"{name}/back", None)
+            if not join.is_joined and join.moved:
+                await _rebalance(other, (await other.with_id(name)).offset, own, f"{name}/back", seen)
+
+
+async def _rebalance(
+    source: _Grants, offset: int, target: _Grants, name: str, seen: dict[str, bytes]
+) -> bool:
+    """Revise the grant that a move has made. Return whether its source was compared."""
+    client, timeout, feature = source.client, source.timeout, source.feature
+    balance = await source.balance(offset)
+    if balance is None or seen.get(name) == balance.used:
+        return False
+    made, used = await source.made_at(offset), int128.from_bytes(balance.used)
+    assert made.id is not None, "`made_at` has checked"
+    had, _ = await _amount_before(source, made, f"{name}/out")
+    revisions = await _revisions(target, await target.with_id(name))
+    difference = max(had - used, 0) - sum(revisions)
+    if had != UNLIMITED and difference:
+        if balance.amount > used:  # an earlier release has left the used amount to the grant
+            closing = change_event(
+                source.account, feature, made.id, amount=0, id=f"{name}/out/{len(revisions)}"
+            )
+            granted(await client.ingest(closing, timeout=timeout), feature)
+        event = revision_event(
+            target.account, feature, name, difference, id=f"{name}/revised/{len(revisions)}"
+        )
+        try:
+            granted(await client.ingest(event, timeout=timeout), feature)
+        except AlreadyExistsError:  # another gateway has come first
+            return True
+    seen[name] = balance.used
+    return True
+
+
+async def _revisions(grants: _Grants, made: StoredEvent) -> list[int]:
+    """Return the amount with which a grant was made, and the differences of its revisions."""
+    assert made.id is not None, "a grant has an id"
+    found, grant_id = [int(made.value)], encode_event_id(made.id)
+    async for event in grants.client._events(grants.question(made.offset), grants.timeout):
+        terms = terms_of(int(event.value), event.properties)
+        if terms is not None and terms.changes == grant_id and terms.revised:
+            found.append(terms.revised)
+    return found
+
+
+def _name_of(join: JoinInfo | JoinRecord, credit: JoinCredit) -> str:
+    """Return the id of the grant that a join makes."""
+    return f"join/{join.account_id}/{(join.changes + 1) // 2}/{credit.offset}"
 
 
 async def _amount_before(grants: _Grants, made: StoredEvent, closing: str) -> tuple[int, int]:
     """Return the amount that a grant had before the first event with an id, and when that event was stored."""
     assert made.id is not None, "a grant has an id"
-    amount, grant_id = int(made.value), encode_event_id(made.id)
+    amount, grant_id = sum(await _revisions(grants, made)), encode_event_id(made.id)
     async for event in grants.client._events(grants.question(made.offset), grants.timeout):
         if event.id == closing:
             return amount, event.stored_at_ns
@@ -197,7 +265,7 @@ async def _amount_before(grants: _Grants, made: StoredEvent, closing: str) -> tu
         if (
             terms is not None
             and terms.amount is not None
-            and (terms.changes == grant_id or event.offset == made.offset)
+            and (terms.changes == grant_id or (event.offset == made.offset and terms.amount == UNLIMITED))
         ):
             amount = terms.amount
     raise grants.gone()

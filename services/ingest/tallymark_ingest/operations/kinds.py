@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-from tallymark_ingest.operations import backfill, corrections, erasure, joins, loads, settlements
+from tallymark_ingest.operations import backfill, closing, corrections, erasure, joins, loads, settlements
 from tallymark_ingest.operations.run import Outcome, Run
+from tallymark_protocol import limits
+from tallymark_protocol.bill_periods import month_name, month_spec
 from tallymark_protocol.correction_terms import check_name, check_reason, check_settlement, check_terms
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.identifiers import check_account_id
 from tallymark_protocol.loads import check_load_name
 from tallymark_protocol.messages import (
     BackfillRequest,
+    CloseRequest,
     CorrectRequest,
     EraseRequest,
     JoinRequest,
@@ -36,11 +39,8 @@ STEPS: Final[dict[type, Callable[[Run, Any], Awaitable[Outcome]]]] = {
     LoadsRequest: loads.apply_loads,
     SettleRequest: settlements.settle,
     EraseRequest: erasure.erase,
+    CloseRequest: closing.close,
 }
-# Between two steps of these kinds, totals or credits are neither the old ones nor the new ones; or, in a backfill, known to lack usage.
-WITH_HALF_STATES: Final = frozenset(
-    {"correct", "revert", "void", "amend", "join", "separate", "apply_loads", "backfill"}
-)
 
 
 class Concerned(NamedTuple):
@@ -86,7 +86,14 @@ def concerned_by(request: OperationRequest) -> Concerned:
             found = Concerned(kind, list(request.ids), _listed(request.account_id), subject)
         case EraseRequest():
             found = Concerned(kind, accounts=[request.account_id])
-    if not found.metrics and not isinstance(request, EraseRequest):
+        case CloseRequest():
+            month_spec(request.month)
+            if not 0 <= request.days <= limits.CLOSE_AFTER_DAYS_MAX:
+                raise InvalidRequestError(
+                    f"bills are closed 0 to {limits.CLOSE_AFTER_DAYS_MAX} days after their end"
+                )
+            found = Concerned(kind, accounts=_listed(request.account_id), subject=month_name(request.month))
+    if not found.metrics and not isinstance(request, EraseRequest | CloseRequest):
         raise InvalidRequestError("the request names no metric")
     for code in found.metrics:
         check_metric_code(code)

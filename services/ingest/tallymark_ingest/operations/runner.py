@@ -21,7 +21,7 @@ from tallymark_ingest.operations.run import Outcome, Run, TakenOverError, is_tra
 from tallymark_protocol import audit
 from tallymark_protocol.codec import encode
 from tallymark_protocol.errors import NotFoundError, TallymarkError, WireError, to_wire
-from tallymark_protocol.messages import EraseRequest, SettleRequest
+from tallymark_protocol.messages import AuditEntry, EraseRequest, SettleRequest
 from tallymark_protocol.partitioning import Partitioning
 from tallymark_runtime.clock import Clock
 from tallymark_runtime.cluster_records import decode_value
@@ -36,6 +36,7 @@ from tallymark_runtime.operation_records import (
     grants_in,
     owner_key,
     record_key,
+    shares_accounts,
     without_erased,
 )
 
@@ -69,11 +70,17 @@ def blockers(unfinished: list[OperationRecord]) -> dict[str, str]:
                 found[entry.name] = erasure
             erasure = erasure or entry.name
         elif not isinstance(record.request, SettleRequest):
-            before = [one.entry.name for one in earlier if concerns(one.entry, entry.metrics, entry.accounts)]
+            before = [one.entry.name for one in earlier if _conflicts(one.entry, entry)]
             if before:
                 found[entry.name] = before[-1]
             earlier.append(record)
     return found
+
+
+def _conflicts(one: AuditEntry, other: AuditEntry) -> bool:
+    if "close" in {one.kind, other.kind}:  # a closing concerns all metrics
+        return shares_accounts(one, other.accounts)
+    return concerns(one, other.metrics, other.accounts)
 
 
 class Runner:

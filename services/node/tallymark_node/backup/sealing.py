@@ -16,10 +16,11 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 from msgspec.structs import replace
 
-from tallymark_alerts.senders.records import SENDERS, STATES
+from tallymark_alerts.senders.records import STATES
 from tallymark_alerts.webhooks.coordinator_records import WEBHOOKS
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_runtime.access import SECRETS
+from tallymark_runtime.cluster_records import SENDERS
 from tallymark_runtime.coordinator import KeyValue
 
 _WITH_SECRETS: Final = (WEBHOOKS, SENDERS, SECRETS)

@@ -83,6 +83,7 @@ async def explain(
                 ],
                 "duplicates": refused.duplicates,
                 "rejected": rejected,
+                **({} if found.closed is None else {"closed": _shown(found.closed.total)}),
                 **refusals_json(found.refusals),
                 **({"corrections": [_correction_json(one) for one in made]} if made else {}),
             }
@@ -102,6 +103,8 @@ async def explain(
         [*rows, ("in all", f"{found.value.total or 0:,}", f"{found.value.count:,}")],
         numbers={1, 2},
     )
+    if found.closed is not None:
+        output.line(f"the closed bill has {found.closed.total or 0:,}: later changes are adjustments")
     for one in made:
         why = f": {one.reason}" if one.reason else ""
         output.line(
@@ -109,7 +112,7 @@ async def explain(
                 f"the correction {one.name!r} ({_STATES[one.state]}) covers {many(one.events, 'event')}{why}"
             )
         )
-    if any(_overlap(one.change.period, found.period) for one in adjustments):
+    if found.closed is None and any(_overlap(one.change.period, found.period) for one in adjustments):
         output.line(
             "sealed totals keep the corrected events: `tallymark statement --difference --all` lists their adjustments"
         )

@@ -20,6 +20,11 @@ def many(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'s' * (count != 1)}"
 
 
+def cause_of(one: Adjustment) -> str:
+    """Return what has made an adjustment."""
+    return f"end of {one.correction}" if one.is_revert else one.correction or "late usage or other changes"
+
+
 class EffectShown(NamedTuple):
     """Shows changes of totals in the units and time zones of their metrics."""
 
@@ -64,6 +69,12 @@ class EffectShown(NamedTuple):
         output.table(columns, rows, numbers={2})
         output.line()
         self.changes(effect)
+        if effect.joined:
+            output.line(
+                output.printable(
+                    f"the bill also has the events of joined accounts, which this doesn't cover: {', '.join(effect.joined)}. Correct each of them, too"
+                )
+            )
 
     def changes(self, effect: CorrectionEffect) -> None:
         """Print the totals that change."""
@@ -73,7 +84,7 @@ class EffectShown(NamedTuple):
             output.line("no total changes")
             return
         rows = [
-            (*self._cells(change), "sealed: an adjustment" * change.is_sealed)
+            (*self._cells(change), "closed: an adjustment" * change.is_sealed)
             for change in effect.changes[:_CHANGES]
         ]
         output.table(
@@ -83,11 +94,11 @@ class EffectShown(NamedTuple):
             output.line(f"and {many(effect.change_count - len(rows), 'more total')}")
         if any(change.is_sealed for change in effect.changes):
             output.line(
-                "a sealed total stays as it is: `tallymark statement --difference` lists the adjustments"
+                "a closed line stays as it is: `tallymark statement --difference` lists the adjustments"
             )
         for code in effect.uncorrected:
             output.line(
-                f"{code} has some of the events among its earlier ones, and goes on counting them as they were: `tallymark metrics backfill {code}` corrects them"
+                f"{code} was backfilled without these events: the server backfills it again, as `tallymark operations` shows"
             )
 
     def adjustments(self, found: Sequence[Adjustment]) -> None:
@@ -98,7 +109,7 @@ class EffectShown(NamedTuple):
             (
                 one.id,
                 *self._cells(one.change),
-                f"end of {one.correction}" if one.is_revert else one.correction,
+                cause_of(one),
                 "open" if one.settled_by is None else f"{one.settled_by.replace('_', ' ')} {one.reference}",
             )
             for one in found
@@ -144,6 +155,7 @@ class EffectShown(NamedTuple):
             "examples": [event_json(event, self.units) for event in effect.examples],
             "firsts": [event_json(event, self.units) for event in effect.firsts],
             "uncorrected": effect.uncorrected,
+            **({"joined": effect.joined} if effect.joined else {}),
         }
 
     def adjustment_json(self, one: Adjustment) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""`tallymark export`: every account's totals of a period, for invoices."""
+"""`tallymark export`: the lines of a period's bills, for invoices."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tallymark_protocol.limits import DECIMALS_MAX
 _ADJUSTMENT: Final = "adjustment"  # the column with an adjustment's id
 
 
-@click.command(short_help="Write every account's totals of PERIOD, for invoices.")
+@click.command(short_help="Write the lines of PERIOD's bills, for invoices.")
 @click.argument("period")
 @click.option(
     "--metric",
@@ -42,7 +42,7 @@ _ADJUSTMENT: Final = "adjustment"  # the column with an adjustment's id
     "--adjustments",
     "invoice",
     metavar="RUN",
-    help="Add a row for each open adjustment of sealed totals, and settle it by the invoices of this run, such as 2026-12.",
+    help="Add a row for each open adjustment, and settle it by the invoices of this run, such as 2026-12.",
 )
 @click.option(
     "--output",
@@ -61,62 +61,42 @@ async def export(
     invoice: str | None,
     output: Path | None,
 ) -> None:
-    """Write the total of every account and metric in PERIOD: 2026-11, last-month, last, month, current.
+    """Write the lines of the bills of PERIOD: 2026-11, last-month, last, month, current.
 
-    Each row is an invoice line: account, account_id, metric, from, to, total, events, and a column for each KEY. Totals are in
-    the metric's units. Months are those of each metric's time zone; last and current are its billing periods.
+    The columns are account, account_id, metric, from, to, total, events, and one for each KEY. Totals are in the metric's units. With
+    --feature the columns are account, account_id, feature, from, to, used, included and over.
 
-    An account with a billing day has a row for each of its months whose last instant lies in PERIOD. With --feature the columns are
-    account, account_id, feature, from, to, used, included and over.
-
-    The row of an adjustment has its id in the column adjustment, the sealed period, and the differences as total and events. An export
-    with the same RUN has the row again, and no other export has it.
+    An adjustment on a closed bill is a row with the earlier period, and the differences. With --adjustments its id is in the column
+    adjustment; an export with the same RUN has the rows that the run has settled again, and no bill has them.
     """
-    from tallymark_api.invoice_lines import (
-        FEATURE_COLUMNS,
-        METRIC_COLUMNS,
-        countable,
-        feature_lines,
-        metric_lines,
-        write_lines,
-    )
+    from tallymark_api.invoice_lines import FEATURE_COLUMNS, METRIC_COLUMNS, Rows, countable, write_lines
     from tallymark_api.periods import RangeParams, period_of
-    from tallymark_node.cli.exported_adjustments import adjustment_lines
     from tallymark_protocol.features import grants_metric
 
     wanted = period_of(RangeParams(period=period))
-    if features and (codes or by or invoice is not None):
-        raise click.UsageError(
-            "--feature has other columns than --metric, --by and --adjustments: write two files"
-        )
+    if features and (codes or by):
+        raise click.UsageError("--feature has other columns than --metric and --by: write two files")
+    if invoice is not None and _ADJUSTMENT in by:
+        raise click.BadParameter(f"--adjustments needs the column {_ADJUSTMENT!r}", param_hint="--by")
     async with connected(options) as client:
-        if features:
-            lines = [partial(feature_lines, client, code, wanted) for code in features]
-            written = await write_lines(
-                client,
-                [*map(grants_metric, features)],
-                lines,
-                partial(_writer, output, list(FEATURE_COLUMNS)),
-            )
-        else:
-            schemas = [await metric(client, code) for code in codes] if codes else await countable(client)
-            known = {item.key for schema in schemas for item in schema.filters}
-            for key in by:
-                if key not in known:
-                    raise click.BadParameter(f"no metric has the dimension {key!r:.80}", param_hint="--by")
-            keys = [*by, *([_ADJUSTMENT] if invoice is not None else [])]
-            if len(set(keys)) < len(keys) and _ADJUSTMENT in by:
-                raise click.BadParameter(f"--adjustments needs the column {_ADJUSTMENT!r}", param_hint="--by")
-            lines = [partial(metric_lines, client, schema, wanted, by, len(keys)) for schema in schemas]
-            if invoice is not None:
-                lines.append(partial(adjustment_lines, client, schemas, invoice, len(by)))
-            decimals = max([DECIMALS_MAX, *(schema.total_decimals for schema in schemas)])
-            written = await write_lines(
-                client,
-                [schema.code for schema in schemas],
-                lines,
-                partial(_writer, output, [*METRIC_COLUMNS, *keys], decimals),
-            )
+        schemas = (
+            [await metric(client, code) for code in codes] if codes or features else await countable(client)
+        )
+        known = {item.key for schema in schemas for item in schema.filters}
+        for key in by:
+            if key not in known:
+                raise click.BadParameter(f"no metric has the dimension {key!r:.80}", param_hint="--by")
+        rows = Rows(client, wanted, by, has_ids=invoice is not None)
+        lines = [partial(rows.of_metrics, schemas), partial(rows.of_features, features)]
+        columns = [*(FEATURE_COLUMNS if features else METRIC_COLUMNS), *by]
+        if invoice is not None:
+            lines.append(partial(rows.of_run, schemas, features, invoice))
+            columns.append(_ADJUSTMENT)
+        decimals = max([DECIMALS_MAX, *(schema.total_decimals for schema in schemas)])
+        codes = (*(schema.code for schema in schemas), *map(grants_metric, features))
+        written = await write_lines(client, codes, lines, partial(_writer, output, columns, decimals))
+    if "closed" in rows.states and len(rows.states) > 1:
+        tell("only some of the bills are closed: the others may still change, and have no adjustments here")
     if output is not None:
         tell(f"{output} has {written.lines:,} line{'s' * (written.lines != 1)}")
     if written.running and len(written.ends) > 1:

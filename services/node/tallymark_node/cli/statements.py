@@ -1,4 +1,4 @@
-"""`tallymark statement`: the unchanging totals of sealed periods."""
+"""`tallymark statement`: closed lines as documents, and their adjustments."""
 
 from __future__ import annotations
 
@@ -24,30 +24,31 @@ class _Statements(click.Group):
         return super().parse_args(ctx, ["difference", *args[1:]] if args[:1] == ["--difference"] else args)
 
 
-@click.group(cls=_Statements, short_help="Statements of sealed periods, and their adjustments.")
+@click.group(cls=_Statements, short_help="Statements of closed lines, and their adjustments.")
 def statement() -> None:
-    """Write statements, which say for ever what a sealed period's total is, and compare them with the totals.
+    """Write statements, which say for ever what a closed line's total is, and compare them with the totals.
 
-    `statement --difference` lists the adjustments: the changes that corrections have made to sealed totals.
+    `statement --difference` lists the adjustments: the changes of closed lines.
     """
 
 
-@statement.command(short_help="List the open adjustments of sealed totals; also --difference.")
+@statement.command(short_help="List the open adjustments; also --difference.")
 @click.option("--account", type=ACCOUNT, help="Only those of this account.")
 @click.option("--metric", "-m", "code", metavar="METRIC", help="Only those of this metric.")
 @click.option("--all", "settled", is_flag=True, help="The settled ones as well.")
 @client_command
 async def difference(options: Options, account: int | str | None, code: str | None, settled: bool) -> None:
-    """List the open adjustments: each is a line for a credit note, or for the next invoice."""
+    """List the open adjustments: each stands on the next open bill, unless a credit note settles it."""
     from tallymark_api.invoice_lines import countable
     from tallymark_node import output
+    from tallymark_protocol.features import OVERAGE_PREFIX
 
     async with connected(options) as client:
         schemas = await countable(client) if code is None else [await metric(client, code)]
         shown, found = await EffectShown.of(client), list[Any]()
-        for schema in schemas:
-            if schema.grace_seconds is not None:
-                found += await client.adjustments.list(schema.code, account=account, settled=settled)
+        overage = [one for one in shown.totals if one.startswith(OVERAGE_PREFIX) and code is None]
+        for one in (*(schema.code for schema in schemas), *overage):
+            found += await client.adjustments.list(one, account=account, settled=settled)
     if options.as_json:
         output.document([shown.adjustment_json(one) for one in found])
     elif found:
@@ -105,7 +106,7 @@ async def create(
     end_ns: int | None,
     path: str | None,
 ) -> None:
-    """Write the statement of ACCOUNT's usage of METRIC in a sealed period."""
+    """Write the statement of ACCOUNT's usage of METRIC on a closed bill, or in a period that a grace time has sealed."""
     async with connected(options) as client:
         schema = await metric(client, code)
         if period is None and start_ns is None and end_ns is None:

@@ -19,11 +19,12 @@ from tallymark_node.cli.common import (
     connected,
     counts_what,
     metric,
+    tell,
 )
 from tallymark_node.cli.period import PERIODS_SHOWN, PeriodName, choose_period
 
 if TYPE_CHECKING:
-    from tallymark import MetricSchema, Period
+    from tallymark import AsyncClient, MetricSchema, Period
     from tallymark_protocol.zones import ZoneTable
 
 CONSISTENCIES = ("leader", "stale", "quorum")
@@ -159,7 +160,19 @@ async def usage(
                     account, code, bounds, filters=wanted, alone=alone, consistency=consistency
                 )
             )
+        if period not in {None, "current", "last", "all"} and not options.as_json:
+            await _name_bill(client, account)
     return None
+
+
+async def _name_bill(client: AsyncClient, account: int | str) -> None:
+    """Say that a calendar month isn't what an account is billed for, if it has months of its own."""
+    billing = await client.accounts.billing(account)
+    if billing is not None:
+        tell(
+            f"this is the calendar month; the account's months begin on day {billing.day} ({billing.time_zone}): "
+            f"`tallymark bill {account} MONTH` shows what it is billed for"
+        )
 
 
 @click.command()

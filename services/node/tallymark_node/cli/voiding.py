@@ -309,10 +309,6 @@ def _tell(options: Options, found: Voided, units: Units, what: str, *, right: st
     if found.is_new:
         change = f"with the value {value}" if right is None else f"from the value {value} to {right}"
         output.line(f"{what} the event of {when} {change}")
-        for other in found.counted_before:
-            output.line(
-                f"{other} has the event among its earlier ones: `tallymark metrics backfill {other}` corrects it"
-            )
         for other in found.kept_by:
             output.line(f"{other} keeps the event: void it there to see why")
     else:

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from tallymark_alerts.senders.records import SENDERS, Sender
+from tallymark_alerts.senders.records import Sender
 from tallymark_ingest.node_releases import ALL_ROLES, OlderReleaseError, check_nodes
 from tallymark_node.backup import new_cluster
 from tallymark_node.backup.keys import check_free, write_keys
@@ -35,7 +35,14 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, ServerError, UnavailableError
 from tallymark_protocol.partitioning import Move
 from tallymark_runtime.clock import Clock
-from tallymark_runtime.cluster_records import CLUSTER, MOVED_VERSION, Cluster, decode_value, read_cluster
+from tallymark_runtime.cluster_records import (
+    CLUSTER,
+    MOVED_VERSION,
+    SENDERS,
+    Cluster,
+    decode_value,
+    read_cluster,
+)
 from tallymark_runtime.coordinator import Coordinator, FileCoordinator, KeyValue
 from tallymark_runtime.coordinator.local import write_image
 from tallymark_runtime.coordinator.state import Image

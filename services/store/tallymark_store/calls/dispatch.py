@@ -11,6 +11,7 @@ from tallymark_protocol.messages import (
     SourcesKnown,
     StoreBackup,
     StoreBackupRead,
+    StoreBills,
     StoreBooks,
     StoreCorrections,
     StoreDigest,
@@ -27,6 +28,7 @@ from tallymark_protocol.messages import (
 )
 from tallymark_runtime.cluster_records import sources_key
 from tallymark_runtime.metric_catalogs import SourceCatalog
+from tallymark_store.calls.bills.calls import BillCalls
 from tallymark_store.calls.entitlements import EntitlementCalls
 from tallymark_store.calls.erasures import ErasureCalls
 from tallymark_store.calls.names import NAME_CALLS, NameCalls
@@ -56,6 +58,7 @@ class Calls:
         corrections: answers calls about corrections and adjustments.
         erasures: answers calls about erasures.
         single_changes: voids events, and sets levels.
+        bills: answers calls about bills.
     """
 
     def __init__(
@@ -71,6 +74,7 @@ class Calls:
         corrections: CorrectionCalls,
         erasures: ErasureCalls,
         single_changes: SingleChanges,
+        bills: BillCalls,
     ) -> None:
         self.reads = reads
         self.erasures = erasures
@@ -83,6 +87,7 @@ class Calls:
         self._withdrawals = withdrawals
         self._corrections = corrections
         self._single_changes = single_changes
+        self._bills = bills
 
     async def call(self, call: Call, caller: Hashable = None) -> Message | None:
         """Answer a call; None where it is none to a store.
@@ -114,6 +119,8 @@ class Calls:
             return await self._commit_metrics(call)
         if isinstance(call, StoreEntitlement | StoreBooks):
             return await self._entitlements.answer(call)
+        if isinstance(call, StoreBills):
+            return await self._bills.answer(call)
         if isinstance(call, StoreWithdraw):
             return await self._withdrawals.answer(call)
         if isinstance(call, StoreCorrections):

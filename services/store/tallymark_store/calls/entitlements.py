@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Final
 
 import msgspec
@@ -22,6 +22,7 @@ from tallymark_protocol.errors import (
     UnavailableError,
 )
 from tallymark_protocol.features import EVERY, EVERY_ADDED, EVERY_DEFAULT
+from tallymark_protocol.instants import rfc3339
 from tallymark_protocol.messages import (
     BillingGet,
     BillingMonths,
@@ -44,14 +45,17 @@ from tallymark_protocol.period_names import OWN_KINDS, check_billing_day
 from tallymark_protocol.periods import Period, month_of, resolve
 from tallymark_protocol.zones import UTC, transitions
 from tallymark_runtime.lease import LeaseKeeper
+from tallymark_store.calls.bills.layouts import check_has_months
 from tallymark_store.calls.earlier_usage import may_have_usage
 from tallymark_store.calls.partition_reads import PartitionReads
+from tallymark_store.correcting.calls import CorrectionCalls
 from tallymark_store.correcting.ledger_recounts import LedgerRecounts
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import BILLS, PLANS
 from tallymark_store.partition.bookkeeping import billing_change
 from tallymark_store.partition.ledger.balances import Balance, balances_in_force
 from tallymark_store.partition.ledger.months import billed_months, months_of_account, months_with_usage
+from tallymark_store.partition.ledger_changes import SetBilling
 from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition
 
@@ -68,11 +72,18 @@ class EntitlementCalls:
         lease: of this store.
         recounts: of the ledger.
         reads: of its partitions.
+        corrections: keeps bills from being closed meanwhile.
     """
 
     def __init__(
-        self, store: Store, lease: LeaseKeeper, recounts: LedgerRecounts, reads: PartitionReads
+        self,
+        store: Store,
+        lease: LeaseKeeper,
+        recounts: LedgerRecounts,
+        reads: PartitionReads,
+        corrections: CorrectionCalls,
     ) -> None:
+        self._corrections = corrections
         self._reads = reads
         self._recounts = recounts
         self._store = store
@@ -113,8 +124,9 @@ class EntitlementCalls:
                 await self._store.features.catch_up()
                 places = range(len(partition.judged.ledger.features))
                 await self._recounts.catch_up(partition, [(call.account_id, place) for place in places])
-                await self._store.wait_applied(partition)
-                self._set_billing(self._store.appends.leading(partition.partition), call)
+                async with nullcontext() if call.since is None else self._corrections.turn(partition):
+                    await self._store.wait_applied(partition)
+                    self._set_billing(self._store.appends.leading(partition.partition), call)
                 return self._billing(partition, call.account_id)
             case BillingGet():
                 return self._billing(partition, call.account_id, call.at_ns)
@@ -145,6 +157,7 @@ class EntitlementCalls:
             set_ns = now_ns if may_have_usage(partition, self._reads, call.account_id, from_ns, now_ns) else 0
         change = billing_change(ledger, call.account_id, day, zone, since_ns, now_ns, set_ns)
         if change is not None:
+            _check_unclosed(partition, change)
             store.control_records.append_ledger_change(partition, change)
             if ledger.features:
                 store.bookkeeper.post(partition)
@@ -189,14 +202,7 @@ class EntitlementCalls:
     ) -> MonthsPage:
         place = await self._place_of(partition, call.feature)
         ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
-        if not ledger.features[place].feature.draws and ledger.features[place].books is None:
-            raise InvalidRequestError(
-                f"no metric draws on the feature {call.feature!r}, so nothing is used of it"
-            )
-        if ledger.features[place].books is None:
-            raise InvalidRequestError(
-                f"the feature {call.feature!r} is from a release that kept no months: update it once, if only to what it is"
-            )
+        check_has_months(ledger.features[place], call.feature)
         chains = (
             [(call.account_id, place)]
             if isinstance(call, FeatureMonths)
@@ -270,6 +276,25 @@ class EntitlementCalls:
                 "features are usable once all stores of the cluster run a release that knows them: go on with the upgrade"
             )
         return place
+
+
+def _check_unclosed(partition: Partition, change: SetBilling) -> None:
+    """Refuse a billing day that would move a closed bill, or the period of an adjustment. Raises InvalidRequestError."""
+    fold, account = partition.fold, change.account
+    if change.from_ns >= fold.bills.marks.until_ns:
+        return
+    closed = fold.bills.closed
+    ends = [
+        end_ns
+        for month in closed.entries
+        for end_ns in closed.between(month, account, account)["end_ns"].tolist()
+    ]
+    changes = [fold.corrections.adjustments[name][1].change for name in fold.bills.details]
+    ends += [one.end_ns for one in changes if one.account_id == account]
+    if change.from_ns < max(ends, default=0):
+        raise InvalidRequestError(
+            f"the account has a closed bill until {rfc3339(max(ends))}, which since would move: name a later date, or give no since"
+        )
 
 
 def _every_for_clients(balance: Balance, in_force: list[Balance], default: Allowance | None) -> int:

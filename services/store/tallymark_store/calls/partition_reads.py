@@ -34,6 +34,7 @@ from tallymark_runtime.metric_catalogs import MetricCatalog
 from tallymark_store.archive.archiving import Archiving
 from tallymark_store.calls.accounts_apart import with_accounts
 from tallymark_store.calls.events_by_id import check_event_ids, narrowed
+from tallymark_store.correcting.unsealed import unsealed
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold
@@ -122,6 +123,8 @@ class PartitionReads:
         """
         found = await self._compute(partition, call)
         if isinstance(call, StoreTotals):
+            if call.unsealed and isinstance(found, TotalsResult):
+                found = await unsealed(self, self._offload, partition, call, found)
             if call.by_part:
                 found = self._with_log_time(partition, call, found)
             if call.with_name and call.account_id is not None:
@@ -237,6 +240,14 @@ class PartitionReads:
             )
             found = msgspec.structs.replace(found, rows=rows)
         return msgspec.structs.replace(found, counting=counted)
+
+    async def list_accounts(self, partition: Partition, call: StoreTotals) -> list[Row]:
+        """Return the rows of a list of accounts, as if none had a billing day."""
+        reads, now_ns = self.of(partition), self.now_ns(partition)
+        found = await self.run_on_all_accounts(
+            partition, lambda lacking: reads.begin_all_accounts(call, lacking, now_ns), None
+        )
+        return found.rows
 
     async def _rows_of(self, partition: Partition, call: StoreTotals, account: int) -> list[Row]:
         """Return one account's rows with usage, for a question about all accounts."""

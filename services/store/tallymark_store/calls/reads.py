@@ -100,7 +100,7 @@ class ReadCalls:
         partition = store.serving(call.partition)
         generation = store.generation(call.partition)
         if call.consistency == Consistency.QUORUM:
-            await self._confirm(partition, generation)
+            await self.confirm(partition, generation)
         await store.wait_applied(partition)
         try:
             try:
@@ -125,7 +125,7 @@ class ReadCalls:
         self._check_lease()
         return answer
 
-    async def _confirm(self, partition: Partition, generation: int) -> None:
+    async def confirm(self, partition: Partition, generation: int) -> None:
         """Have a majority confirm that it has promised no higher epoch than this leader's.
 
         Reads that come while one confirmation is under way share the next one.

@@ -11,8 +11,11 @@ from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
 
+import msgspec
+
 from tallymark_core.layouts import ScanRow
 from tallymark_protocol import int128, limits
+from tallymark_protocol.join_spans import clipped
 from tallymark_protocol.messages import Row, Stats, StoreTotals
 from tallymark_protocol.quotients import held_of
 from tallymark_protocol.timelines import (
@@ -76,12 +79,52 @@ async def amounts_of(
     return found
 
 
+async def unsealed_amounts(
+    reader: Reader, slot: int, call: StoreTotals, stored: list[Row], standing: Standing
+) -> list[Row]:
+    """Return the rows of a question about one account with the difference that a standing makes. Amounts that go on have no sealed corrections."""
+    account, schemas = call.account_id or 0, reader.metrics.schemas
+    record, months = schemas.record(slot), reader.metrics.months_of(account)
+    if record.schema.carries_over:
+        return stored
+    asked = list(ALWAYS) if call.spans is None else call.spans
+    ranges = list(zip(asked[::2], asked[1::2], strict=True))
+    parts = [
+        SlotPart(
+            own,
+            msgspec.structs.replace(
+                part, spans=[bound for one in clipped(ranges, part.spans)[0] for bound in one]
+            ),
+        )
+        for own, part in schemas.parts_for(slot, months)
+    ]
+    cuts = [*asked, *(bound for _, part in parts for bound in part.spans)]
+    timeline = Timeline(record.schema, record.zone, call.buckets, reader.now_ns, cuts=cuts, months=months)
+    counting = _Counting(reader, slot, timeline, call.buckets, parts, asked)
+    touched = [reader.metrics.period_of(slot, account, max(start, 0)) for start, _ in timeline.pieces]
+    as_stored = Standing(reader.partition.fold.corrections.out, [])
+    before, after = [await counting.totals([account], touched, one) for one in (as_stored, standing)]
+    known = {row.bucket: _total_in(row) for row in stored}
+    found = []
+    for number, bucket in enumerate(call.buckets):
+        difference = plus(after.get((account, bucket), NO_TOTAL), before.get((account, bucket), NO_TOTAL), -1)
+        found.append(Row(stats_of_total(plus(known.get(number, NO_TOTAL), difference)), number))
+    return found
+
+
 class _Counting:
     """Counts what the changes of some billing periods come to in a timeline's periods."""
 
     def __init__(
-        self, reader: Reader, slot: int, timeline: Timeline, periods: list[Bounds], parts: Sequence[SlotPart]
+        self,
+        reader: Reader,
+        slot: int,
+        timeline: Timeline,
+        periods: list[Bounds],
+        parts: Sequence[SlotPart],
+        spans: Sequence[int] = ALWAYS,
     ) -> None:
+        self._spans = list(spans)  # in which the metric's own changes count
         self._parts = parts
         self._reader = reader
         self._slot = slot
@@ -123,7 +166,7 @@ class _Counting:
             scan = await reader.run(
                 partial(reader.raw.totals, slot, only, pieces, standing.skipped, reader.end)
             )
-            spans, sign = (list(ALWAYS), 1) if part is None else (part.spans, -1 if part.subtracts else 1)
+            spans, sign = (self._spans, 1) if part is None else (part.spans, -1 if part.subtracts else 1)
             await reader.offload(take, slot, scan.rows, spans, sign)
         return found
 

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
 from typing import Final, TypeVar
 
 import msgspec
@@ -25,6 +25,7 @@ from tallymark_protocol.errors import (
 )
 from tallymark_protocol.messages import (
     AdjustmentInfo,
+    AdjustmentLine,
     AdjustmentList,
     AdjustmentSettle,
     AdjustmentsPage,
@@ -79,10 +80,10 @@ class CorrectionCalls:
         if isinstance(call, CorrectionPreview):
             check_terms(call.terms, is_preview=type(call) is CorrectionPreview)
             await self._uid(call.terms.metric_code)
-            return await self._effect(call, asked.second_metrics)
+            return await self._effect(call, asked)
         uid = await self._uid(call.metric_code)
         if isinstance(call, AdjustmentSettle):
-            async with self._settling[call.partition]:
+            async with self.turn(partition):
                 return await self._settle(partition, call, uid)
         await self._store.wait_applied(self._store.serving(call.partition))
         if not self._lease.is_valid:
@@ -90,12 +91,23 @@ class CorrectionCalls:
         if isinstance(call, CorrectionList):
             return _corrections(partition, call, uid)
         found = [
-            one
+            one.id
             for own, one in partition.fold.corrections.adjustments.values()
             if own == uid and _is_of(one, call)
         ]
         page, cursor = _page(found, call.cursor, 10 * _PAGE)
-        return AdjustmentsPage(_shown(partition, page), cursor)
+        return AdjustmentsPage(
+            [adjustment_line(partition, name) for name in page], cursor, _is_due(partition, call.account_id)
+        )
+
+    @asynccontextmanager
+    async def turn(self, partition: Partition) -> AsyncIterator[None]:
+        """Let a block alone change a partition's adjustments and closed bills, while the fold has all earlier changes."""
+        async with self._settling[partition.partition]:
+            await self.wait_folded(partition)
+            if self._store.appends.leading(partition.partition) is not partition:
+                raise UnavailableError("the partition's copy was replaced", code=ErrorCode.NOT_LEADER)
+            yield
 
     async def _uid(self, code: str) -> int:
         record = await self._store.catalog.fetch(code)
@@ -103,7 +115,7 @@ class CorrectionCalls:
             raise NotFoundError(f"there is no metric {code!r:.80}", code=ErrorCode.UNKNOWN_METRIC)
         return record.uid
 
-    async def _wait_folded(self, partition: Partition) -> None:
+    async def wait_folded(self, partition: Partition) -> None:
         """Wait until the fold has all that the log has now, while this store leads the partition."""
         store, generation = self._store, self._store.generation(partition.partition)
         store.appends.leading(partition.partition)
@@ -111,14 +123,14 @@ class CorrectionCalls:
         await store.wait_applied(partition)
         await store.wait_committed(partition, 0, generation)
 
-    async def _effect(self, call: CorrectionPreview, second_metrics: Sequence[str]) -> CorrectionEffect:
+    async def _effect(self, call: CorrectionPreview, asked: StoreCorrections) -> CorrectionEffect:
         key, loop = (call.partition, call.token), asyncio.get_running_loop()
         job = self._jobs.get(key)
         if job is None:
             if len(self._jobs) >= _JOBS_MAX:
                 raise BackpressureError("too many corrections are under way")
             job = self._jobs[key] = _Job()
-            self._store.appends.run(self._run(job, call, second_metrics))
+            self._store.appends.run(self._run(job, call, asked))
         job.awaited_s = loop.time() + _WAIT_S
         try:
             with suppress(TimeoutError):
@@ -132,14 +144,14 @@ class CorrectionCalls:
             raise job.result
         return job.result
 
-    async def _run(self, job: _Job, call: CorrectionPreview, second_metrics: Sequence[str]) -> None:
+    async def _run(self, job: _Job, call: CorrectionPreview, asked: StoreCorrections) -> None:
         """Do a job when its turn comes, unless its caller has given up by then."""
         loop = asyncio.get_running_loop()
         async with self._turns[call.partition]:
             try:
                 if loop.time() > job.awaited_s + _WAIT_S:
                     raise UnavailableError("other corrections have taken long: call again")
-                job.result = await Work(self._tools, call, second_metrics).run()
+                job.result = await Work(self._tools, call, asked.second_metrics, asked.joined).run()
             except Exception as error:
                 job.result = _with_advice(error)
         job.ended.set()
@@ -155,7 +167,6 @@ class CorrectionCalls:
             raise InvalidRequestError(
                 f"a call settles at most {10 * _PAGE} adjustments", code=ErrorCode.TOO_LARGE
             )
-        await self._wait_folded(partition)
         open_ids = []
         for name in call.ids:
             own, found = partition.fold.corrections.adjustments.get(name, (0, None))
@@ -169,12 +180,9 @@ class CorrectionCalls:
                     f"the adjustment {name} is settled already, by the {way} {reference!r}"
                 )
         if open_ids:
-            self._store.appends.leading(call.partition)
             self._store.control_records.append_correction(partition, Settle(open_ids, call.settlement))
-            await self._wait_folded(partition)
-        return AdjustmentsPage(
-            _shown(partition, [partition.fold.corrections.adjustments[name][1] for name in call.ids])
-        )
+            await self.wait_folded(partition)
+        return AdjustmentsPage([adjustment_line(partition, name) for name in call.ids])
 
 
 def _with_advice(error: Exception) -> Exception:
@@ -202,12 +210,25 @@ def _page(items: Sequence[T], cursor: int, size: int) -> tuple[Sequence[T], int]
     return items[first : first + size], first + size if first + size < len(items) else 0
 
 
-def _shown(partition: Partition, adjustments: Iterable[AdjustmentInfo]) -> list[AdjustmentInfo]:
-    """Return adjustments with the names of their accounts."""
-    return [
-        msgspec.structs.replace(one, change=named(partition.judged.names, [one.change])[0])
-        for one in adjustments
-    ]
+def adjustment_line(partition: Partition, name: str, due_ns: int = 0) -> AdjustmentLine:
+    """Return an adjustment as answers have it."""
+    fold = partition.fold
+    uid, one = fold.corrections.adjustments[name]
+    (change,) = named(partition.judged.names, [one.change])
+    return AdjustmentLine(
+        name, change, one.correction, one.is_revert, one.created_ns, one.settlement, one.settled_ns, uid,
+        fold.bills.details.get(name), due_ns, fold.bills.settled.get(name),
+    )  # fmt: skip
+
+
+def _is_due(partition: Partition, account: int | None) -> bool:
+    """Return whether a review may find further adjustments of an account, or of any."""
+    marks, ledger = partition.fold.bills.marks, partition.judged.ledger
+    if account is None:
+        return marks.is_any_due() or bool(ledger.stale())
+    return marks.due(account) is not None or any(
+        ledger.is_stale(account, place) for place in range(len(ledger.features))
+    )
 
 
 def _without_conditions(terms: CorrectionTerms) -> CorrectionTerms:

@@ -110,6 +110,12 @@ def storing_of(event: EventRecord) -> tuple[int, int, int]:
     return event.account_id, event.event_time_ns, event.append_time_ns
 
 
+def backfilled_offset(copy: EventRecord) -> int:
+    """Return the offset of the event that an event of a backfill copies; -1 for any other event."""
+    offset = id_text(copy).partition(":")[2]
+    return int(offset) if offset.isascii() and offset.isdecimal() else -1
+
+
 def copies_in_second(
     originals: Sequence[EventRecord], counted: Sequence[EventRecord], *, has_values: bool
 ) -> dict[int, EventRecord]:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from tallymark_protocol.account_months import NO_BILLINGS, AccountMonths
 from tallymark_protocol.aggregations import Aggregation
 from tallymark_protocol.correction_terms import sealed_change_error
+from tallymark_protocol.loads import BACKFILL_PREFIX
 from tallymark_protocol.messages import EventRecord
 from tallymark_protocol.schema import Part
 from tallymark_store.fold import SchemaTable
@@ -102,6 +103,11 @@ class Concerned:
     def parts(self, slot: int, *, subtract: bool) -> list[tuple[int, Part]]:
         """Return a metric's loads, or the part with its voided events."""
         return [(one.slot, one.part) for one in self.schemas.parts_of(slot) if one.part.subtracts == subtract]
+
+    def backfills(self, slot: int) -> list[int]:
+        """Return the loads of a second metric that have copies of the corrected metric's earlier events."""
+        name = BACKFILL_PREFIX + self.schemas.record(self.slots[0]).schema.code
+        return [one for one, part in self.parts(slot, subtract=False) if part.name == name]
 
     def owner(self, held: Held) -> int:
         """Return the slot of the metric for which an event counts; -1 where its load doesn't count at its time."""

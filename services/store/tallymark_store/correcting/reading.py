@@ -12,7 +12,7 @@ from tallymark_core.layouts import ScanRow
 from tallymark_protocol import limits
 from tallymark_protocol.messages import EventRecord, StoreTotals, TotalsResult
 from tallymark_protocol.voids import voided_place
-from tallymark_store.correcting.choosing import check_count, copies_in_second, storing_of
+from tallymark_store.correcting.choosing import backfilled_offset, check_count, copies_in_second, storing_of
 from tallymark_store.correcting.metrics import Concerned, Held
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold.correction_steps import Ints
@@ -169,6 +169,10 @@ class Reader:
             for offset, copy in (await self.offload(match)).items():
                 if offset in found:
                     found[offset].append(Held(second, copy))
+            for load in self.metrics.backfills(second):
+                for copy in await self.events(load, window, lambda event: backfilled_offset(event) in found):
+                    if self.metrics.owner(Held(load, copy)) >= 0:
+                        found[backfilled_offset(copy)].append(Held(load, copy))
         return found
 
 

@@ -35,7 +35,7 @@ async def changes_of(reader: Reader, plan: Plan) -> list[tuple[int, TotalChange]
                 old, new = await amounts_of(reader, slot, some, plan)
             else:
                 old, new = [
-                    await _totals(reader, slot, some, one, rules) for one in (plan.before, plan.after)
+                    await counted_totals(reader, slot, some, one, rules) for one in (plan.before, plan.after)
                 ]
             before |= old
             after |= new
@@ -87,7 +87,7 @@ class _Periods:
         return self._last
 
 
-async def _totals(
+async def counted_totals(
     reader: Reader, slot: int, keys: list[tuple[int, Bounds]], standing: Standing, rules: LogRules
 ) -> Totals:
     """Return some totals of a metric with its parts."""
@@ -125,15 +125,15 @@ def _add_values(
     metrics: Concerned, slot: int, standing: Standing, totals: dict[tuple[int, Bounds], CountedTotals]
 ) -> None:
     """Add the events that count in place of stored ones."""
-    periods = _Periods(metrics, slot)
+    by_account: defaultdict[int, list[Bounds]] = defaultdict(list)
+    for account, bounds in totals if standing.values else ():
+        by_account[account].append(bounds)
     for offset, own, number, time_ns, order_ns, value in standing.values:
         account = number & limits.ACCOUNT_ID_MAX
-        if metrics.owner_at(own, account, time_ns) == slot and (
-            total := totals.get((account, periods.of(account, time_ns)))
-        ):
-            total.take(
-                Stats(1, int128.to_bytes(value), value, value, value, order_ns, offset), subtracts=False
-            )
+        for bounds in by_account.get(account, ()):
+            if bounds[0] <= time_ns < bounds[1] and metrics.owner_at(own, account, time_ns) == slot:
+                stats = Stats(1, int128.to_bytes(value), value, value, value, order_ns, offset)
+                totals[account, bounds].take(stats, subtracts=False)
 
 
 def _differences(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import random
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -16,6 +16,7 @@ import msgspec
 import numpy as np
 
 from tallymark_protocol import limits
+from tallymark_protocol.bill_periods import bill_at
 from tallymark_protocol.chunk import encode_events
 from tallymark_protocol.correction_terms import check_same, reverted_error
 from tallymark_protocol.errors import (
@@ -24,6 +25,8 @@ from tallymark_protocol.errors import (
     Reason,
     UnavailableError,
 )
+from tallymark_protocol.joins import Bounds, Term
+from tallymark_protocol.loads import BACKFILL_PREFIX
 from tallymark_protocol.messages import (
     CorrectionApply,
     CorrectionEffect,
@@ -34,6 +37,7 @@ from tallymark_protocol.messages import (
     TotalChange,
 )
 from tallymark_protocol.payload import payload_of_chunk
+from tallymark_protocol.periods import DAY_NS
 from tallymark_protocol.voids import id_of_amended
 from tallymark_store.correcting.choosing import Chooser, id_text
 from tallymark_store.correcting.metrics import Concerned, Held
@@ -46,7 +50,7 @@ from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.correction_steps import Ints, Step, packed
 from tallymark_store.fold.corrections import Correction, merged, without
-from tallymark_store.fold.rules import LATE_AMENDMENTS
+from tallymark_store.fold.rules import BILLS, LATE_AMENDMENTS
 from tallymark_store.partition.named_records import named
 from tallymark_store.queries.raw_reads import Window
 from tallymark_store.queries.scan.erased_events import check_not_erased
@@ -75,7 +79,16 @@ class Tools(NamedTuple):
 class Work:
     """Carries out one call. No other work on the partition's corrections runs meanwhile."""
 
-    def __init__(self, tools: Tools, call: CorrectionPreview, second_metrics: Sequence[str]) -> None:
+    def __init__(
+        self,
+        tools: Tools,
+        call: CorrectionPreview,
+        second_metrics: Sequence[str],
+        joined: Sequence[tuple[int, Bounds, Bounds | None]] = (),
+    ) -> None:
+        self._joined: dict[int, list[Term]] = {}
+        for account, since, until in joined:
+            self._joined.setdefault(account, []).append(Term(account, since, until))
         self._tools = tools
         self._store = tools.store
         self._call = call
@@ -208,19 +221,12 @@ class Work:
             await self._write(reader, plan, changes)
         examples = chosen[:: max(len(chosen) // _EXAMPLES, 1)][:_EXAMPLES]
         firsts = [chooser.firsts[chooser.content(held.event)] for held in examples if choice.repeats]
-        lacking = {
-            slot
-            for found in copies.values()
-            for slot in metrics.slots[1:]
-            if slot not in {one.slot for one in found}
-        }
         return msgspec.structs.replace(
             self._effect(plan, changes),
             until=until,
             out_already=sum(held.event.offset in out for held in chosen),
             examples=self._shown(metrics, examples),
             firsts=self._shown(metrics, firsts),
-            uncorrected=_with_loads(metrics, sorted(lacking)),
         )
 
     async def _revert(self, reader: Reader, known: Correction | None) -> CorrectionEffect:
@@ -239,10 +245,8 @@ class Work:
         )
         changes = await changes_of(reader, plan)
         await self._write(reader, plan, changes)
-        backfilled = reader.metrics.slots[1:] if events else ()
-        return msgspec.structs.replace(
-            self._effect(plan, changes), uncorrected=_with_loads(reader.metrics, backfilled)
-        )
+        uncorrected = _backfilled_since(reader.metrics, known) if events else []
+        return msgspec.structs.replace(self._effect(plan, changes), uncorrected=uncorrected)
 
     def _check_room(self, plan: Plan, covered: int) -> None:
         covered += sum(len(change.events) for change in plan.changes.values())
@@ -256,11 +260,56 @@ class Work:
             )
 
     def _effect(self, plan: Plan, changes: list[tuple[int, TotalChange]]) -> CorrectionEffect:
+        shown = [self._as_billed(change) for _, change in changes[:_CHANGES_SHOWN]]
         return CorrectionEffect(
             events=sum(change.chosen for change in plan.changes.values()),
-            changes=named(self._partition.judged.names, [change for _, change in changes[:_CHANGES_SHOWN]]),
+            changes=named(self._partition.judged.names, shown),
             change_count=len(changes),
         )
+
+    def _as_billed(self, change: TotalChange) -> TotalChange:
+        """Return a change that says whether it is an adjustment, also of a closed bill."""
+        fold, account = self._partition.fold, change.account_id
+        if change.is_sealed or change.end_ns > fold.bills.marks.until_ns:
+            return change
+        months = fold.billings.months_of(account)
+        # The calendar month of a zone may end after that of its bill.
+        last_ns = (
+            change.end_ns - 1
+            if months.billing_at(change.end_ns)
+            else max(change.start_ns, change.end_ns - DAY_NS)
+        )
+        return msgspec.structs.replace(
+            change, is_sealed=fold.bills.closed.is_closed(account, bill_at(months, last_ns))
+        )
+
+    def _deferred(self, metrics: Concerned, events: Iterable[Held]) -> list[int]:
+        """Return the joined accounts with sealed events among some. A review finds what changes on the bill that has them."""
+        if not self._joined or self._partition.judged.rules.version < BILLS:
+            return []
+        joined = (held for held in events if held.event.account_id in self._joined)
+        return sorted(
+            {
+                event.account_id
+                for slot, event in joined
+                if metrics.is_sealed(slot, event.account_id, event.event_time_ns)
+            }
+        )
+
+    def _own_adjustments(
+        self, changes: list[tuple[int, TotalChange]], deferred: list[int]
+    ) -> list[tuple[int, TotalChange]]:
+        """Return the changes of sealed periods that no join concerns."""
+
+        def is_joined(uid: int, change: TotalChange) -> bool:
+            ranges = (term.range_of(uid) for term in self._joined[change.account_id])
+            return any(
+                max(start_ns, change.start_ns) < min(end_ns, change.end_ns) for start_ns, end_ns in ranges
+            )
+
+        return [
+            (uid, one) for uid, one in changes if one.account_id not in deferred or not is_joined(uid, one)
+        ]
 
     def _shown(self, metrics: Concerned, events: list[Held]) -> list[EventRecord]:
         listed = [
@@ -324,6 +373,7 @@ class Work:
         )
         times = [*times_of(events), *(plan.times or ())] if events else []
         chosen = {account: change.chosen for account, change in zip(accounts, own, strict=True)}
+        deferred = self._deferred(metrics, events)
         return Step(
             self._uid(reader),
             self._terms,
@@ -339,9 +389,10 @@ class Work:
             kept_out=packed([offset for one in own for offset in one.kept_out]),
             taken_out=packed(np.sort(_offsets(taken))),
             put_back=packed(_offsets(back)),
-            adjustments=[
-                (uid, change) for uid, change in changes if change.is_sealed and change.account_id in chosen
-            ],
+            adjustments=self._own_adjustments(
+                [(uid, one) for uid, one in changes if one.is_sealed and one.account_id in chosen], deferred
+            ),
+            deferred=deferred,
             charged=packed(charging.charged(events)),
             given_back=packed(charging.uses(taken, metrics)),
             used_again=packed(charging.uses(back, metrics)),
@@ -433,7 +484,7 @@ class Work:
             )
         ]
         copies = await later.copies(events)
-        pairs = _pairs(parents, stored, copies, await later.copies(stored))
+        pairs = _pairs(later.metrics, parents, stored, copies, await later.copies(stored))
         uids = [later.metrics.schemas.record(slot).uid for slot in later.metrics.slots]
         link = _following(step, replaced=packed(pairs), times=window.times, uids=uids)
         lacking = {old for old, new in pairs if new < 0}
@@ -470,10 +521,12 @@ class Work:
         )
         events = [held for change in plan.changes.values() for held in change.events]
         charging = Charging(self._partition.judged.ledger, self._partition.judged.schemas, plan)
+        deferred = self._deferred(reader.metrics, events)
         link = msgspec.structs.replace(
             link,
+            deferred=deferred,
             values=packed([row for change in plan.changes.values() for row in change.values]),
-            adjustments=await changes_of(reader, plan),
+            adjustments=self._own_adjustments(await changes_of(reader, plan), deferred),
             charged=packed(await reader.offload(charging.charged, events)),
             used_again=packed(await reader.offload(charging.uses, events, reader.metrics)),
         )
@@ -486,9 +539,21 @@ def _refused_error(count: int, why: str, name: str) -> InvalidRequestError:
     )
 
 
-def _with_loads(metrics: Concerned, slots: Sequence[int]) -> list[str]:
-    """Return the codes of the second metrics that have earlier events in a load, which no correction reaches."""
-    return [metrics.schemas.record(slot).schema.code for slot in slots if metrics.parts(slot, subtract=False)]
+def _backfilled_since(metrics: Concerned, correction: Correction) -> list[str]:
+    """Return the codes of the second metrics whose backfill has come after a correction, and so lacks its events."""
+    schemas, since = metrics.schemas, min(correction.terms.until.values(), default=0)
+    name = BACKFILL_PREFIX + correction.terms.metric_code
+
+    def is_later(uid: int) -> bool:
+        load = schemas.slot_of_uid(uid)  # the partition has none of a load without events
+        return uid not in correction.uids and (load < 0 or schemas.offsets_of(load)[0] >= since)
+
+    records = map(schemas.record, metrics.slots[1:])
+    return [
+        one.schema.code
+        for one in records
+        if any(part.name == name and is_later(part.uid) for part in one.parts)
+    ]
 
 
 def _following(step: Step, **fields: Any) -> Step:
@@ -497,13 +562,17 @@ def _following(step: Step, **fields: Any) -> Step:
 
 
 def _pairs(
-    parents: dict[str, int], stored: list[Held], old: dict[int, list[Held]], new: dict[int, list[Held]]
+    metrics: Concerned,
+    parents: dict[str, int],
+    stored: list[Held],
+    old: dict[int, list[Held]],
+    new: dict[int, list[Held]],
 ) -> list[tuple[int, int]]:
     """Return `Step.replaced`. `parents` has the covered offsets by the new ids; `old` and `new` have the copies in second metrics."""
     own = {parents[id_text(held.event)]: held.event.offset for held in stored}
     pairs = [(parent, own.get(parent, -1)) for parent in parents.values()]
     for parent, offset in own.items():
-        copied = {slot: copy.offset for slot, copy in old.get(parent, ())}
+        copied = {metrics.owner(held): held.event.offset for held in old.get(parent, ())}
         pairs += [(copied.get(slot, parent), copy.offset) for slot, copy in new.get(offset, ())]
     return pairs
 

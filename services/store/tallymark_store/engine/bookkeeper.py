@@ -17,7 +17,7 @@ import numpy as np
 
 from tallymark_core.layouts import LedgerCounters
 from tallymark_protocol.errors import TallymarkError
-from tallymark_protocol.features import alerts_metric, overage_metric
+from tallymark_protocol.features import FeatureRecord, alerts_metric, overage_metric
 from tallymark_protocol.instants import SECOND_NS
 from tallymark_protocol.periods import Period
 from tallymark_store.partition import judge
@@ -116,7 +116,7 @@ class Bookkeeper:
         due = [chain for chain in chains if ledger.is_stale(*chain)]
         for place in sorted({place for _, place in due}):
             now_ns = partition.judged.stamp(self._store.appends.wall_ns(partition.partition))
-            sealed_ns = self.sealed_ns(partition, place)
+            sealed_ns = self.sealed_ns(partition, ledger.features[place])
             found = [
                 replay(
                     ledger, account, place, now_ns, sealed_ns, measured.get(account, ()), gives_up=gives_up
@@ -124,19 +124,16 @@ class Bookkeeper:
                 for account, own in due
                 if own == place
             ]
-            change = Recount(ledger.features[place].uid, [one.recount for one in found])
+            change = Recount(ledger.features[place].uid, [one.recount for one in found], sealed_ns)
             self._store.control_records.append_ledger_change(partition, change)
             unmeasured |= {(one.recount.account, place): one.unmeasured for one in found if one.unmeasured}
         while ledger.features and ledger.postings and self._post_some(partition):
             pass
         return unmeasured
 
-    def sealed_ns(self, partition: Partition, place: int) -> int:
+    def sealed_ns(self, partition: Partition, feature: FeatureRecord) -> int:
         """Return the instant before which the months of a feature end that the grace time of one of its metrics has closed."""
-        records = (
-            self._store.catalog.get(draw.metric)
-            for draw in partition.judged.ledger.features[place].feature.draws
-        )
+        records = (self._store.catalog.get(draw.metric) for draw in feature.feature.draws)
         graces = [
             one.schema.grace_seconds
             for one in records

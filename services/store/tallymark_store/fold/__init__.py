@@ -5,6 +5,9 @@ Applying records:
     fold                           `Fold`: a partition's totals, and how each record changes them
     state                          the arrays of cells, sets and thresholds: their room, and their sizes
     alert_records                  the alert records, in memory and in files
+    bills, closed_bills            closed bills and their adjustments
+    bill_marks, late_events        what has reached into closed bills
+    level_marks                    what may have shifted a level
 
 Reading and moving totals, as functions of a `Fold`:
 

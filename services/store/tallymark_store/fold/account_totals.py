@@ -65,9 +65,14 @@ def period_stats(fold: Fold, account: int, slot: int, time_ns: int) -> tuple[Sta
 
 def month_stats(fold: Fold, account: int, slot: int, start_ns: int) -> Stats | None:
     """Return the cell of an account's own month; None where there is none. Raises DamagedError."""
+    return period_cell_stats(fold, account, slot, start_ns + OWN_MONTH)
+
+
+def period_cell_stats(fold: Fold, account: int, slot: int, start: int) -> Stats | None:
+    """Return a period's cell, given the start that it has; None where there is none. Raises DamagedError."""
     found = _CellWords()
     state = fold.state.arrays.native.address
-    status = core.period_cell(state, slot, account, start_ns + OWN_MONTH, found)
+    status = core.period_cell(state, slot, account, start, found)
     if status < 0:
         raise fold.state.spilled.damaged(-1)
     *words, links = found

@@ -1,4 +1,4 @@
-"""The content of CORRECTION records: the steps of a correction, and the settlement of adjustments.
+"""The content of CORRECTION records: the steps of a correction, the settlement of adjustments, and the changes of bills.
 
 A step has all that a correction changes for some accounts, so a correction is in force for each account at once. Tables are
 int64 numbers, little-endian, row by row, and compressed by zlib.
@@ -14,7 +14,9 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.messages import CorrectionTerms, Settlement, TotalChange
+from tallymark_protocol.messages import BillsChange, CorrectionTerms, Settlement, TotalChange
+from tallymark_store.fold.closed_bills import Page
+from tallymark_store.fold.level_marks import LevelsRestored, LevelsWatch
 
 Ints = npt.NDArray[np.int64]
 # By account, uid of a feature and start of a month: an amount of the feature.
@@ -69,6 +71,8 @@ class Step(msgspec.Struct, frozen=True, tag="step", forbid_unknown_fields=True, 
     cells: bytes = b""  # `layouts.Cell`
     members: bytes = b""  # `layouts.CountedMember`
     adjustments: list[tuple[int, TotalChange]] = []  # each with the uid of its metric
+    # Joined accounts with sealed events, for which a review makes the adjustments of joined lines.
+    deferred: list[int] = []
     charged: bytes = b""  # `Charged`
     # What becomes of the grants of features that aren't recounted: see `partition.ledger.corrected_uses`.
     given_back: bytes = b""  # `Use`
@@ -84,15 +88,32 @@ class Settle(msgspec.Struct, frozen=True, tag="settle", forbid_unknown_fields=Tr
     settlement: Settlement
 
 
-CorrectionChange = Step | Settle
+class ClosedPage(msgspec.Struct, frozen=True, tag="closed", forbid_unknown_fields=True):
+    """Bills are closed. The fields without a comment are those of `BillsStore`."""
+
+    month: int
+    as_of: int
+    bills: list[tuple[int, int]]  # of each bill of the page, the account and the end
+    page: Page
+    settled: list[tuple[str, int, int]]
+    joined: list[int]
+
+
+class _OfBills(msgspec.Struct, frozen=True, tag="bills", forbid_unknown_fields=True):
+    """Holds a message, which is an array, among the maps of other records."""
+
+    change: BillsChange
+
+
+CorrectionChange = Step | Settle | ClosedPage | BillsChange | LevelsWatch | LevelsRestored
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(CorrectionChange).decode
+_decode = msgspec.msgpack.Decoder(Step | Settle | ClosedPage | _OfBills | LevelsWatch | LevelsRestored).decode
 
 
 def encode_correction(change: CorrectionChange) -> bytes:
     """Return the payload of a CORRECTION record."""
-    return _encode(change)
+    return _encode(_OfBills(change) if isinstance(change, BillsChange) else change)
 
 
 def decode_correction(payload: bytes) -> CorrectionChange:
@@ -102,10 +123,10 @@ def decode_correction(payload: bytes) -> CorrectionChange:
         RemoteProtocolError: a later release has written the record, or its bytes are damaged.
     """
     try:
-        change: CorrectionChange = _decode(payload)
+        change: CorrectionChange | _OfBills = _decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise RemoteProtocolError(f"this software can't read a record of a correction: {error}") from error
-    return change
+    return change.change if isinstance(change, _OfBills) else change
 
 
 def packed(numbers: npt.ArrayLike) -> bytes:

@@ -184,7 +184,7 @@ class Corrections(msgspec.Struct):
 
     def encoded(self) -> bytes:
         """Return the state for a checkpoint and a digest; nothing where there is no correction."""
-        return msgspec.msgpack.encode(self, enc_hook=_bytes_of) if self.by_name else b""
+        return msgspec.msgpack.encode(self, enc_hook=_bytes_of) if self.by_name or self.adjustments else b""
 
     @classmethod
     def decoded(cls, data: bytes) -> Corrections:

@@ -31,8 +31,8 @@ def digest_of(fold: Fold) -> int:
     for slot in range(fold.schemas.count):
         state = encode_record(fold.schemas.record(slot)) + repr(fold.schemas.declared(slot)).encode()
         total += int.from_bytes(hashlib.blake2b(state, digest_size=8).digest(), "little")
-    if corrections := fold.corrections.encoded():
-        total += int.from_bytes(hashlib.blake2b(corrections, digest_size=8).digest(), "little")
+    for encoded in filter(None, (fold.corrections.encoded(), fold.bills.encoded())):
+        total += int.from_bytes(hashlib.blake2b(encoded, digest_size=8).digest(), "little")
     if fold.erased.end:
         total += int.from_bytes(
             hashlib.blake2b(fold.erased.table().tobytes(), digest_size=8).digest(), "little"

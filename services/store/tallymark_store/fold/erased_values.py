@@ -47,6 +47,7 @@ def erase(fold: Fold, accounts: Collection[int], offset: int, append_ns: int) ->
             **fold.amounts_end
         }
     fold.corrections.erase(set(accounts))
+    fold.bills.erase(set(accounts), fold.corrections)
 
 
 def without_erased_values(

@@ -12,6 +12,8 @@ from tallymark_core.layouts import Batch, Cell, CountedMember, Counters, Reached
 from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_protocol.loads import is_part
+from tallymark_protocol.messages import Mark
 from tallymark_protocol.payload import (
     C_ACCOUNT,
     C_EVENTS,
@@ -27,12 +29,15 @@ from tallymark_store.fold.alert_files import AlertFiles
 from tallymark_store.fold.alert_positions import AlertPositions
 from tallymark_store.fold.alert_records import AlertRecords
 from tallymark_store.fold.billings import Billings
-from tallymark_store.fold.correction_steps import CorrectionChange, Settle, unpacked
+from tallymark_store.fold.bills import Bills
+from tallymark_store.fold.correction_steps import CorrectionChange, Settle, Step, unpacked
 from tallymark_store.fold.corrections import Corrections
 from tallymark_store.fold.dimensions import Dimensions
 from tallymark_store.fold.erased import NOBODY, Erased
+from tallymark_store.fold.late_events import load_slots, mark_batch, mark_switch
+from tallymark_store.fold.level_marks import LevelsRestored, LevelsWatch
 from tallymark_store.fold.reached_totals import ReachedTotals
-from tallymark_store.fold.rules import FIRST, BeginHistory, Change, LogRules
+from tallymark_store.fold.rules import BILLS, FIRST, BeginHistory, Change, LogRules
 from tallymark_store.fold.schemas import SchemaTable
 from tallymark_store.fold.state import HELD, FoldState
 from tallymark_store.fold.unit_files import SpilledFiles
@@ -59,6 +64,7 @@ class FoldContent(NamedTuple):
     erased: Erased = NOBODY
     amounts_end: Mapping[int, int] = {}
     changes_from_ns: int = TIME_END_NS
+    bills: Bills | None = None
 
 
 class Fold:
@@ -76,6 +82,7 @@ class Fold:
         state: cells, sets and thresholds.
         alerts: the alert records.
         billings: of the accounts; the partition has them follow the judge's.
+        bills: the closed ones, and the marks of what has reached into them.
         corrections: and the events that they have taken out.
         erased: the erased accounts; `erased_values.erase` adds to them.
         amounts_end: by erased account the instant at which its amounts over time end. It is replaced, and never changed.
@@ -97,6 +104,9 @@ class Fold:
         self.amounts_end = content.amounts_end
         self.state.counters[Counters.CHANGES_FROM] = content.changes_from_ns
         self.billings = Billings(hash_seed)
+        self.bills = content.bills or Bills()
+        self._loads = load_slots(self.schemas)
+        self._with_levels = self.bills.levels.slots(self.schemas)
         self.rules = content.rules
         # The combinations of a payload's property sets: the core's `tm_memo`.
         self._memo: Ints = np.full((_MEMO_MIN, 2), -1, dtype=np.int64)
@@ -124,7 +134,24 @@ class Fold:
         """Apply the schema record at `offset`."""
         assert not self.state.held, HELD
         assert offset >= self.applied, "records are applied in log order, once"
+        slot = self.schemas.slot_of_uid(record.uid)
+        before = [] if slot < 0 else self.schemas.record(slot).parts
         slot = self.schemas.put(record, offset)
+        if is_part(record.schema.code) or record.parts:
+            self._loads = load_slots(self.schemas)
+        if before != record.parts and not record.deleted:
+            mark_switch(
+                self.bills.marks, self.schemas, (before, record.parts), self.rules.bills_offset, offset
+            )
+        if self.bills.levels.metrics:
+            self._with_levels = self.bills.levels.slots(self.schemas)
+            if record.uid in self.bills.levels.metrics:
+                switched = [
+                    one for one in (*before, *record.parts) if (one in before) != (one in record.parts)
+                ]
+                self.bills.levels.loads |= {
+                    one.uid: (record.uid, offset) for one in switched if not one.subtracts
+                }
         self.dimensions.put(self.schemas, slot)
         self.schema_records.append((offset, encode_record(record)))
         self.applied = offset + 1
@@ -133,7 +160,12 @@ class Fold:
         """Apply the RULES record at `offset`."""
         assert not self.state.held, HELD
         assert offset >= self.applied, "records are applied in log order, once"
-        self.rules = self.rules.after(change, offset, append_ns)
+        version, self.rules = self.rules.version, self.rules.after(change, offset, append_ns)
+        if version < BILLS <= self.rules.version:  # earlier adjustments knew no joins
+            for _, one in self.corrections.adjustments.values():
+                if one.settlement is None:
+                    mark = Mark(max(one.change.start_ns, 0), TIME_END_NS, is_sealed=True)
+                    self.bills.marks.mark(one.change.account_id, mark, offset)
         if isinstance(change, BeginHistory):
             self.alerts.positions.begin(change.name, change.began_ns, self.alerts.count)
         self.applied = offset + 1
@@ -144,9 +176,17 @@ class Fold:
         assert offset >= self.applied, "records are applied in log order, once"
         if isinstance(change, Settle):
             self.corrections.take_settlement(change, append_ns)
-        else:
+        elif isinstance(change, Step):
             self._replace(unpacked(change.cells, Cell.WORDS), unpacked(change.members, CountedMember.WORDS))
             self.corrections.take_step(change, self.partition, offset, append_ns)
+            self.bills.take_step(change, offset)
+            if change.times and not {change.uid, *change.uids}.isdisjoint(self.bills.levels.metrics):
+                self.bills.levels.mark(change.accounts, change.times[0], offset)
+        elif isinstance(change, LevelsWatch | LevelsRestored):
+            self.bills.levels.take(change)
+            self._with_levels = self.bills.levels.slots(self.schemas)
+        else:
+            self.bills.take(change, self.corrections, (self.partition, offset), append_ns)
         self.applied = offset + 1
 
     def _replace(self, cells: Ints, members: Ints) -> None:
@@ -229,7 +269,25 @@ class Fold:
             if self.state.counters[Counters.NEED]:
                 self.state.bring_back(self.dimensions.combo_count)
                 self._make_room(n, per_event, widest, sets, property_bytes)
+        if self._concerns_bills(metric_slots):
+            mark_batch(
+                self.bills.marks, self.schemas, self._loads, (data, columns, verdicts), base_offset, append_ns
+            )
+        if self._with_levels and not self._with_levels.isdisjoint(metric_slots.tolist()):
+            self.bills.levels.mark_batch(
+                self._with_levels, self.schemas, (data, columns), base_offset, append_ns
+            )
         self.applied = base_offset + n
+
+    def _concerns_bills(self, slots: Ints) -> bool:
+        """Return whether the events since the last call may reach into closed bills, or be of a load."""
+        until_ns = self.bills.marks.until_ns
+        if until_ns and self.state.counters.item(Counters.EARLIEST) < until_ns:
+            self.state.counters[Counters.EARLIEST] = TIME_END_NS
+            return True
+        return (
+            bool(self._loads) and not self._loads.isdisjoint(slots.tolist()) and self._rules.version >= BILLS
+        )
 
     def apply_run(self, data: Bytes, columns: Ints, places: Ints) -> None:
         """Apply event batches that follow each other in the log and lie in one buffer, each as `apply` does.
@@ -288,6 +346,23 @@ class Fold:
             if self.state.counters[Counters.NEED]:
                 self.state.bring_back(self.dimensions.combo_count)
                 self._make_room(int(columns[:, C_EVENTS].sum()), per_event, widest, sets, property_bytes)
+        if self._concerns_bills(metric_slots):
+            for place, own in zip(places.tolist(), columns, strict=True):
+                marks = data[place[Batch.VERDICTS] : place[Batch.VERDICTS_END]]
+                batch = data, own, marks if len(marks) else None
+                mark_batch(
+                    self.bills.marks,
+                    known,
+                    self._loads,
+                    batch,
+                    place[Batch.BASE_OFFSET],
+                    place[Batch.APPEND_NS],
+                )
+        if self._with_levels and not self._with_levels.isdisjoint(metric_slots.tolist()):
+            for place, own in zip(places.tolist(), columns, strict=True):
+                self.bills.levels.mark_batch(
+                    self._with_levels, known, (data, own), place[Batch.BASE_OFFSET], place[Batch.APPEND_NS]
+                )
         self.applied = int(places[-1, Batch.BASE_OFFSET] + columns[-1, C_EVENTS])
 
     def _make_room(self, n: int, per_event: int, widest: int, sets: int, property_bytes: int) -> None:

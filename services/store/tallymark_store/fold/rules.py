@@ -114,6 +114,7 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     restored_ns: int = -1
     predecessors: tuple[Predecessor, ...] = ()  # the oldest first
     bills_ns: int = NEVER  # the append time of the record that begins version 12
+    bills_offset: int = 0  # its offset, if the log had other RULES records before: earlier metrics are from a release without bills
 
     @property
     def inherited_end(self) -> int:
@@ -145,6 +146,9 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
             version=change.version,
             ordered_from=min(self.ordered_from, offset + 1),
             ordered_since=min(self.ordered_since, append_ns),
+            bills_offset=offset
+            if FIRST.version < self.version < BILLS <= change.version
+            else self.bills_offset,
             bills_ns=min(self.bills_ns, append_ns if change.version >= BILLS else NEVER),
         )
 

@@ -16,6 +16,7 @@ from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.fold.alert_files import AlertFile, AlertFiles
 from tallymark_store.fold.alert_positions import AlertPositions
 from tallymark_store.fold.alert_records import AlertRecords
+from tallymark_store.fold.bills import Bills
 from tallymark_store.fold.corrections import Corrections
 from tallymark_store.fold.dimensions import Dimensions
 from tallymark_store.fold.erased import NOBODY, Erased
@@ -79,6 +80,8 @@ def snapshot_of(fold: Fold) -> dict[str, npt.NDArray[Any] | bytes]:
         rules["alert_positions"] = msgspec.msgpack.encode(fold.alerts.positions.starts)
     if corrections := fold.corrections.encoded():
         rules["corrections"] = corrections
+    if bills := fold.bills.encoded():
+        rules["bills"] = bills
     if fold.erased.end:
         rules["erased"] = fold.erased.table()
     if fold.changes_from_ns < TIME_END_NS:
@@ -142,6 +145,7 @@ def restore_fold(
         if meta[1] != partition:
             raise ValueError(f"the snapshot has version and partition {meta[:2]}")
         corrections = Corrections.decoded(bytes(parts.get("corrections", b"")))
+        bills = Bills.decoded(bytes(parts.get("bills", b"")))
         schemas = SchemaTable()
         for offset, encoded in schema_records:
             schemas.put(shared_record(encoded), offset)
@@ -175,6 +179,7 @@ def restore_fold(
         erased,
         amounts_end,
         changes_from_ns,
+        bills,
     )
     return Fold(partition, content=content)
 

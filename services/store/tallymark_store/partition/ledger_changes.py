@@ -97,6 +97,7 @@ class Recount(msgspec.Struct, frozen=True, tag="recount", forbid_unknown_fields=
 
     feature: int  # its uid
     accounts: list[AccountRecount]
+    sealed_ns: int = 0  # a grace time has closed the months that end before this instant
 
 
 LedgerChange = SetBilling | Review | DropPostings | Recount

@@ -26,6 +26,8 @@ from tallymark_store.partition import record_runs
 from tallymark_store.partition.account_names import NamesChange, decode_names
 from tallymark_store.partition.freezing import TotalsHold
 from tallymark_store.partition.judged_state import JudgedState
+from tallymark_store.partition.ledger_changes import LedgerChange, decode_ledger_change
+from tallymark_store.partition.ledger_marks import mark_ledger_change
 from tallymark_store.partition.prepared import Bytes, FoldItem, Ints, as_array, as_columns
 from tallymark_store.partition.record_runs import Run
 from tallymark_store.partition.refusals import Refusals
@@ -168,6 +170,8 @@ class Partition:
             self.fold.put_correction(item.control, item.base_offset, item.append_ns)
         elif isinstance(item.control, ReachedTotals):
             self.fold.put_reached(item.control, item.base_offset, item.append_ns)
+        elif isinstance(item.control, LedgerChange):
+            mark_ledger_change(self.fold, item.control, item.base_offset)
         elif isinstance(item.control, NamesChange):
             self._fold_names(item.control, item.base_offset, item.append_ns)
         elif len(item.data):
@@ -215,6 +219,8 @@ class Partition:
             self.fold.put_rules(rules.decode_change(body.tobytes()), meta.base_offset, meta.append_ns)
         elif meta.kind == RecordKind.CORRECTION:
             self.fold.put_correction(decode_correction(body.tobytes()), meta.base_offset, meta.append_ns)
+        elif meta.kind == RecordKind.LEDGER:
+            mark_ledger_change(self.fold, decode_ledger_change(body.tobytes()), meta.base_offset)
         elif meta.kind == RecordKind.THRESHOLDS:
             self.fold.put_reached(decode_reached(body.tobytes()), meta.base_offset, meta.append_ns)
         elif meta.kind == RecordKind.NAMES and self.judged.erased.end > meta.base_offset:

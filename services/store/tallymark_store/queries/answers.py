@@ -50,6 +50,7 @@ from tallymark_store.fold import Fold
 from tallymark_store.fold.account_totals import period_stats
 from tallymark_store.fold.alert_records import AlertChoice
 from tallymark_store.fold.cell_stats import aggregation
+from tallymark_store.fold.corrections import wanted_out
 from tallymark_store.fold.schemas import SlotPart
 from tallymark_store.queries.account_totals import AccountTotals
 from tallymark_store.queries.all_accounts import NO_DAYS, AccountsRead, AllAccountsRead
@@ -372,6 +373,8 @@ class Reads:
         )
         shown = None if metric is not None else CountedEvents(self._fold.schemas, request.metric_code).shown
         as_of, corrections = self._fold.applied, self._fold.corrections.as_now()
+        if request.unsealed:
+            corrections.out = wanted_out(corrections)
 
         def answer() -> EventsResult:
             found = as_members(scan.events) if request.as_members else without_erased(erased, scan.events)

@@ -54,10 +54,15 @@ class AccountState:
     def share(self, place: int) -> dict[str, Part | None]:
         """Return the parts that a successor has otherwise than the partition; None for a part that it lacks."""
         erased = self._fold.erased.table()[self._places["erased"] == place]
+        corrections = self._corrections_of(place)
+        bills = self._fold.bills.share(
+            lambda accounts: self._successors.of(accounts) == place, corrections.adjustments
+        )
         return {
             **self._names_of(place),
             **self._ledger_of(place),
-            "fold.corrections": self._corrections_of(place).encoded() or None,
+            "fold.corrections": corrections.encoded() or None,
+            "fold.bills": bills.encoded() or None,
             "fold.erased": erased if len(erased) else None,
             "fold.amounts": self._amounts_of(place),
         }

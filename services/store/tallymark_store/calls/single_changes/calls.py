@@ -28,6 +28,7 @@ from tallymark_store.calls.single_changes.stored_events import StoredEvents
 from tallymark_store.calls.single_changes.voids import Void
 from tallymark_store.engine.own_appends import OwnEvents
 from tallymark_store.engine.store import Store
+from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.questions import check_account
 
 _REMEMBERED_MAX: Final = 16_384  # calls, by which later retries are recognised
@@ -74,6 +75,13 @@ class SingleChanges:
             if self._note(call.order, subject, 0)[0] > call.order.sequence:
                 raise changed("the level of that instant", "was set by a later call of this client")
             return LevelResult(await self._levels.set(partition, metric, call))
+
+    async def restore_levels(
+        self, partition: Partition, metric: MetricRecord, account: int, since_ns: int
+    ) -> None:
+        """As `Levels.restore`."""
+        async with self._turn(account, metric.schema.code):
+            await self._levels.restore(partition, metric, account, since_ns)
 
     async def _metric(self, code: str) -> MetricRecord:
         record = self._store.catalog.get(code) or await self._store.catalog.fetch(code)

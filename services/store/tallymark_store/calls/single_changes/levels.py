@@ -4,6 +4,8 @@ A level holds until the next level of the same account and dimension values, and
 changes: one at its own time, and the opposite one at that next level. A level that changes nothing is stored as a change of 0, because it
 ends every earlier level that comes late.
 
+A change has its level as a property. Where another change of an earlier time comes later, `restore` sets the level again.
+
 A change's id has the number of the changes from which it was worked out.
 """
 
@@ -13,21 +15,33 @@ import functools
 import hashlib
 import json
 import re
+from collections import Counter
 from typing import Final
 
 from tallymark_protocol import int128, limits
 from tallymark_protocol.errors import InvalidRequestError, Reason, UnavailableError, outcome_text
-from tallymark_protocol.messages import GroupValue, LevelSet, Stats, StoreTotals, TotalsResult
+from tallymark_protocol.messages import (
+    CallOrder,
+    EventRecord,
+    GroupValue,
+    LevelSet,
+    Stats,
+    StoreTotals,
+    TotalsResult,
+)
 from tallymark_protocol.model import Event, MetricSchema
 from tallymark_protocol.periods import ALL_TIME, Period
 from tallymark_protocol.quotients import held_of
 from tallymark_protocol.schema import MetricRecord
+from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.single_changes.stored_events import StoredEvents
 from tallymark_store.correcting.choosing import id_text
 from tallymark_store.engine.own_appends import OwnEvents
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.account_totals import running_amount
+from tallymark_store.fold.level_marks import LEVEL, LevelsWatch
+from tallymark_store.fold.rules import BILLS
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import DamagedError
 
@@ -63,7 +77,9 @@ class Levels:
         )
         name = _name_of(life.start_ns, tuple(sorted(call.properties.items())))
         account, code = call.account_id, call.metric_code
-        seen, taken = -1, 0
+        seen, taken, properties = -1, 0, {**call.properties, LEVEL: str(call.level)}
+        if metric.uid not in partition.fold.bills.levels.metrics and partition.judged.rules.version >= BILLS:
+            self._store.control_records.append_correction(partition, LevelsWatch(metric.uid))
         for _ in range(_ATTEMPTS_MAX):
             latest = None if group else self._latest(partition, metric, call)
             count, amount = latest or await self._read(partition, call, group, life)
@@ -71,7 +87,7 @@ class Levels:
             # An id is also taken where the totals have stayed: corrections take changes out of the count.
             seen, taken = count, taken + 1 if count == seen else 0
             event_id = f"level {name} {seen}.{taken}"
-            events = [Event(account, code, change, call.time_ns, call.properties, id=event_id)]
+            events = [Event(account, code, change, call.time_ns, properties, id=event_id)]
             if change and latest is None and (next_ns := await self._next_level(partition, call, name, life)):
                 events.append(Event(account, code, -change, next_ns, call.properties, id=f"{event_id} ends"))
             if latest is None:  # the period may have been sealed during the reads
@@ -83,6 +99,65 @@ class Levels:
                 if reason.rejected and reason not in {Reason.CONFLICT, Reason.REFUSED_TOGETHER}:
                     raise InvalidRequestError(f"the level can't be set: {outcome_text(reason)}")
         raise UnavailableError(f"others keep setting the same level of {code!r}: call again")
+
+    async def restore(self, partition: Partition, metric: MetricRecord, account: int, since_ns: int) -> None:
+        """Store a change at each level, from an instant on, that isn't what it was set to. Raises as `set`."""
+        for name, (life, properties, changes) in (
+            await self._amounts(partition, metric, account, since_ns)
+        ).items():
+            levels = {
+                one.event_time_ns: one
+                for one, _ in changes
+                if LEVEL in one.properties and is_of_level(id_text(one))
+            }
+            if not levels:
+                continue
+            code, first_ns = metric.schema.code, min(levels)
+            call = LevelSet(account, code, 0, first_ns, properties, CallOrder())
+            count, amount = await self._read(partition, call, _group_of(metric.schema, properties), life)
+            by_time: Counter[int] = Counter()
+            for event, value in changes:
+                by_time[event.event_time_ns] += value * (event.event_time_ns > first_ns)
+            for time_ns in sorted(by_time):
+                amount += by_time[time_ns]
+                level = int(levels[time_ns].properties[LEVEL]) if time_ns in levels else amount
+                if level != amount:
+                    event_id = f"level {name} {count}.{partition.log_end}"
+                    change = Event(
+                        account, code, level - amount, time_ns, {**properties, LEVEL: str(level)}, id=event_id
+                    )
+                    if await self._own.store(partition, [change]):
+                        break  # the period is sealed
+                    amount = level
+
+    async def _amounts(
+        self, partition: Partition, metric: MetricRecord, account: int, since_ns: int
+    ) -> dict[str, tuple[Period, dict[str, str], list[tuple[EventRecord, int]]]]:
+        """Return by name the amounts that change from an instant on: each with its life, its dimension values, and its changes."""
+        schema, schemas = metric.schema, partition.fold.schemas
+        stored, times = StoredEvents(self._reads, partition.partition, account), (since_ns, TIME_END_NS)
+        events = [(one, 1) for one in await stored.read(schema.code, times=times, corrected=False)]
+        if not any(LEVEL in one.properties for one, _ in events):
+            return {}
+        for part in schemas.parts_of(schemas.slot_of_uid(metric.uid)):
+            if part.part.subtracts:
+                events += [
+                    (one, -1) for one in await stored.read(schemas.record(part.slot).schema.code, times=times)
+                ]
+        months = partition.judged.ledger.billings.months_of(account)
+        found: dict[str, tuple[Period, dict[str, str], list[tuple[EventRecord, int]]]] = {}
+        for event, sign in events:
+            life = (
+                months.period_at(schema, metric.zone, event.event_time_ns)
+                if schema.ends_with_period
+                else ALL_TIME
+            )
+            properties = {
+                one.key: event.properties[one.key] for one in schema.filters if one.key in event.properties
+            }
+            name = _name_of(life.start_ns, tuple(sorted(properties.items())))
+            found.setdefault(name, (life, properties, []))[2].append((event, sign * int(event.value)))
+        return found
 
     def _now_ns(self, partition: Partition) -> int:
         return partition.judged.stamp(self._store.clock.now_ns())

@@ -17,6 +17,7 @@ from tallymark_protocol import audit, limits
 from tallymark_protocol.correction_terms import sealed_change_error, sealed_error
 from tallymark_protocol.errors import InvalidRequestError, Reason, UnavailableError, outcome_text
 from tallymark_protocol.identifiers import encode_event_id
+from tallymark_protocol.loads import BACKFILL_PREFIX
 from tallymark_protocol.messages import (
     Amendment,
     CorrectionTerms,
@@ -39,7 +40,7 @@ from tallymark_protocol.voids import (
 )
 from tallymark_store.calls.single_changes.levels import is_of_level
 from tallymark_store.calls.single_changes.stored_events import StoredEvents, place_of
-from tallymark_store.correcting.choosing import copies_in_second, id_text
+from tallymark_store.correcting.choosing import backfilled_offset, copies_in_second, id_text
 from tallymark_store.engine.own_appends import OwnEvents
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.withdrawn import undeclared_in
@@ -53,7 +54,6 @@ class _Plan(NamedTuple):
 
     subtracted: list[EventRecord]  # the events that get copies
     recounts: list[CorrectionTerms]
-    counted_before: list[str]
 
 
 class Void:
@@ -217,21 +217,32 @@ class Void:
     # ------------------------------------------------------------ by copies
 
     async def _plan_for_seconds(self, event: EventRecord, reason: str) -> _Plan:
-        plan = _Plan([], [], [])
+        plan = _Plan([], [])
         originals = await self._stored_with(event, event.metric_code) if self._seconds else []
         for metric in self._seconds:
             code, aggregation = metric.schema.code, metric.schema.aggregation
             counted = await self._stored_with(event, code)
             twin = copies_in_second(originals, counted, has_values=aggregation.has_values).get(event.offset)
+            twin = twin or await self._backfilled(event, code)
             if twin is None:
-                if aggregation.subtracts and code in self._store.second_metrics.counting(event.metric_code):
-                    plan.counted_before.append(code)
-            elif twin.correction or not aggregation.subtracts:
+                continue
+            if twin.load or twin.correction or not aggregation.subtracts:
                 terms, is_done = self._correction_of(metric, twin, None, reason)
                 plan.recounts.extend([] if is_done else [terms])
             elif await self._copy_of(twin) is None:
                 plan.subtracted.append(twin)
         return plan
+
+    async def _backfilled(self, event: EventRecord, code: str) -> EventRecord | None:
+        """Return the copy that a backfill has given a second metric. A correction voids it, which ends with that version of the load."""
+        schemas, name = self._partition.fold.schemas, BACKFILL_PREFIX + event.metric_code
+        slot = schemas.slot_of(code)
+        if slot < 0 or all(one.part.name != name for one in schemas.parts_of(slot)):
+            return None
+        found = await self._events.read(code, times=(event.event_time_ns, event.event_time_ns + 1))
+        return next(
+            (one for one in found if one.load == name and backfilled_offset(one) == event.offset), None
+        )
 
     async def _stored_with(self, event: EventRecord, code: str) -> list[EventRecord]:
         """Return a metric's events that have an event's time, from that event to the end of its record."""
@@ -279,7 +290,7 @@ class Void:
                 raise InvalidRequestError(f"the event can't be corrected so: {outcome_text(reason)}")
         if 0 in refused:
             return None
-        return VoidResult(event, self._call.reason, True, plan.counted_before, recounts=plan.recounts)
+        return VoidResult(event, self._call.reason, True, recounts=plan.recounts)
 
     def _part_for_copies(self, code: str) -> str:
         """Return the code of a metric's part for copies; "" unless there is one that has all the metric's dimension values."""

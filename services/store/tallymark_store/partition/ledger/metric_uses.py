@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from functools import partial
 from typing import Final, NamedTuple
 
+from tallymark_protocol.account_months import AccountMonths
 from tallymark_protocol.features import FeatureRecord
 from tallymark_protocol.loads import part_prefix
+from tallymark_protocol.schema import MetricRecord, Part
 from tallymark_protocol.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.cell_stats import aggregation
+from tallymark_store.fold.parts import for_account
 from tallymark_store.partition.ledger.draws import Drawing, SlotDraws
 from tallymark_store.partition.ledger.versions import Versions
 from tallymark_store.partition.prepared import Ints
@@ -31,6 +36,15 @@ class Sources(NamedTuple):
 
     applied: frozenset[int] = frozenset()
     deleted: frozenset[int] = frozenset()
+    # The loads that were applied or reverted after a period was sealed, each with its metric.
+    partial: Mapping[int, tuple[Part, MetricRecord]] = {}
+
+    def spans_for(self, source: int, months: AccountMonths) -> list[int]:
+        """Return the ranges of time in which a load counts for an account, as `Part.spans`."""
+        if source not in self.partial:
+            return [0, TIME_END_NS] if source in self.applied else []
+        part, record = self.partial[source]
+        return for_account(part, partial(months.open_since, record.schema, record.zone)).spans
 
 
 class MetricUses:
@@ -87,19 +101,22 @@ class MetricUses:
             for slot, (place, draw, counts) in self.drawing.items()
             if place not in versions.beginnings
         }
-        applied, deleted = set(), set()
+        applied, deleted, in_part = set(), set(), {}
         for uid, rates in versions.rates.items():
             if (slot := schemas.slot_of_uid(uid)) < 0 or slot in self.draws:
                 continue
             self.draws[slot] = own = SlotDraws(rates, not aggregation(schemas, slot).has_values)
             counting = {one.slot for one in schemas.parts_of(slot) if one.part.spans[-1:] == [TIME_END_NS]}
+            for load, part in schemas.parts_of(slot):
+                if not part.subtracts and (part.switches or part.spans != [0, TIME_END_NS]):
+                    in_part[load + 1] = part, schemas.record(slot)
             for load in loads_of(schemas, slot):
                 self.draws[load] = own._replace(source=load + 1, is_staged=load not in counting)
                 if load in counting:
                     applied.add(load + 1)
-                elif schemas.record(load).deleted:
+                elif schemas.record(load).deleted and load + 1 not in in_part:
                     deleted.add(load + 1)
-        self.sources = Sources(frozenset(applied), frozenset(deleted))
+        self.sources = Sources(frozenset(applied), frozenset(deleted), in_part)
 
     def of_payload(self, schemas: SchemaTable, slots: Ints) -> Uses:
         """Return what the events of a payload's metrics do."""

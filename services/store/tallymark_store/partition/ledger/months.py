@@ -13,6 +13,7 @@ from tallymark_protocol.account_months import MARGIN_NS, NO_BILLINGS, AccountMon
 from tallymark_protocol.messages import MonthRow, MonthsPage
 from tallymark_protocol.periods import DAY_NS, Period, PeriodSpec
 from tallymark_protocol.zones import TIME_END_NS
+from tallymark_store.partition.ledger.notes import SealedMonth
 from tallymark_store.partition.ledger.state import Ledger
 from tallymark_store.partition.ledger.tables import Row, number_of
 
@@ -32,7 +33,7 @@ def months_of_account(ledger: Ledger, account: int, place: int, spec: PeriodSpec
     for month in ledger.billings.months_of(account).named(spec, now_ns, ledger.features[place].zone):
         row = -1 if first < 0 else core.find_month(ledger.tables.native, first, month.start_ns)
         nothing = MonthRow(account, month.start_ns, month.end_ns, int128.to_bytes(0), int128.to_bytes(0))
-        rows.append(nothing if row < 0 else _row_of(ledger.tables.months[row]))
+        rows.append(nothing if row < 0 else _row_of(ledger, ledger.tables.months[row]))
     return MonthsPage(rows)
 
 
@@ -56,7 +57,7 @@ def months_with_usage(ledger: Ledger, place: int, spec: PeriodSpec, now_ns: int,
             if own.billings
             else period.start_ns in starts
         ):
-            rows.append(_row_of(month))
+            rows.append(_row_of(ledger, month))
     cursor += int(near[_PAGE_ROWS]) if len(near) > _PAGE_ROWS else len(scanned)
     return MonthsPage(rows, cursor if cursor < len(ledger.tables.months) else -1)
 
@@ -78,6 +79,11 @@ def billed_months(ledger: Ledger, naming: Naming, cursor: int, only: int | None 
     return MonthsPage(rows, cursor + _PAGE_ROWS if cursor + _PAGE_ROWS < billings.count else -1)
 
 
-def _row_of(month: Row) -> MonthRow:
+def _row_of(ledger: Ledger, month: Row) -> MonthRow:
+    """Return a month; one that a grace time has closed, as it was then."""
+    account, start_ns = int(month["account"]), int(month["start_ns"])
     included, over = (int128.to_bytes(number_of(month[name])) for name in ("included", "over"))
-    return MonthRow(int(month["account"]), int(month["start_ns"]), int(month["end_ns"]), included, over)
+    for note in ledger.notes.of(account, int(month["feature"]), SealedMonth):
+        if note.start_ns == start_ns:
+            included, over = note.included, note.over
+    return MonthRow(account, start_ns, int(month["end_ns"]), included, over)

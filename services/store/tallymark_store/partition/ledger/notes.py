@@ -9,6 +9,9 @@ from typing import TypeVar
 
 import msgspec
 
+from tallymark_protocol import limits
+from tallymark_protocol.features import UNLIMITED
+
 
 class _Note(msgspec.Struct, frozen=True, array_like=True, gc=False):
     offset: int  # of the record
@@ -24,6 +27,14 @@ class FormerTerms(_Note, frozen=True, tag="terms"):
     amount: int
     overage_max: int
     expires_ns: int
+
+
+class Revised(_Note, frozen=True, tag="revised"):
+    """The amount of a grant's former terms has changed afterwards."""
+
+    grant: int
+    until_ns: int  # of the last terms concerned
+    difference: int
 
 
 class KeptWindow(_Note, frozen=True, tag="window"):
@@ -43,8 +54,13 @@ class SealedMonth(_Note, frozen=True, tag="sealed"):
     hard: int
 
 
-Note = FormerTerms | KeptWindow | SealedMonth
-N = TypeVar("N", FormerTerms, KeptWindow, SealedMonth)
+Note = FormerTerms | Revised | KeptWindow | SealedMonth
+N = TypeVar("N", FormerTerms, Revised, KeptWindow, SealedMonth)
+
+
+def revised_amount(amount: int, difference: int) -> int:
+    """Return a grant's amount after a revision."""
+    return amount if amount == UNLIMITED else min(max(amount + difference, 0), limits.VALUE_MAX)
 
 
 class Notes:
@@ -65,6 +81,18 @@ class Notes:
     def of(self, account: int, place: int, kind: type[N]) -> list[N]:
         """Return an account's notes of one kind about a feature, the oldest first."""
         return [note for note in self._by_chain.get((account, place), ()) if isinstance(note, kind)]
+
+    def former_terms(self, account: int, place: int) -> list[FormerTerms]:
+        """Return the former terms of an account's grants, as revised, the oldest first."""
+        found = self.of(account, place, FormerTerms)
+        for note in self.of(account, place, Revised):
+            found = [
+                msgspec.structs.replace(one, amount=revised_amount(one.amount, note.difference))
+                if one.grant == note.grant and one.until_ns <= note.until_ns and one.offset <= note.offset
+                else one
+                for one in found
+            ]
+        return found
 
     def take_back(self, applied: int) -> None:
         """Take back the notes of the records from an offset on."""

@@ -6,6 +6,7 @@ made for the past, has to be **measured** from raw events. Until then the row co
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import Counter as Sums
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
@@ -74,6 +75,10 @@ class _Replayer:
         self._terms = AccountTerms(ledger, account, place)
         self._stored = usage_rows(ledger.tables, self._first)
         self._gives_up = gives_up
+        self._spans: dict[int, list[int]] = {
+            OWN: [0, TIME_END_NS],
+            BEFORE_BOOKS: [0, TIME_END_NS],
+        }  # by source
         self._measured_ns = ledger.measured_ns(account, place)
         self._months = {
             int(one["start_ns"]): _Month(
@@ -91,6 +96,8 @@ class _Replayer:
     def run(self, measured: Sequence[UsageRow], now_ns: int, sealed_ns: int) -> Replay:
         """Replay the rows, one interval after the other."""
         rows = _netted([*self._stored, *measured, *self._earlier_events()])
+        for source in {row.source for row in rows} - self._spans.keys():
+            self._spans[source] = self._terms.load_spans(source)
         month, first = Period(0, 0), 0
         while first < len(rows):
             time_ns = rows[first].start_ns
@@ -134,7 +141,7 @@ class _Replayer:
         time_ns, sources, over = rows[0].start_ns, self._ledger.sources, 0
         costs: Sums[bool] = Sums()  # by whether the account's months have the events
         for row in rows:
-            if row.source in {OWN, BEFORE_BOOKS} or row.source in sources.applied:
+            if bisect_right(self._spans[row.source], max(time_ns, 0)) % 2:
                 costs[row.source != BEFORE_BOOKS] += row.cost
         if costs and time_ns >= self._terms.applies_ns:
             in_force = self._terms.in_force(time_ns)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from functools import partial
+from itertools import takewhile
 
 import numpy as np
 import numpy.typing as npt
@@ -51,7 +52,7 @@ from tallymark_store.partition.ledger.given_back import (
 )
 from tallymark_store.partition.ledger.grant_events import GrantEvents, read_grants
 from tallymark_store.partition.ledger.metric_uses import MetricUses, Sources, Uses, loads_of
-from tallymark_store.partition.ledger.notes import FormerTerms, KeptWindow, Notes
+from tallymark_store.partition.ledger.notes import FormerTerms, KeptWindow, Notes, Revised, revised_amount
 from tallymark_store.partition.ledger.openings import Openings
 from tallymark_store.partition.ledger.postings import PRODUCER, Postings
 from tallymark_store.partition.ledger.reservations import Held, Reservations
@@ -643,7 +644,10 @@ class Ledger:
             row = self.find(event.account, place, key_of(event.account, record.uid, terms.changes))
             if row >= 0:
                 self._review([event.account], place, offset, append_ns)
-                self._change(row, terms, offset, append_ns, is_exact=is_exact)
+                if terms.revised:
+                    self._revise(row, terms.revised, offset)
+                else:
+                    self._change(row, terms, offset, append_ns, is_exact=is_exact)
                 self._review([event.account], place, offset, append_ns)
 
     def _amended(
@@ -715,6 +719,19 @@ class Ledger:
             # Events used the grant until now, also where the change names an earlier end: a voided one gives back to this grant alone.
             was_until_ns = min(int(grant["expires_ns"]), append_ns)
             grant["expires_ns"] = max(terms.expires_ns, was_until_ns) if is_exact else terms.expires_ns
+
+    def _revise(self, row: int, difference: int, offset: int) -> None:
+        """Change the amount with which a grant was made, for as long as that amount has held."""
+        grant = self.tables.keep_grant(offset, row)
+        account, place, made = int(grant["account"]), int(grant["feature"]), int(grant["offset"])
+        former = [one for one in self.notes.former_terms(account, place) if one.grant == made]
+        same = list(takewhile(lambda one: one.amount == former[0].amount, former))
+        if same:
+            self.notes.add(Revised(offset, account, place, made, same[-1].until_ns, difference))
+        if len(same) == len(former) and all(one.amount == grant["amount"] for one in same):
+            grant["amount"] = revised_amount(int(grant["amount"]), difference)
+        if place in self.versions.beginnings:
+            self._make_stale(core.first_grant(self.tables.native, account, place), offset)
 
     def _note_terms(self, row: int, offset: int, append_ns: int) -> None:
         """Note the terms of a grant that is about to change, for recounts."""

@@ -190,6 +190,13 @@ class Tables:
     def _used(self, counter: int) -> Rows:
         return self._lists[counter][: self.counters[counter]]
 
+    def usage_chain(self, first: int) -> Iterator[int]:
+        """Yield the usage rows of the chain that a grant begins."""
+        row, following = int(self.annexes[first]["usage"]) - 1, self.usages["next"]
+        while row >= 0:
+            yield row
+            row = int(following[row]) - 1
+
     def chain(self, account: int, place: int) -> Iterator[int]:
         """Yield the rows of an account's grants of a feature; the first one has the book."""
         row = core.first_grant(self.native, account, place)

@@ -10,7 +10,7 @@ import msgspec
 from tallymark_protocol.features import EVERY_ADDED, EVERY_DEFAULT
 from tallymark_protocol.periods import Period
 from tallymark_protocol.zones import TIME_END_NS
-from tallymark_store.partition.ledger.notes import FormerTerms, KeptWindow
+from tallymark_store.partition.ledger.notes import KeptWindow
 from tallymark_store.partition.ledger.tables import Row, Rows, number_of
 from tallymark_store.partition.ledger.windows import NOTHING, GrantWindows
 
@@ -79,11 +79,14 @@ class AccountTerms:
         for source in self.sources:
             for until_ns, terms in source.terms:
                 self._instants |= {until_ns, terms.expires_ns}
+        if ledger.sources.partial and (first := next(ledger.tables.chain(account, place), -1)) >= 0:
+            for load in set(ledger.tables.usages["source"][[*ledger.tables.usage_chain(first)]].tolist()):
+                self._instants.update(self.load_spans(load))
         grants, self.opening_months = ledger.openings.of(account, place)
         self._opened = self._open(grants)
 
     def _grants(self) -> Iterator[Source]:
-        tables, former = self._ledger.tables, self._ledger.notes.of(self._account, self._place, FormerTerms)
+        tables, former = self._ledger.tables, self._ledger.notes.former_terms(self._account, self._place)
         for row in tables.chain(self._account, self._place):
             *_, amount, starts_ns, expires_ns, _, _, offset, _, _, every, _ = tables.grants[row].item()
             if every != EVERY_DEFAULT:
@@ -186,6 +189,10 @@ class AccountTerms:
         months = self.opening_months
         months = months[(months["start_ns"] < window.end_ns) & (window.start_ns < months["end_ns"])]
         return sum(number_of(included) for included in months["included"])
+
+    def load_spans(self, source: int) -> list[int]:
+        """Return the ranges of time in which the usage rows of a load count."""
+        return self._ledger.sources.spans_for(source, self._months)
 
     def month_at(self, time_ns: int) -> Period:
         """Return the account's month that has an instant."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallymark_core.library import core
@@ -34,17 +33,10 @@ class UsageRow(NamedTuple):
 FREE: Final = UsageRow(0, 0, -1, 0, 0)
 
 
-def _chain(tables: Tables, first: int) -> Iterator[int]:
-    row, following = int(tables.annexes[first]["usage"]) - 1, tables.usages["next"]
-    while row >= 0:
-        yield row
-        row = int(following[row]) - 1
-
-
 def usage_rows(tables: Tables, first: int) -> list[UsageRow]:
     """Return the usage rows of the chain that a grant begins, by position."""
     found = []
-    for row in _chain(tables, first):
+    for row in tables.usage_chain(first):
         _, start_ns, end_ns, last_ns, cost, over, _, source, _, _ = tables.usages[row].item()
         found.append(UsageRow(start_ns, end_ns, last_ns, source, number_of(cost), number_of(over)))
     return found
@@ -64,7 +56,7 @@ def make_usage_row(
     terms = AccountTerms(ledger, int(tables.grants[first]["account"]), int(tables.grants[first]["feature"]))
     interval = terms.interval_at(time_ns, terms.month_at(time_ns))
     start_ns, end_ns = interval.start_ns, min(interval.end_ns, append_ns + 1)
-    rows = list(zip(_chain(tables, first), usage_rows(tables, first), strict=True))
+    rows = list(zip(tables.usage_chain(first), usage_rows(tables, first), strict=True))
     for row, usage in rows:
         if usage.source == source and start_ns <= usage.start_ns < usage.end_ns <= end_ns:
             _write(tables, offset, row, usage._replace(start_ns=start_ns, end_ns=end_ns))
@@ -100,7 +92,7 @@ def take_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: in
 
 
 def _take_rows(tables: Tables, first: int, count: int, changed: list[RowUse], offset: int) -> None:
-    chain = list(_chain(tables, first))
+    chain = list(tables.usage_chain(first))
     if not len(chain) <= count <= len(chain) + len(changed) or any(one.position >= count for one in changed):
         raise RemoteProtocolError(f"the recount at offset {offset} names a usage row that isn't in the log")
     chain[:0] = reversed([core.add_usage(tables.ready(), offset, first) for _ in range(count - len(chain))])

@@ -1,0 +1,213 @@
+"""Bills, as calls return them."""
+
+from __future__ import annotations
+
+import datetime as dt
+from collections.abc import Iterator, Mapping
+from decimal import Decimal
+from typing import Literal
+
+import msgspec
+
+from tallymark.answers.books import FeatureUsage
+from tallymark.answers.corrections import Adjustment, adjustment_of
+from tallymark.answers.results import AccountTotal, BreakdownRow, Other, Totals, group_of, totals_of, wide
+from tallymark_protocol import messages
+from tallymark_protocol.aggregations import aggregation_of
+from tallymark_protocol.bill_periods import month_name
+from tallymark_protocol.instants import from_ns
+from tallymark_protocol.messages import LineSource
+from tallymark_protocol.model import AggType
+from tallymark_protocol.periods import Period
+from tallymark_protocol.scale import in_units
+
+
+class UsageLine(msgspec.Struct, frozen=True, kw_only=True):
+    """The usage of a metric on a bill."""
+
+    metric_code: str
+    period: Period
+    value: Totals
+    groups: (
+        list[BreakdownRow] | None
+    )  # by `group_by`; None: the metric has none of the keys, or the groups aren't known
+    accounts: list[
+        AccountTotal
+    ]  # what each of several joined accounts adds; empty: no join concerns the line
+
+    @property
+    def total(self) -> int | Decimal | None:
+        """The total in the metric's units."""
+        return self.value.total
+
+
+class FeatureLine(FeatureUsage, frozen=True, kw_only=True):
+    """The use of a feature on a bill. Amounts are whole numbers with `decimals`, as in `grant`."""
+
+    over_hard_limit: (
+        int  # the part of `over` that came under a hard limit: the customer hasn't agreed to pay for it
+    )
+    decimals: int
+    accounts: list[FeatureUsage]  # as in `UsageLine`
+
+
+class AdjustmentLine(Adjustment, frozen=True, kw_only=True):
+    """An adjustment on a bill. Its `change` is that of a metric's total, or that of a feature's overage."""
+
+    feature: str  # "": a metric's line is adjusted
+    decimals: int  # of `change` and `included`
+    included: int  # the change of what a feature's grants have covered
+    over_hard_limit: int
+    # The difference, in units, for each combination of the metric's dimension values; None: they aren't known.
+    groups: list[tuple[dict[str, str | Other | None], Decimal]] | None
+
+    @property
+    def total(self) -> Decimal:
+        """The difference in units; below 0 for a credit."""
+        return in_units(self.change.difference, self.decimals)
+
+
+class Bill(msgspec.Struct, frozen=True, kw_only=True):
+    """An account's quantities for one of its billing periods. It has no line without usage."""
+
+    account_id: int
+    account: str  # the name, or the number as text
+    month: str  # in which the period ends, such as "2026-11"
+    period: Period
+    state: Literal["running", "ended", "closed"]
+    closed_at: dt.datetime | None
+    is_changing: bool  # an operation or a recount is under way: read the bill again
+    usage: list[UsageLine]
+    features: list[FeatureLine]
+    adjustments: list[AdjustmentLine]  # of earlier bills
+
+
+class Closed(msgspec.Struct, frozen=True, kw_only=True):
+    """What `close_bills` has done. Bills without lines aren't counted."""
+
+    closed: int
+    closed_before: int
+    running: int  # these stay open
+    unanswered: dict[str, str]  # by account, why its bill can't be made and stays open
+
+
+def bills_of(page: messages.BillsPage) -> Iterator[Bill]:
+    """Read the bills of a page."""
+    sources = {source.uid: source for source in page.sources}
+    for bill in page.bills:
+        yield Bill(
+            account_id=bill.account_id,
+            account=name_of(bill),
+            month=month_name(bill.month),
+            period=Period(bill.start_ns, bill.end_ns),
+            state=bill.state,
+            closed_at=from_ns(bill.closed_ns) if bill.state == "closed" else None,
+            is_changing=bill.is_changing,
+            usage=[_usage_line(line, sources[line.uid]) for line in bill.usage],
+            features=[_feature_line(bill, line, sources[line.uid]) for line in bill.features],
+            adjustments=[_adjustment_line(one, sources) for one in bill.adjustments],
+        )
+
+
+def name_of(
+    named: messages.BillInfo | messages.UsageShare | messages.FeatureShare | messages.Unanswered,
+) -> str:
+    """Return an account's name, or its number as text."""
+    return named.account or str(named.account_id)
+
+
+def total_decimals(source: LineSource) -> int:
+    """Return the decimals of a line's total as a whole number."""
+    aggregation = aggregation_of(AggType(source.agg_type))
+    return (source.decimals or 0) + aggregation.more_decimals if aggregation.has_units else 0
+
+
+def account_totals(
+    bill: messages.BillInfo, line: messages.UsageLine, source: LineSource
+) -> list[AccountTotal]:
+    """Return a line as a total for each of its groups; as one total without a group where it has none."""
+    period, name = Period(line.start_ns, line.end_ns), name_of(bill)
+    if line.groups is None:
+        return [
+            AccountTotal(
+                account_id=bill.account_id, account=name, value=totals_of(line.stats, source), period=period
+            )
+        ]
+    return [
+        AccountTotal(
+            account_id=bill.account_id,
+            account=name,
+            value=totals_of(row.stats, source),
+            group=group_of(row.group, source.keys),
+            period=period,
+        )
+        for row in line.groups
+    ]
+
+
+def feature_usage_of(
+    owner: messages.BillInfo | messages.FeatureShare,
+    month: messages.FeatureLine | messages.FeatureShare,
+    feature: str,
+) -> FeatureUsage:
+    """Read a month of an account."""
+    included, over = wide(month.included), wide(month.over)
+    return FeatureUsage(
+        account_id=owner.account_id,
+        account=name_of(owner),
+        feature=feature,
+        period=Period(month.start_ns, month.end_ns),
+        used=included + over,
+        included=included,
+        over=over,
+    )
+
+
+def _usage_line(line: messages.UsageLine, source: LineSource) -> UsageLine:
+    groups = [
+        BreakdownRow(group=group_of(row.group, source.keys), value=totals_of(row.stats, source))
+        for row in line.groups or ()
+    ]
+    return UsageLine(
+        metric_code=source.code,
+        period=Period(line.start_ns, line.end_ns),
+        value=totals_of(line.stats, source),
+        groups=groups or None,
+        accounts=[
+            AccountTotal(
+                account_id=one.account_id,
+                account=name_of(one),
+                value=totals_of(one.stats, source),
+                period=Period(one.ranges[0][0], one.ranges[-1][1]),
+            )
+            for one in line.shares or ()
+        ],
+    )
+
+
+def _feature_line(bill: messages.BillInfo, line: messages.FeatureLine, source: LineSource) -> FeatureLine:
+    return FeatureLine(
+        **msgspec.structs.asdict(feature_usage_of(bill, line, source.code)),
+        over_hard_limit=line.hard,
+        decimals=source.decimals or 0,
+        accounts=[feature_usage_of(one, one, source.code) for one in line.shares or ()],
+    )
+
+
+def _adjustment_line(line: messages.AdjustmentLine, sources: Mapping[int, LineSource]) -> AdjustmentLine:
+    details = line.details or messages.AdjustmentDetails(sources[line.uid])
+    source = sources.get(line.uid, details.source)  # the metric may have been deleted
+    decimals = total_decimals(source)
+    return AdjustmentLine(
+        **msgspec.structs.asdict(adjustment_of(line)),
+        feature=source.code if source.is_feature else "",
+        decimals=decimals,
+        included=wide(details.included),
+        over_hard_limit=details.hard,
+        groups=None
+        if details.groups is None
+        else [
+            (group_of(one.group, details.source.keys), in_units(wide(one.difference), decimals))
+            for one in details.groups
+        ],
+    )

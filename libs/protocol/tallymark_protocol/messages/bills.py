@@ -1,0 +1,301 @@
+"""Bills: what callers ask a query node, and what the query node asks the stores (ADR 36).
+
+A month is a number here: twelve times the year, plus the months of that year before it.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Literal
+
+from tallymark_protocol.messages.base import Consistency, Message
+from tallymark_protocol.messages.corrections import AdjustmentLine, LineSource
+from tallymark_protocol.messages.totals import Row, Stats
+from tallymark_protocol.period_names import PeriodSpec
+
+BillState = Literal["running", "ended", "closed"]
+
+
+class UsageShare(Message, frozen=True):
+    """What one of several joined accounts adds to a line."""
+
+    account_id: int
+    account: str  # its name, if it has one
+    stats: Stats
+    ranges: list[tuple[int, int]]  # in which its events count
+
+
+class UsageLine(Message, frozen=True, gc=False):
+    """The usage of a metric in a period."""
+
+    uid: int  # of the metric
+    start_ns: int
+    end_ns: int
+    stats: Stats
+    is_sealed: bool = False  # by the metric's grace time; in a closed bill, whether it was so at the closing
+    groups: list[Row] | None = None  # by the keys of the `LineSource`; None: they aren't known
+    shares: list[UsageShare] | None = None  # None: no join concerns the line
+
+
+class FeatureShare(Message, frozen=True):
+    """A month of one of several joined accounts."""
+
+    account_id: int
+    account: str
+    start_ns: int
+    end_ns: int
+    included: bytes
+    over: bytes
+
+
+class FeatureLine(Message, frozen=True, gc=False):
+    """The use of a feature in a month."""
+
+    uid: int  # of the metric of the feature's overage
+    start_ns: int
+    end_ns: int
+    included: bytes  # 16 bytes, as `over`
+    over: bytes
+    hard: int = 0  # the part of `over` that came under a hard limit
+    is_sealed: bool = False  # as in UsageLine
+    shares: list[FeatureShare] | None = None
+
+
+class Lines(Message, frozen=True):
+    """The lines of a bill."""
+
+    usage: list[UsageLine]
+    features: list[FeatureLine]
+
+
+class BillInfo(Message, frozen=True, gc=False):
+    """An account's bill for one of its periods."""
+
+    account_id: int
+    month: int  # in which the period ends; -1: the lines are of a range that no bill has
+    start_ns: int
+    end_ns: int
+    state: BillState
+    usage: list[UsageLine]
+    features: list[FeatureLine]
+    account: str = ""
+    closed_ns: int = 0
+    adjustments: list[AdjustmentLine] = []
+    is_changing: bool = False  # an operation or a recount is under way
+    # Only from a store:
+    open_ns: int = 0  # the end of the account's last closed bill, where the account has adjustments or joins
+    present: Lines | None = None  # see `View`
+
+
+class Unanswered(Message, frozen=True):
+    """An account whose bill can't be made."""
+
+    account_id: int
+    account: str
+    reason: str
+
+
+class QueryBills(Message, frozen=True, tag="query_bills"):
+    """Ask for the bills whose last instants lie in a period. The answer is a BillsPage."""
+
+    period: PeriodSpec
+    account_id: int | None = None  # None: a page of the accounts that have a line or an adjustment
+    metrics: list[str] | None = None  # None: all
+    features: list[str] | None = None
+    group_by: list[str] = []  # each metric is grouped by those of the keys that it has
+    # Open adjustments are left out. For one metric or feature, a period that is no month's name is its own, as in a query.
+    # With an account, empty lines are there, too.
+    by_line: bool = False
+    cursor: str = ""
+    limit: int = 2_000  # of accounts
+    covered: list[str] | None = None  # the only metrics that the caller may read; a key narrows them further
+
+
+class BillsPage(Message, frozen=True):
+    """Bills. A page may be empty though more pages follow."""
+
+    sources: list[LineSource]
+    bills: list[BillInfo]
+    unanswered: list[Unanswered] = []
+    cursor: str = ""  # of the next page; "": there is none
+    counting: dict[int, int] = {}  # by uid, as in TotalsResult
+
+
+class BillsReview(Message, frozen=True, tag="bills_review"):
+    """Have a query node make the adjustments that are due. The answer is a BillsPage without bills."""
+
+    account_id: int | None = None
+    partition: int = -1  # where no account is named; -1: all
+    operation: str = ""  # that asks, and has no half state at present; only nodes may name one
+
+
+class ClosingStep(Message, frozen=True, tag="closing_step"):
+    """A step of the operation that closes a month, for a query node. The answer is a ClosingResult."""
+
+    step: Literal["begin", "page", "end"]
+    month: int
+    ended_ns: int  # only bills that had ended by then are closed
+    account_id: int | None = None
+    partition: int = 0
+    after: int = -1  # the last account of the page before
+    end: ClosingEnd | None = None
+    operation: str = ""
+
+
+class ClosingResult(Message, frozen=True):
+    """What a closing has done, or one of its steps."""
+
+    closed: int = 0  # bills with lines or adjustments
+    closed_before: int = 0
+    running: int = 0
+    unanswered: list[Unanswered] = []
+    after: int | None = None  # for the next page; None: there is none
+    has_calendar: bool = True  # as in ClosingEnd
+    offsets: dict[int, int] = {}  # of the step `begin`, by partition
+    is_new: bool = True  # False: there was nothing to do
+
+
+# ---------------------------------------------------------------- between query nodes and stores
+
+
+class View(enum.IntEnum):
+    """What a store reads of bills. It knows no joins, so open bills have the account's own events."""
+
+    SHOWN = 0
+    CLOSING = 1  # lines have groups by all dimensions; bills that are running or closed have no lines
+    REVIEW = 2  # as CLOSING for closed lines, with the lines as they would be now in `present`, and with all adjustments
+    SHARE = 3  # as REVIEW for the features alone, as if no bill were closed
+
+
+class BillsRead(Message, frozen=True, tag="bills_read"):
+    """Read the bills of some accounts, or a page of a partition. The answer is a StoredBills."""
+
+    asked: QueryBills  # whose account and cursor are ignored
+    view: View
+    accounts: list[int] | None  # None: a page
+    after: int = -1
+    joined: list[int] = []  # accounts whose bills have all lines, also empty ones
+    ended_ns: int = 0  # a bill that ends later is running; 0: now
+
+
+class StoredBills(Message, frozen=True):
+    """The answer to BillsRead. Bills may be empty."""
+
+    sources: list[LineSource]
+    bills: list[BillInfo]
+    adjustments: list[AdjustmentLine]  # of the accounts: open ones, and those that the bills have settled
+    unanswered: list[Unanswered]
+    after: int | None  # as in ClosingResult
+    as_of: int
+    due: list[int] = []  # the accounts whose adjustments may be out of date
+    has_calendar: bool = True  # as in ClosingEnd
+    counting: dict[int, int] = {}
+    erased: list[int] = []
+    has_marks: bool = False  # whether a review of the partition may add bills to the page
+
+
+class Mark(Message, frozen=True):
+    """That something has reached into the closed lines of an account."""
+
+    since_ns: int  # bills that end later may have changed
+    changed_ns: int  # the earliest time of the usage that has changed
+    is_sealed: bool = False  # whether lines may be concerned that only a grace time has closed
+    correction: str = ""  # the only cause, if that is a correction
+    is_revert: bool = False
+
+
+class MarksGet(Message, frozen=True, tag="marks_get"):
+    """Ask whose adjustments may be out of date. The answer is a MarksResult."""
+
+    accounts: list[int] | None  # None: a page of all
+    after: int = -1
+
+
+class MarksResult(Message, frozen=True):
+    """The marks of a partition."""
+
+    marks: dict[int, Mark]  # by account
+    of_all: Mark | None  # that a load has caused; where accounts are named, their own marks include it
+    months: list[int]  # with closed bills
+    as_of: int
+
+
+class OpenSince(Message, frozen=True, tag="open_since"):
+    """Ask from when on an account's lines are neither closed nor sealed. The answer is an OpenSinceResult."""
+
+    account_id: int
+
+
+class OpenSinceResult(Message, frozen=True):
+    """The answer to OpenSince."""
+
+    times: dict[int, int]  # by the uid of a metric
+
+
+class BillsStore(Message, frozen=True, tag="bills_store"):
+    """Close bills of a month, unless they are closed, and settle their adjustments. The answer is a BillsChanged."""
+
+    month: int
+    as_of: int  # of the read
+    sources: list[LineSource]
+    bills: list[BillInfo]
+    settled: list[tuple[str, int, int]]  # an adjustment's id, and the account and the end of its bill
+    joined: list[int] = []  # accounts whose lines are of other partitions, too
+
+
+# The log has the following four messages as they are.
+
+
+class BillsWatch(Message, frozen=True, tag="bills_watch"):
+    """Mark from now on whatever reaches behind an instant. The answer is a BillsChanged."""
+
+    until_ns: int
+
+
+class ClosingEnd(Message, frozen=True, tag="closing_end"):
+    """All other bills of a month that had ended by an instant are closed without lines. The answer is a BillsChanged."""
+
+    month: int
+    ended_ns: int
+    has_calendar: bool  # whether the bills of accounts without a billing day had ended
+    skipped: list[int]  # accounts whose bills stay open
+    began: int  # the offset from which on the closing has read the partition
+    joined: list[int] = []
+
+
+class BillsAdjust(Message, frozen=True, tag="bills_adjust"):
+    """Store adjustments, but for accounts that another review has come to since the read. The answer is a BillsChanged."""
+
+    as_of: int
+    accounts: list[int]  # all that were reviewed
+    adjustments: list[AdjustmentLine]
+
+
+class MarksClear(Message, frozen=True, tag="marks_clear"):
+    """Forget marks from below an offset. The answer is a BillsChanged."""
+
+    as_of: int
+    accounts: list[int] | None  # None: the mark of all accounts
+    kept: list[int] = []  # accounts that keep the mark of all accounts
+
+
+class BillsChanged(Message, frozen=True):
+    """What a store has done."""
+
+    as_of: int
+    refused: list[int] = []  # accounts
+    is_new: bool = True
+
+
+BillsChange = BillsWatch | ClosingEnd | BillsAdjust | MarksClear
+
+
+class StoreBills(Message, frozen=True, tag="store_bills"):
+    """A call about bills for the leader of a partition."""
+
+    partition: int
+    call: BillsRead | MarksGet | OpenSince | BillsStore | BillsChange
+    consistency: Consistency = Consistency.LEADER
+
+
+BillsCall = QueryBills | BillsReview | ClosingStep

@@ -1,0 +1,81 @@
+"""What a gateway does for bills without a caller: it has due adjustments made each hour, and closes bills some days after their end.
+
+Every gateway does so. A repeat finds nothing to do, and the audit log leaves it out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from tallymark import AsyncClient
+from tallymark_protocol.bill_periods import month_number
+from tallymark_protocol.errors import TallymarkError
+from tallymark_protocol.messages import BillsPage, BillsReview, CloseRequest
+from tallymark_protocol.periods import DAY_NS
+from tallymark_runtime.clock import Clock
+
+_log = logging.getLogger(__name__)
+
+_REVIEW_S: Final = (
+    3_600.0  # between two reviews: raw events are still there then, and senders still report the hours
+)
+_CHECK_S: Final = 60.0  # between two checks whether a day has begun
+_CALL_S: Final = 120.0
+
+
+class BillSchedule:
+    """`start` it, `close` it.
+
+    Args:
+        clock: tells the day.
+        connected: returns a client of this cluster.
+        close_after_days: 0: bills are closed by hand only.
+    """
+
+    def __init__(
+        self, clock: Clock, connected: Callable[[], Awaitable[AsyncClient]], close_after_days: int
+    ) -> None:
+        self._clock = clock
+        self._connected = connected
+        self._days = close_after_days
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def start(self) -> None:
+        """Begin the schedule."""
+        jobs = [self._review, self._close_bills] if self._days else [self._review]
+        self._tasks = [
+            asyncio.get_running_loop().create_task(job(), context=contextvars.Context()) for job in jobs
+        ]
+
+    async def close(self) -> None:
+        """End the schedule."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _review(self) -> None:
+        while True:
+            await asyncio.sleep(_REVIEW_S)
+            try:
+                await (await self._connected())._query(BillsReview(), BillsPage, _CALL_S)
+            except TallymarkError as error:
+                _log.info("closed bills can't be reviewed at present: %s", error.message)
+
+    async def _close_bills(self) -> None:
+        done, pause_s = -1, 1.0
+        while True:
+            day = self._clock.now_ns() // DAY_NS
+            try:
+                if day != done:
+                    client, month = await self._connected(), month_number((day - self._days) * DAY_NS - 1)
+                    for one in (month - 1, month):
+                        await client.operations._run(CloseRequest(one, days=self._days), _CALL_S)
+                done, pause_s = day, _CHECK_S
+            except TallymarkError as error:
+                _log.warning("bills can't be closed at present: %s", error.message)
+                pause_s = min(2 * pause_s, _REVIEW_S)
+            await asyncio.sleep(pause_s)

@@ -1,0 +1,182 @@
+"""`tallymark bill` and `tallymark bills`: what accounts are billed for, and closing a month."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from tallymark_node.cli.common import ACCOUNT, STATUS_REFUSED, Options, client_command, connected
+from tallymark_node.cli.effects import many
+
+if TYPE_CHECKING:
+    from tallymark import AdjustmentLine, Bill, FeatureLine, Period, UsageLine
+
+
+@click.command(short_help="Show ACCOUNT's bill: usage, overage and adjustments.")
+@click.argument("account", type=ACCOUNT)
+@click.argument("period", default="current")
+@click.option("--by", multiple=True, metavar="KEY", help="A row for each value of a dimension; repeatable.")
+@client_command
+async def bill(options: Options, account: int | str, period: str, by: tuple[str, ...]) -> None:
+    """Show ACCOUNT's bill of PERIOD: current (the default), last, or a month such as 2026-11.
+
+    A month stands for the account's periods that end in it: one, or after a change of its billing day none or two.
+    """
+    from tallymark import InvalidRequestError
+    from tallymark_node import output
+
+    async with connected(options) as client:
+        found = [one async for one in client.bills(period, account=account, group_by=by)]
+    if not found:
+        raise InvalidRequestError("no month of the account ends in this period")
+    for number, one in enumerate(found):
+        if options.as_json:
+            output.document(_json(one))
+            continue
+        if number:
+            output.line()
+        _show(one)
+
+
+@click.group(short_help="List and close the bills of a month.")
+def bills() -> None:
+    """List and close the bills of a month. `tallymark export` writes their lines into a file."""
+
+
+@bills.command("list", short_help="List the bills of PERIOD.")
+@click.argument("period")
+@client_command
+async def list_bills(options: Options, period: str) -> None:
+    """List the bills of PERIOD that have a line or an adjustment: 2026-11, last-month, last or current."""
+    from tallymark_node import output
+
+    rows = []
+    async with connected(options) as client:
+        async for one in client.bills(period):
+            if options.as_json:
+                output.document(_json(one))
+            else:
+                counts = (len(one.usage) + len(one.features), len(one.adjustments))
+                rows.append((one.account, _span(one.period), _state(one), *map(str, counts)))
+    if rows:
+        output.table(("account", "period", "state", "lines", "adjustments"), sorted(rows), numbers={3, 4})
+    elif not options.as_json:
+        output.line("no bill of this period has a line")
+
+
+@bills.command(short_help="Close the bills of MONTH.")
+@click.argument("month")
+@click.option("--account", type=ACCOUNT, help="Only the bill of this account.")
+@client_command
+async def close(options: Options, month: str, account: int | str | None) -> int | None:
+    """Close the bills of MONTH that have ended: 2026-11, or last-month.
+
+    A closed bill never changes: whatever comes later is an adjustment on a later bill. Exit status 1: some bills can't be made.
+    """
+    import msgspec
+
+    from tallymark_node import output
+
+    async with connected(options) as client:
+        found = await client.close_bills(month, account=account)
+    if options.as_json:
+        output.document(msgspec.to_builtins(found))
+        return STATUS_REFUSED if found.unanswered else None
+    before = f"; {found.closed_before:,} closed before" if found.closed_before else ""
+    output.line(f"closed {many(found.closed, 'bill')}{before}")
+    if found.running:
+        output.line(
+            f"still running, and left open: {many(found.running, 'bill')}; run this command again after their end"
+        )
+    for name, reason in found.unanswered.items():
+        output.line(output.printable(f"the bill of {name} stays open{': ' * bool(reason)}{reason}"))
+    return STATUS_REFUSED if found.unanswered else None
+
+
+def _json(found: Bill) -> object:
+    import msgspec
+
+    from tallymark_api.bill_routes import bill_document
+
+    return msgspec.to_builtins(bill_document(found))
+
+
+def _span(period: Period) -> str:
+    from tallymark_node import output
+
+    return output.span(period.start_ns, period.end_ns)
+
+
+def _state(found: Bill) -> str:
+    return found.state + ", being changed" * found.is_changing
+
+
+def _show(found: Bill) -> None:
+    from tallymark_node import output
+
+    output.line(output.printable(f"{found.account}, {found.month}: {_span(found.period)}, {_state(found)}"))
+    if found.usage:
+        rows = [row for line in found.usage for row in _usage_rows(line)]
+        output.table(("metric", "period", "total", "events"), rows, numbers={2, 3})
+    if found.features:
+        rows = [row for line in found.features for row in _feature_rows(line)]
+        output.table(("feature", "period", "used", "included", "over"), rows, numbers={2, 3, 4})
+    for line in found.features:
+        if line.over_hard_limit:
+            amount = output.number(line.over_hard_limit, line.decimals)
+            output.line(
+                output.printable(f"{amount} of the overage of {line.feature} came under a hard limit")
+            )
+    if found.adjustments:
+        rows = [row for one in found.adjustments for row in _adjustment_rows(one)]
+        output.table(("adjustment of", "period", "difference", "cause"), rows, numbers={2})
+    if not (found.usage or found.features or found.adjustments):
+        output.line("the bill has no line")
+
+
+def _label(group: dict[str, object]) -> str:
+    from tallymark import OTHER
+
+    return "  " + ", ".join(
+        f"{key}={'(other)' if value is OTHER else value or '(none)'}" for key, value in group.items()
+    )
+
+
+def _usage_rows(line: UsageLine) -> list[tuple[str, ...]]:
+    parts = [
+        (line.metric_code, _span(line.period), line.value),
+        *((_label({**row.group}), "", row.value) for row in line.groups or ()),
+        *((f"  from {one.account}", "", one.value) for one in line.accounts),
+    ]
+    return [(name, period, f"{value.total or 0:,}", f"{value.count:,}") for name, period, value in parts]
+
+
+def _feature_rows(line: FeatureLine) -> list[tuple[str, ...]]:
+    from tallymark_node import output
+
+    months = [(line.feature, line), *((f"  from {one.account}", one) for one in line.accounts)]
+    return [
+        (
+            name,
+            _span(one.period),
+            *(output.number(amount, line.decimals) for amount in (one.used, one.included, one.over)),
+        )
+        for name, one in months
+    ]
+
+
+def _adjustment_rows(one: AdjustmentLine) -> list[tuple[str, ...]]:
+    from tallymark_node.cli.effects import cause_of
+    from tallymark_protocol.scale import in_units
+
+    period, cause = _span(one.change.period), cause_of(one)
+    if not one.feature:
+        groups = [(_label({**group}), "", f"{total:+,}", "") for group, total in one.groups or ()]
+        return [(one.change.metric_code, period, f"{one.total:+,}", cause), *groups]
+    amounts = {"included": in_units(one.included, one.decimals), "over": one.total}
+    return [
+        (f"{one.feature}, {name}", period, f"{amount:+,}", cause)
+        for name, amount in amounts.items()
+        if amount
+    ]

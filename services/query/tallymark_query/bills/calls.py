@@ -1,0 +1,195 @@
+"""The calls about bills that a query node answers."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import msgspec
+
+from tallymark_protocol.access import EVERYTHING, Grants
+from tallymark_protocol.bill_lines import is_empty
+from tallymark_protocol.bill_periods import named_month
+from tallymark_protocol.errors import InvalidRequestError, NotAllowedError, UnavailableError
+from tallymark_protocol.identifiers import check_account_id
+from tallymark_protocol.instants import rfc3339
+from tallymark_protocol.joins import Joins
+from tallymark_protocol.messages import (
+    BillInfo,
+    BillsCall,
+    BillsPage,
+    BillsRead,
+    BillsReview,
+    ClosingStep,
+    Message,
+    QueryBills,
+    QueryStatement,
+    View,
+)
+from tallymark_protocol.period_names import OWN_KINDS, to_spec
+from tallymark_protocol.periods import Period, PeriodSpec, resolve
+from tallymark_protocol.schema import MetricRecord
+from tallymark_query.bills.closing import Closing
+from tallymark_query.bills.reader import BillReader, Page
+from tallymark_query.bills.reviews import Reviews
+from tallymark_query.bills.surroundings import Surroundings
+from tallymark_query.statements import ClosedLine
+from tallymark_runtime.late_changes import changed
+
+# The number of partitions, the version of the joins, the partition, and the account after which its page begins.
+_CURSOR: Final = re.compile(r"(\d{1,6})\.(\d{1,19})\.(\d{1,6})\.(-1|\d{1,20})")
+
+
+class BillCalls:
+    """Answers each `BillsCall`. `metric` returns a metric with its units."""
+
+    def __init__(
+        self, around: Surroundings, partition_count: int, metric: Callable[[str], Awaitable[MetricRecord]]
+    ) -> None:
+        self._around = around
+        self._count = partition_count
+        self._metric = metric
+        self._reader = BillReader(around.asking, partition_count, metric)
+        self._reviews = Reviews(around, self._reader)
+        self._closing = Closing(around, self._reader)
+
+    async def close(self) -> None:
+        """Stop what goes on without a caller."""
+        await self._reviews.close()
+        await self._around.close()
+
+    async def answer(self, call: BillsCall, grants: Grants, *, is_node: bool) -> Message:
+        """Answer a call that the caller's grants cover. Raises TallymarkError."""
+        if call.account_id is not None:
+            check_account_id(call.account_id)
+        if isinstance(call, QueryBills):
+            return await self.bills(call, grants)
+        if not is_node and (isinstance(call, ClosingStep) or call.operation):
+            raise NotAllowedError("only nodes of the cluster may make this call")
+        if isinstance(call, ClosingStep):
+            return await self._closing.step(call)
+        await self._review(call)
+        return BillsPage([], [])
+
+    async def _review(self, call: BillsReview) -> None:
+        if call.account_id is not None:
+            await self._reviews.of_accounts([call.account_id], call.operation)
+        elif not -1 <= call.partition < self._count:
+            raise InvalidRequestError(f"there is no partition {call.partition}")
+        else:
+            for partition in range(self._count) if call.partition < 0 else [call.partition]:
+                await self._reviews.of_partition(partition, call.operation)
+
+    async def bills(self, call: QueryBills, grants: Grants) -> BillsPage:
+        """Return the bills of an account, or a page."""
+        if len(set(call.group_by)) < len(call.group_by):
+            raise InvalidRequestError("a dimension is given twice")
+        joins = self._around.joins.joins
+        account = call.account_id
+        partition, after = (
+            self._position(call.cursor, joins) if account is None else (self._reader.home(account), -1)
+        )
+        if grants.metrics is not None:
+            covered = grants.metrics if call.covered is None else grants.metrics.intersection(call.covered)
+            call = msgspec.structs.replace(call, covered=sorted(covered))
+        read = BillsRead(call, View.SHOWN, None if account is None else [account], after)
+        page = await (
+            self._reader.read(partition, read, joins)
+            if call.by_line
+            else self._reviewed(partition, read, joins)
+        )
+        for key in set(call.group_by).difference(*(source.keys for source in page.stored.sources)):
+            raise InvalidRequestError(f"no metric of these bills has the dimension {key!r:.80}")
+        if account is not None and page.unanswered:
+            raise InvalidRequestError(page.unanswered[0].reason)
+        bills = page.bills if account is not None else [bill for bill in page.bills if not is_empty(bill)]
+        position = (partition, page.stored.after) if page.stored.after is not None else (partition + 1, -1)
+        has_more = account is None and position[0] < self._count
+        return BillsPage(
+            page.stored.sources,
+            [_for_customer(bill) for bill in bills] if grants.is_customer else bills,
+            page.unanswered,
+            ".".join(map(str, (self._count, joins.version, *position))) if has_more else "",
+            page.stored.counting,
+        )
+
+    async def statement_line(
+        self, call: QueryStatement, record: MetricRecord
+    ) -> tuple[PeriodSpec, ClosedLine | None]:
+        """Return the range that a statement is asked for, and the line of a closed bill that has exactly this range."""
+        schema, now_ns = record.schema, self._around.clock.now_ns()
+        spec = to_spec(call.period)
+        is_month = named_month(spec, now_ns, record.zone) is not None
+        keys = [] if schema.aggregation.counts_distinct else [dimension.key for dimension in schema.filters]
+        try:
+            asked = QueryBills(spec, call.account_id, [schema.code], [], keys, by_line=True)
+            page = await self.bills(asked, EVERYTHING)
+        except InvalidRequestError:
+            if is_month:
+                raise
+            return spec, None
+        lines = [(bill, line) for bill in page.bills for line in bill.usage]
+        if is_month and len(lines) != 1:
+            periods = " and ".join(f"{rfc3339(line.start_ns)} to {rfc3339(line.end_ns)}" for _, line in lines)
+            raise InvalidRequestError(
+                f"the month has {len(lines)} lines of the metric, {periods}: ask for each by its range"
+                if lines
+                else "no month of the account ends in this period"
+            )
+        if len(lines) != 1:
+            return spec, None
+        bill, line = lines[0]
+        period = Period(line.start_ns, line.end_ns)
+        is_named = is_month or spec.kind in OWN_KINDS
+        if not is_named and period != resolve(
+            spec, now_ns, schema.period_type, schema.billing_cycle_day, record.zone
+        ):
+            return spec, None
+        return to_spec(period), ClosedLine(line, bill.closed_ns) if bill.state == "closed" else None
+
+    def _position(self, cursor: str, joins: Joins) -> tuple[int, int]:
+        """Return the partition of a page, and the account after which it begins."""
+        if not cursor:
+            return 0, -1
+        match = _CURSOR.fullmatch(cursor)
+        if match is None or int(match[3]) >= int(match[1]) or int(match[4]) >= 2**64:
+            raise InvalidRequestError(f"{cursor!r:.80} is not a cursor of bills")
+        count, version, partition, after = map(int, match.groups())
+        if version > joins.version:
+            raise UnavailableError("this query node has yet to learn of a join: call again")
+        if (count, version) != (self._count, joins.version):
+            raise changed("the accounts", "were joined, separated or moved")
+        return partition, after
+
+    async def _reviewed(self, partition: int, read: BillsRead, joins: Joins) -> Page:
+        """Return bills with all adjustments that are due, each saying whether it is being changed."""
+        revision = await self._around.operations_revision()
+        page = await self._reader.read(partition, read, joins)
+        due = set(page.due).intersection(bill.account_id for bill in page.bills if bill.state != "closed")
+        if (
+            read.accounts is None and page.stored.has_marks
+        ):  # an account without a line may be due an adjustment
+            await self._reviews.of_partition(partition)
+            due &= joins.accounts
+        elif not due:
+            return await self._with_changes(page, revision, joins, set())
+        await self._reviews.of_accounts(due)
+        page = await self._reader.read(partition, read, joins)
+        return await self._with_changes(page, revision, joins, set(page.due))
+
+    async def _with_changes(self, page: Page, revision: int, joins: Joins, due: set[int]) -> Page:
+        is_busy = await self._around.busy_since(revision, joins)
+        bills = [
+            msgspec.structs.replace(bill, is_changing=True)
+            if bill.state != "closed" and (bill.account_id in due or is_busy(bill.account_id))
+            else bill
+            for bill in page.bills
+        ]
+        return page._replace(bills=bills)
+
+
+def _for_customer(bill: BillInfo) -> BillInfo:
+    """Return a bill without the names of corrections."""
+    adjustments = [msgspec.structs.replace(one, correction="") for one in bill.adjustments]
+    return msgspec.structs.replace(bill, adjustments=adjustments)

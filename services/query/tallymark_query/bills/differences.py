@@ -1,0 +1,176 @@
+"""The adjustments that a bill is due: each closed line as it would be now, less the closed line, less its earlier adjustments. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from tallymark_protocol import int128
+from tallymark_protocol.aggregations import aggregation_of
+from tallymark_protocol.features import overage_metric
+from tallymark_protocol.messages import (
+    AdjustmentDetails,
+    AdjustmentLine,
+    BillInfo,
+    FeatureLine,
+    GroupChange,
+    GroupValue,
+    LineSource,
+    Stats,
+    TotalChange,
+    UsageLine,
+)
+from tallymark_protocol.model import AggType
+
+_Group = tuple[tuple[int, str], ...]
+
+
+class _Line(NamedTuple):
+    """What tells a line from the others of its account."""
+
+    uid: int
+    start_ns: int
+    end_ns: int
+
+
+def total_of(source: LineSource, stats: Stats) -> int | None:
+    """Return the total of a metric's statistics."""
+    return stats.total(aggregation_of(AggType(source.agg_type)))
+
+
+def due_adjustments(
+    bill: BillInfo, sources: Mapping[int, LineSource], *, has_groups: bool
+) -> Iterator[AdjustmentLine]:
+    """Yield the adjustments of a bill that was read for a review, without ids and causes.
+
+    Args:
+        bill: with its present lines and all its adjustments.
+        sources: by uid.
+        has_groups: whether the present lines have the same dimension values as the closed ones; an erasure changes them.
+    """
+    if bill.present is None:
+        return
+    closed, present = ({_key(line): line for line in lines} for lines in (bill.usage, bill.present.usage))
+    shown, now = ({_key(line): line for line in lines} for lines in (bill.features, bill.present.features))
+    for key in sorted({*closed, *present, *shown, *now}):
+        source = sources.get(key.uid)
+        if source is None or source.is_deleted:
+            continue
+        # Only a joined line has the corrections of sealed periods, of which other lines have had their adjustments at once.
+        is_joined = key in present and present[key].shares is not None
+        own = [
+            one
+            for one in bill.adjustments
+            if one.uid == key.uid
+            and key.start_ns < one.change.end_ns <= key.end_ns
+            and (is_joined or one.details is not None)
+        ]
+        found = (
+            _of_feature(bill.account_id, source, key, (shown.get(key), now.get(key)), own)
+            if source.is_feature
+            else _of_usage(
+                bill.account_id, source, key, (closed.get(key), present.get(key)), own, has_groups=has_groups
+            )
+        )
+        if found is not None:
+            yield found
+
+
+def _key(line: UsageLine | FeatureLine) -> _Line:
+    return _Line(line.uid, line.start_ns, line.end_ns)
+
+
+def difference_of(change: TotalChange) -> int:
+    """Return by how much a total grows."""
+    return int128.from_bytes(change.after or int128.ZERO) - int128.from_bytes(change.before or int128.ZERO)
+
+
+def _of_usage(
+    account: int,
+    source: LineSource,
+    key: _Line,
+    lines: tuple[UsageLine | None, UsageLine | None],
+    earlier: Sequence[AdjustmentLine],
+    *,
+    has_groups: bool,
+) -> AdjustmentLine | None:
+    closed, present = (Stats() if line is None else line.stats for line in lines)
+    before, after = total_of(source, closed), total_of(source, present)
+    if earlier:
+        before = (before or 0) + sum(difference_of(one.change) for one in earlier)
+        before = None if not before and earlier[-1].change.after is None else before
+    groups = _group_changes(source, lines, earlier) if has_groups and source.keys else None
+    if (before or 0) == (after or 0) and not groups:
+        return None
+    events = present.count - closed.count - sum(one.change.events for one in earlier)
+    change = TotalChange(
+        account, source.code, key.start_ns, key.end_ns, _bytes(before), _bytes(after), events, is_sealed=True
+    )
+    return AdjustmentLine("", change, "", False, 0, uid=key.uid, details=AdjustmentDetails(source, groups))
+
+
+def _group_changes(
+    source: LineSource, lines: tuple[UsageLine | None, UsageLine | None], earlier: Sequence[AdjustmentLine]
+) -> list[GroupChange] | None:
+    """Return by how much the groups of a line differ; None where some of the groups aren't known."""
+    totals: Counter[_Group] = Counter()
+    events: Counter[_Group] = Counter()
+    for line, sign in zip(lines, (-1, 1), strict=True):
+        if line is not None and line.groups is None and line.stats.has_usage:
+            return None
+        for row in (line.groups or ()) if line is not None else ():
+            totals[_group(row.group)] += sign * (total_of(source, row.stats) or 0)
+            events[_group(row.group)] += sign * row.stats.count
+    for one in earlier:
+        if one.details is None or one.details.groups is None:
+            return None
+        for change in one.details.groups:
+            totals[_group(change.group)] -= int128.from_bytes(change.difference)
+            events[_group(change.group)] -= change.events
+    return [
+        GroupChange([GroupValue(*value) for value in group], int128.to_bytes(total), events[group])
+        for group, total in sorted(totals.items())
+        if total
+    ]
+
+
+def _group(values: Sequence[GroupValue]) -> _Group:
+    return tuple((value.kind, value.value) for value in values)
+
+
+def _of_feature(
+    account: int,
+    source: LineSource,
+    key: _Line,
+    lines: tuple[FeatureLine | None, FeatureLine | None],
+    earlier: Sequence[AdjustmentLine],
+) -> AdjustmentLine | None:
+    (included, over, hard), (included_now, over_now, hard_now) = (
+        (0, 0, 0)
+        if line is None
+        else (int128.from_bytes(line.included), int128.from_bytes(line.over), line.hard)
+        for line in lines
+    )
+    for one in earlier:
+        over += difference_of(one.change)
+        if one.details is not None:
+            included, hard = included + int128.from_bytes(one.details.included), hard + one.details.hard
+    if (included, over, hard) == (included_now, over_now, hard_now):
+        return None
+    change = TotalChange(
+        account,
+        overage_metric(source.code),
+        key.start_ns,
+        key.end_ns,
+        _bytes(over),
+        _bytes(over_now),
+        0,
+        is_sealed=True,
+    )
+    details = AdjustmentDetails(source, None, int128.to_bytes(included_now - included), hard_now - hard)
+    return AdjustmentLine("", change, "", False, 0, uid=key.uid, details=details)
+
+
+def _bytes(total: int | None) -> bytes | None:
+    return None if total is None else int128.to_bytes(total)

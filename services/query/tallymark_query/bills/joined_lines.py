@@ -1,0 +1,251 @@
+"""The lines of an account that joins concern. Its store has read the account's own events, and has said which lines the bill may have."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from tallymark_protocol import int128, limits
+from tallymark_protocol.account_months import MARGIN_NS
+from tallymark_protocol.bill_lines import GROUPS_MAX, is_used
+from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+from tallymark_protocol.identifiers import partition_of
+from tallymark_protocol.joins import Joins, is_joinable
+from tallymark_protocol.messages import (
+    AdjustmentLine,
+    BillInfo,
+    BillsRead,
+    Consistency,
+    FeatureLine,
+    FeatureShare,
+    QueryBills,
+    Row,
+    Stats,
+    StoreBills,
+    StoredBills,
+    StoreTotals,
+    TotalsResult,
+    UsageLine,
+    UsageShare,
+    View,
+)
+from tallymark_protocol.part_sums import sum_of_parts
+from tallymark_protocol.period_names import to_spec
+from tallymark_protocol.periods import Period
+from tallymark_protocol.schema import MetricRecord
+from tallymark_protocol.zones import TIME_END_NS
+from tallymark_query import statements
+from tallymark_query.joined_reads import JoinedReads, Reading
+from tallymark_runtime.asking import Asking
+
+
+class Others(NamedTuple):
+    """What the accounts that count for an account have in the time of one of its bills."""
+
+    bills: list[BillInfo]  # with their features
+    adjustments: list[AdjustmentLine]
+    is_due: bool  # whether one of them has a mark
+
+
+class JoinedLines:
+    """Reads lines by one state of the joins. Methods raise as `JoinedReads` does.
+
+    Args:
+        asking: asks the stores.
+        partition_count: of the cluster.
+        joins: the state.
+        records: the metrics of the lines, by uid.
+        consistency: of all reads.
+    """
+
+    def __init__(
+        self,
+        asking: Asking,
+        partition_count: int,
+        joins: Joins,
+        records: Mapping[int, MetricRecord],
+        consistency: Consistency,
+    ) -> None:
+        self._asking = asking
+        self._partition_count = partition_count
+        self._joins = joins
+        self._records = records
+        self._consistency = consistency
+
+    # ------------------------------------------------------------ usage
+
+    async def usage(self, account: int, line: UsageLine, keys: Sequence[str], view: View) -> UsageLine:
+        """Return a line with the events that count for an account. It has no groups where these can't be read."""
+        record = self._records[line.uid]
+        if (
+            not is_joinable(record.schema.code)
+            or self._joins.shares(account, line.uid, [_bounds(line)]) is None
+        ):
+            return line
+        question = msgspec.structs.replace(self._question(account, line), group_by=list(keys))
+        groups = None
+        if (
+            keys and not record.schema.aggregation.counts_distinct
+        ):  # one answer has the groups and their total
+            try:
+                found = await self._read(account, msgspec.structs.replace(question, by_part=True), record)
+            except InvalidRequestError:
+                keys = []
+            else:
+                groups = _groups_of(found.rows)
+        if groups is None:
+            found = await self._read(
+                account, msgspec.structs.replace(question, by_part=True, group_by=[]), record
+            )
+            if keys:
+                groups = await self._groups_of_sets(account, question, record)
+        assert found.total is not None, "each part was asked for"
+        is_kept = groups is not None and (view is View.SHOWN or len(groups) <= GROUPS_MAX)
+        return UsageLine(
+            line.uid,
+            line.start_ns,
+            line.end_ns,
+            found.total,
+            _is_sealed(line, found, record),
+            groups if is_kept else None,
+            _shares_of(account, found),
+        )
+
+    async def _groups_of_sets(
+        self, account: int, question: StoreTotals, record: MetricRecord
+    ) -> list[Row] | None:
+        try:
+            return (await self._read(account, question, record)).rows
+        except InvalidRequestError:
+            return None
+
+    async def unsealed(self, account: int, line: UsageLine) -> Stats:
+        """Return a line's statistics with the corrections of sealed periods."""
+        record = self._records[line.uid]
+        question = msgspec.structs.replace(self._question(account, line), unsealed=True)
+        if self._joins.shares(account, line.uid, question.buckets) is None:
+            return (await self._asking.ask(question.partition, question, TotalsResult)).rows[0].stats
+        return (await self._read(account, question, record)).rows[0].stats
+
+    def _question(self, account: int, line: UsageLine) -> StoreTotals:
+        partition = partition_of(account, self._partition_count)
+        code = self._records[line.uid].schema.code
+        return StoreTotals(partition, code, account, [_bounds(line)], consistency=self._consistency)
+
+    async def _read(self, account: int, question: StoreTotals, record: MetricRecord) -> Reading:
+        found = await JoinedReads(self._asking, self._partition_count, self._joins, record).account(
+            question, account
+        )
+        assert found is not None, "a join concerns the line"
+        if any(answer.metric_uid not in {0, record.uid} for answer in found.answers):
+            raise UnavailableError(
+                f"the metric {record.schema.code!r} was created again meanwhile: call again"
+            )
+        return found
+
+    # ------------------------------------------------------------ features
+
+    async def others(self, bill: BillInfo, features: list[str]) -> Others:
+        """Read some features, and the adjustments, of the accounts that have ever counted for a bill's account."""
+        by_partition: dict[int, list[int]] = {}
+        for other in self._joins.joined_into(bill.account_id):
+            by_partition.setdefault(partition_of(other, self._partition_count), []).append(other)
+        ends = [bill.start_ns, bill.end_ns, *(time_ns for line in bill.features for time_ns in _bounds(line))]
+        period = Period(max(min(ends) - MARGIN_NS, 0), min(max(ends) + MARGIN_NS, TIME_END_NS))
+        asked = QueryBills(to_spec(period), metrics=[], features=features)
+
+        async def read(partition: int, accounts: list[int]) -> list[StoredBills]:
+            pages: list[StoredBills] = []
+            while accounts:
+                call = StoreBills(partition, BillsRead(asked, View.SHARE, accounts), self._consistency)
+                pages.append(page := await self._asking.ask(partition, call, StoredBills))
+                accounts = [one for one in accounts if page.after is not None and one > page.after]
+            return pages
+
+        pages = [
+            page
+            for own in await asyncio.gather(*map(read, by_partition, by_partition.values()))
+            for page in own
+        ]
+        return Others(
+            [one for page in pages for one in page.bills],
+            [one for page in pages for one in page.adjustments],
+            any(page.due for page in pages),
+        )
+
+    def feature(
+        self, bill: BillInfo, line: FeatureLine, others: Sequence[tuple[BillInfo, FeatureLine]]
+    ) -> FeatureLine:
+        """Return a feature's line with the months that count for a bill's account: a month counts where its last instant does."""
+        own = (
+            [(bill, line)]
+            if self._joins.payer(bill.account_id, line.uid, line.end_ns - 1) == bill.account_id
+            else []
+        )
+        months = own + [
+            (other, month)
+            for other, month in others
+            if month.uid == line.uid
+            and line.start_ns < month.end_ns <= line.end_ns
+            and is_used(month)
+            and self._joins.payer(other.account_id, month.uid, month.end_ns - 1) == bill.account_id
+        ]
+        if len(months) == len(own) == 1:
+            return line
+        included, over = (
+            int128.to_bytes(sum(int128.from_bytes(getattr(month, name)) for _, month in months))
+            for name in ("included", "over")
+        )
+        shares = [
+            FeatureShare(
+                one.account_id, one.account, month.start_ns, month.end_ns, month.included, month.over
+            )
+            for one, month in months
+            if is_used(month)
+        ]
+        hard = min(sum(month.hard for _, month in months), limits.VALUE_MAX)
+        return FeatureLine(line.uid, line.start_ns, line.end_ns, included, over, hard, line.is_sealed, shares)
+
+
+def _bounds(line: UsageLine | FeatureLine) -> tuple[int, int]:
+    return line.start_ns, line.end_ns
+
+
+def _is_sealed(line: UsageLine, found: Reading, record: MetricRecord) -> bool:
+    """Return whether the events of all accounts of a line are sealed."""
+    return line.is_sealed and all(
+        answer.log_ns > statements.sealed_after(record, share.pieces[-1][1], answer.sealed_ns)
+        for share, answer in zip(found.shares, found.answers, strict=True)
+    )
+
+
+def _groups_of(rows: Sequence[Row]) -> list[Row]:
+    """Return the rows of all accounts and parts as one row for each group."""
+    found: dict[tuple[tuple[int, str], ...], list[Row]] = {}
+    for row in rows:
+        found.setdefault(tuple((value.kind, value.value) for value in row.group), []).append(row)
+    groups = [Row(sum_of_parts(own, None) or Stats(), 0, own[0].group) for _, own in sorted(found.items())]
+    return [row for row in groups if row.stats.has_usage or any(row.stats.sum)]
+
+
+def _shares_of(account: int, found: Reading) -> list[UsageShare]:
+    shares = []
+    for share, answer in zip(found.shares, found.answers, strict=True):
+        rows = [
+            row
+            for row in found.rows
+            if row.account_id == (-1 if share.account_id == account else share.account_id)
+        ]
+        if rows:
+            shares.append(
+                UsageShare(
+                    share.account_id,
+                    answer.account,
+                    sum_of_parts(rows, answer.ordered) or Stats(),
+                    share.pieces,
+                )
+            )
+    return shares

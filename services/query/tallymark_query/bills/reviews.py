@@ -1,0 +1,252 @@
+"""Reviews: the closed lines of marked accounts are compared with the present, and the differences stored as adjustments.
+
+A store refuses adjustments that were worked out before another review of the account, and keeps a mark whose cause is later than the review's read.
+So any number of query nodes may review at once, and may die at any step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, TypeVar
+
+import msgspec
+
+from tallymark_protocol.bill_lines import joint_mark
+from tallymark_protocol.bill_periods import FIRST_MONTH, month_number, month_spec
+from tallymark_protocol.errors import UnavailableError
+from tallymark_protocol.joins import Joins
+from tallymark_protocol.messages import (
+    AdjustmentLine,
+    BillInfo,
+    BillsAdjust,
+    BillsChange,
+    BillsChanged,
+    BillsRead,
+    Mark,
+    MarksClear,
+    MarksGet,
+    MarksResult,
+    QueryBills,
+    StoreBills,
+    View,
+)
+from tallymark_query.bills.differences import due_adjustments
+from tallymark_query.bills.reader import BillReader, Page
+from tallymark_query.bills.senders import SentParts
+from tallymark_query.bills.surroundings import Surroundings
+from tallymark_runtime.server_connection import with_deadline
+
+_log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_ATTEMPTS_MAX: Final = 5
+_READ_S: Final = 30.0  # for each page of a review that no caller's time bounds
+
+
+class Reviews:
+    """Reviews accounts. Methods raise TallymarkError."""
+
+    def __init__(self, around: Surroundings, reader: BillReader) -> None:
+        self._around = around
+        self._reader = reader
+        self._running: dict[tuple[int, str], asyncio.Task[int]] = {}  # by partition and operation
+
+    async def close(self) -> None:
+        """Stop the reviews of whole partitions."""
+        tasks = list(self._running.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def of_accounts(self, accounts: Iterable[int], operation: str = "") -> None:
+        """Make the adjustments of some accounts, and of those that are joined into them."""
+        joins = await self._around.final_joins()
+        by_partition: dict[int, list[int]] = {}
+        for account in sorted({one for payer in accounts for one in (payer, *joins.joined_into(payer))}):
+            by_partition.setdefault(self._reader.home(account), []).append(account)
+        for partition, own in by_partition.items():
+            for _ in range(_ATTEMPTS_MAX):
+                if await _Review(self._around, self._reader, operation).of_marks(
+                    partition, await self._marks(partition, MarksGet(own))
+                ):
+                    break
+            else:
+                raise _overtaken()
+
+    async def of_partition(self, partition: int, operation: str = "") -> None:
+        """Make the adjustments that a partition's marks call for. The work goes on if the caller gives up."""
+        key = partition, operation
+        # A review that runs has begun before this call, and may have passed a later mark.
+        for is_last in (key not in self._running, True):
+            if key not in self._running:
+                task = asyncio.get_running_loop().create_task(
+                    self._all(partition, operation), context=contextvars.Context()
+                )
+                self._running[key] = task
+                task.add_done_callback(lambda done: self._ended(key, done))
+            await asyncio.shield(self._running[key])
+            if is_last:
+                return
+
+    def _ended(self, key: tuple[int, str], task: asyncio.Task[int]) -> None:
+        del self._running[key]
+        if not task.cancelled() and task.exception() is not None:
+            _log.info("partition %d: a review of closed bills has failed: %s", key[0], task.exception())
+
+    async def _all(self, partition: int, operation: str) -> int:
+        after, conflicts = -1, 0
+        while conflicts < _ATTEMPTS_MAX:
+            with with_deadline(_READ_S):
+                found = await self._marks(partition, MarksGet(None, after))
+            review = _Review(self._around, self._reader, operation, seconds=_READ_S)
+            if found.marks:
+                is_done = await review.of_marks(partition, found)
+                after = max(found.marks) if is_done else after
+            elif found.of_all is None or await review.of_all(partition, found):
+                return after
+            else:
+                is_done = False
+            conflicts = 0 if is_done else conflicts + 1
+        raise _overtaken()
+
+    async def _marks(self, partition: int, call: MarksGet) -> MarksResult:
+        return await self._around.asking.ask(partition, StoreBills(partition, call), MarksResult)
+
+
+class _Review:
+    """One attempt. Its methods return False where another review has come between a read and its record.
+
+    Args:
+        around: the cluster.
+        reader: of bills.
+        operation: as in `BillsReview`.
+        seconds: for each step; None: the time of the present call.
+    """
+
+    def __init__(
+        self, around: Surroundings, reader: BillReader, operation: str, seconds: float | None = None
+    ) -> None:
+        self._around = around
+        self._reader = reader
+        self._operation = operation
+        self._seconds = seconds
+        self._joins = Joins()
+        self._left: set[int] = set()  # accounts whose bills can't be reviewed at present
+        self._is_overtaken = False
+
+    async def of_marks(self, partition: int, found: MarksResult) -> bool:
+        """Review the bills in which some marked accounts count."""
+        if not found.marks:
+            return True
+        with with_deadline(self._seconds):
+            joins = self._joins = await self._around.final_joins()
+        targets: dict[int, dict[int, Mark]] = {}  # by partition and account
+        for account, mark in found.marks.items():
+            for payer in (account, *joins.payers(account)):
+                own = targets.setdefault(self._reader.home(payer), {})
+                own[payer] = joint_mark(own[payer], mark) if payer in own else mark
+        for number, marks in sorted(targets.items()):
+            closed = (
+                found.months
+                if number == partition
+                else (await self._ask(number, MarksGet([]), MarksResult)).months
+            )
+            for month, accounts in sorted(self._months(marks, closed).items()):
+                while accounts:
+                    after = await self._compare(
+                        number, BillsRead(QueryBills(month_spec(month)), View.REVIEW, accounts), marks
+                    )
+                    accounts = [one for one in accounts if after is not None and one > after]
+        if not self._is_overtaken:
+            done = [one for one in found.marks if self._left.isdisjoint((one, *joins.payers(one)))]
+            if done:
+                await self._change(partition, MarksClear(found.as_of, done))
+        return not self._is_overtaken
+
+    def _months(self, marks: Mapping[int, Mark], closed: Sequence[int]) -> dict[int, list[int]]:
+        """Return by month the accounts whose bills a mark may concern."""
+        found: dict[int, list[int]] = {}
+        last = month_number(self._around.clock.now_ns()) + 1
+        for account, mark in sorted(marks.items()):
+            first = max(month_number(mark.since_ns) - 1, FIRST_MONTH)
+            for month in (
+                range(first, last + 1) if mark.is_sealed else [one for one in closed if one >= first]
+            ):
+                found.setdefault(month, []).append(account)
+        return found
+
+    async def of_all(self, partition: int, found: MarksResult) -> bool:
+        """Review all closed bills of a partition from the time of its mark on, and those of others in which its accounts count."""
+        mark = found.of_all
+        assert mark is not None, "a load has marked all accounts"
+        with with_deadline(self._seconds):
+            joins = self._joins = await self._around.final_joins()
+        joined = {account: mark for account in joins.accounts if self._reader.home(account) == partition}
+        await self.of_marks(partition, msgspec.structs.replace(found, marks=joined))
+        for month in [one for one in found.months if one >= month_number(mark.since_ns) - 1]:
+            after: int | None = -1
+            while after is not None and not self._is_overtaken:
+                after = await self._compare(
+                    partition, BillsRead(QueryBills(month_spec(month)), View.REVIEW, None, after), mark
+                )
+        if not self._is_overtaken:
+            await self._change(partition, MarksClear(found.as_of, None, sorted(self._left)))
+        return not self._is_overtaken
+
+    async def _compare(self, partition: int, read: BillsRead, marks: Mark | Mapping[int, Mark]) -> int | None:
+        """Read bills, and store their adjustments. Return after which account the next page begins."""
+        with with_deadline(self._seconds):
+            revision = await self._around.operations_revision()
+            page = await self._reader.read(partition, read, self._joins)
+            is_busy = await self._around.busy_since(revision, self._joins, self._operation)
+            self._left |= {one.account_id for one in page.unanswered}
+            self._left |= {
+                bill.account_id for bill in page.bills if bill.is_changing or is_busy(bill.account_id)
+            }
+            self._left |= {account for account in read.accounts or () if is_busy(account)}
+            lines = await self._adjustments(
+                page, marks, [bill for bill in page.bills if not is_busy(bill.account_id)]
+            )
+        # No record tells a payer that the marks of its joined accounts are gone.
+        accounts = {line.change.account_id for line in lines} | self._joins.accounts.intersection(
+            bill.account_id for bill in page.bills
+        )
+        if accounts:
+            changed = await self._change(partition, BillsAdjust(page.stored.as_of, sorted(accounts), lines))
+            self._is_overtaken |= bool(changed.refused)
+        return page.stored.after
+
+    async def _adjustments(
+        self, page: Page, marks: Mark | Mapping[int, Mark], bills: list[BillInfo]
+    ) -> list[AdjustmentLine]:
+        sources, erased = {source.uid: source for source in page.stored.sources}, set(page.stored.erased)
+        due = [
+            (bill, line)
+            for bill in bills
+            for line in due_adjustments(bill, sources, has_groups=bill.account_id not in erased)
+        ]
+        around, found = self._around, []
+        senders = await around.senders() if due else []
+        parts = SentParts(
+            senders, around.asking, self._reader.partition_count, self._joins, around.clock.now_ns()
+        )
+        for bill, line in due:
+            mark = marks if isinstance(marks, Mark) else marks[bill.account_id]
+            caused = msgspec.structs.replace(line, correction=mark.correction, is_revert=mark.is_revert)
+            found += await parts.settled(caused, mark, bill.adjustments)
+        return found
+
+    async def _change(self, partition: int, call: BillsChange) -> BillsChanged:
+        return await self._ask(partition, call, BillsChanged)
+
+    async def _ask(self, partition: int, call: BillsChange | MarksGet, kind: type[T]) -> T:
+        with with_deadline(self._seconds):
+            return await self._around.asking.ask(partition, StoreBills(partition, call), kind)
+
+
+def _overtaken() -> UnavailableError:
+    return UnavailableError("other nodes keep reviewing the same bills: call again")

@@ -1,0 +1,137 @@
+"""Which part of an adjustment a sender reports as usage of its hours, so that no bill has that part as well."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from tallymark_protocol import int128
+from tallymark_protocol.identifiers import partition_of
+from tallymark_protocol.joins import Joins
+from tallymark_protocol.messages import (
+    AdjustmentDetails,
+    AdjustmentLine,
+    Consistency,
+    Mark,
+    Settlement,
+    StoreTotals,
+    TotalsResult,
+)
+from tallymark_protocol.periods import hour_of
+from tallymark_protocol.schema import MetricRecord
+from tallymark_protocol.sent_usage import ledger_code, oldest_reportable
+from tallymark_query.bills.differences import difference_of
+from tallymark_runtime.asking import Asking
+
+
+class SenderRecord(msgspec.Struct, frozen=True):
+    """What a review needs of a sender's record."""
+
+    metric_code: str
+    metric_uid: int
+    account_ids: list[int]
+    start_ns: int
+
+
+class Sender(NamedTuple):
+    """A sender of usage."""
+
+    id: str
+    record: SenderRecord
+    metric: MetricRecord
+
+
+class SentParts:
+    """Settles adjustments by the senders of one moment. Methods raise as `Asking.ask`."""
+
+    def __init__(
+        self, senders: Sequence[Sender], asking: Asking, partition_count: int, joins: Joins, now_ns: int
+    ) -> None:
+        self._senders = senders
+        self._asking = asking
+        self._partition_count = partition_count
+        self._joins = joins
+        self._now_ns = now_ns
+
+    async def settled(
+        self, line: AdjustmentLine, mark: Mark, earlier: Sequence[AdjustmentLine]
+    ) -> list[AdjustmentLine]:
+        """Return an adjustment as open, as settled by a sender, or in two parts. `earlier` has the other adjustments of its bill."""
+        details, change = line.details, line.change
+        assert details is not None, "a review has made the adjustment"
+        sender = self._sender_of(line)
+        if (
+            sender is None
+            or change.before == change.after
+            or (mark.is_sealed and not details.source.is_feature)
+        ):
+            return [line]  # no total of an hour has changed
+        sent = msgspec.structs.replace(line, settlement=Settlement("sender", sender.id))
+        oldest_ns = max(sender.record.start_ns, oldest_reportable(self._now_ns, sender.metric.zone))
+        if oldest_ns <= max(mark.changed_ns, change.start_ns):
+            return [sent]
+        if oldest_ns >= change.end_ns or sender.record.start_ns > change.start_ns:
+            return [line]
+        unsent = await self._unreported(sender, line, oldest_ns) - sum(
+            difference_of(one.change)
+            for one in earlier
+            if (one.uid, one.change.end_ns) == (line.uid, change.end_ns)
+            and one.details is not None
+            and (one.settlement is None or one.settlement.way != "sender")
+        )
+        if unsent in {0, difference_of(change)}:
+            return [line if unsent else sent]
+        between = int128.to_bytes(int128.from_bytes(change.before or int128.ZERO) + unsent)
+        return [
+            msgspec.structs.replace(
+                line,
+                change=msgspec.structs.replace(change, after=between),
+                details=msgspec.structs.replace(details, groups=None),
+            ),
+            msgspec.structs.replace(
+                sent,
+                change=msgspec.structs.replace(change, before=between, events=0),
+                details=AdjustmentDetails(details.source),
+            ),
+        ]
+
+    def _sender_of(self, line: AdjustmentLine) -> Sender | None:
+        accounts = {line.change.account_id, *self._joins.joined_into(line.change.account_id)}
+        for sender in self._senders:
+            chosen = sender.record.account_ids
+            if sender.record.metric_uid == line.uid and (not chosen or not accounts.isdisjoint(chosen)):
+                return sender
+        return None
+
+    async def _unreported(self, sender: Sender, line: AdjustmentLine, end_ns: int) -> int:
+        """Return by how much the usage in a line's whole hours before an instant exceeds what was reported of them."""
+        account, zone, aggregation = (
+            line.change.account_id,
+            sender.metric.zone,
+            sender.metric.schema.aggregation,
+        )
+        span, unit = (line.change.start_ns, end_ns), 10**aggregation.more_decimals
+        shares = self._joins.shares(account, line.uid, [span])
+        pieces = (
+            [(account, span)]
+            if shares is None
+            else [(one.account_id, piece) for one in shares for piece in one.pieces]
+        )
+        found = 0
+        for one, (start_ns, until_ns) in pieces:
+            hours = hour_of(max(start_ns - 1, 0), zone).end_ns, hour_of(until_ns, zone).start_ns
+            if hours[0] < hours[1]:
+                reported, used = [
+                    await self._read(code, one, hours)
+                    for code in (ledger_code(sender.id), sender.record.metric_code)
+                ]
+                found += sum(row.stats.total(aggregation) or 0 for row in used.rows)
+                found -= sum(int128.from_bytes(row.stats.sum) for row in reported.rows) * unit
+        return int(abs(found) // unit * unit) * (1 if found > 0 else -1)  # reports are whole numbers
+
+    async def _read(self, code: str, account: int, span: tuple[int, int]) -> TotalsResult:
+        partition = partition_of(account, self._partition_count)
+        asked = StoreTotals(partition, code, account, [span], consistency=Consistency.QUORUM)
+        return await self._asking.ask(partition, asked, TotalsResult)

@@ -1,0 +1,296 @@
+"""Calls about bills, answered by the leader of their partition."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from tallymark_protocol import limits
+from tallymark_protocol.bill_periods import bill_at, line_ranges
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
+from tallymark_protocol.messages import (
+    BillInfo,
+    BillsAdjust,
+    BillsChange,
+    BillsChanged,
+    BillsRead,
+    BillsStore,
+    BillsWatch,
+    ClosingEnd,
+    Consistency,
+    MarksGet,
+    MarksResult,
+    Message,
+    OpenSince,
+    OpenSinceResult,
+    StoreBills,
+    StoredBills,
+    View,
+)
+from tallymark_runtime.lease import LeaseKeeper
+from tallymark_store.calls.bills.adjustments import AccountAdjustments, last_closed
+from tallymark_store.calls.bills.layouts import Layouts, subjects_of, wanted_subjects
+from tallymark_store.calls.bills.pages import BillsPage
+from tallymark_store.calls.partition_reads import PartitionReads
+from tallymark_store.calls.reads import ReadCalls, refuse_damaged
+from tallymark_store.calls.single_changes.shifted_levels import ShiftedLevels
+from tallymark_store.correcting.calls import CorrectionCalls
+from tallymark_store.correcting.ledger_recounts import LedgerRecounts
+from tallymark_store.engine.store import Store
+from tallymark_store.fold.bills import without_free_values
+from tallymark_store.fold.closed_bills import page_of
+from tallymark_store.fold.correction_steps import ClosedPage
+from tallymark_store.fold.rules import BILLS
+from tallymark_store.partition.partition import Partition
+from tallymark_store.wal import DamagedError
+
+_PAGE_BILLS: Final = 200  # of a page of closed bills, which is unpacked to read one of them
+_PAGE_GROUPS: Final = 10_000  # after which such a page takes no further bill
+_MARKS_MAX: Final = 2_000  # of an answer
+
+
+class BillCalls:
+    """Answers each `StoreBills`.
+
+    Args:
+        store: whose partitions.
+        lease: of this store.
+        reads: of its partitions.
+        read_calls: confirms the leadership.
+        recounts: of the ledger.
+        corrections: has the changes of adjustments take turns.
+        levels: restores shifted ones.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        lease: LeaseKeeper,
+        reads: PartitionReads,
+        read_calls: ReadCalls,
+        recounts: LedgerRecounts,
+        corrections: CorrectionCalls,
+        levels: ShiftedLevels,
+    ) -> None:
+        self._store = store
+        self._lease = lease
+        self._reads = reads
+        self._read_calls = read_calls
+        self._recounts = recounts
+        self._corrections = corrections
+        self._levels = levels
+        self._adjustments: dict[int, AccountAdjustments] = {}  # by partition
+
+    async def answer(self, asked: StoreBills) -> Message:
+        """Answer a call.
+
+        Raises:
+            NotFoundError, InvalidRequestError: a read names what bills don't have.
+            UnavailableError: this store doesn't lead the partition, or some store of the cluster runs an older release.
+        """
+        store, number, call = self._store, asked.partition, asked.call
+        partition, generation = store.serving(number), store.generation(number)
+        if asked.consistency is Consistency.QUORUM:
+            await self._follow_definitions(partition)
+            await self._read_calls.confirm(partition, generation)
+        found: Message
+        try:
+            if isinstance(call, BillsRead):
+                found = await self._read(partition, call)
+            elif isinstance(call, MarksGet):
+                found = await self._marks(partition, call)
+            elif isinstance(call, OpenSince):
+                await store.wait_applied(partition)
+                found = self._open_since(partition, call.account_id)
+            else:
+                async with self._corrections.turn(partition):
+                    found = await self._change(partition, call)
+        except DamagedError as error:
+            refuse_damaged(store, partition, error)
+            raise
+        await store.wait_committed(
+            partition, partition.judged.end, generation
+        )  # the ledger stands at the log's end
+        if (
+            store.serving(number) is not partition
+            or store.generation(number) != generation
+            or not self._lease.is_valid
+        ):
+            raise UnavailableError(
+                f"partition {number} is not led by this store any more", code=ErrorCode.NOT_LEADER
+            )
+        return found
+
+    async def _follow_definitions(self, partition: Partition) -> None:
+        """Have the partition go by all metrics and features that the coordinator has now."""
+        await self._store.catalog.renew()
+        await self._store.features.renew()
+        if partition.schemas_stale:
+            self._store.control_records.refresh_schemas(self._store.appends.leading(partition.partition))
+
+    async def _catch_up(self, partition: Partition, accounts: list[int] | None) -> None:
+        """Make the recounts that are due for some accounts, or for all, and have the fold know their results."""
+        ledger = partition.judged.ledger
+        if accounts is None:
+            chains = ledger.stale()
+        else:
+            chains = [(account, place) for account in accounts for place in range(len(ledger.features))]
+        end, generation = partition.log_end, self._store.generation(partition.partition)
+        await self._recounts.catch_up(partition, chains)
+        if ledger.features or partition.log_end > end:
+            await self._store.wait_committed(partition, partition.log_end, generation)
+        await self._store.wait_applied(partition)
+
+    # ------------------------------------------------------------ reading
+
+    async def _read(self, partition: Partition, read: BillsRead) -> StoredBills:
+        store = self._store
+        if not 1 <= read.asked.limit <= limits.PAGE_EVENTS_MAX:
+            raise InvalidRequestError(f"limit must be 1 to {limits.PAGE_EVENTS_MAX}, not {read.asked.limit}")
+        if read.asked.features != [] or read.view is not View.SHOWN:
+            await self._catch_up(partition, read.accounts)
+        await store.wait_applied(partition)
+        await self._levels.catch_up(partition)
+        subjects = await wanted_subjects(store, partition, read)
+        as_of, fold, schemas = partition.applied, partition.fold, partition.fold.schemas.changes
+        layouts = Layouts(
+            partition,
+            read,
+            subjects,
+            self._reads.now_ns(partition),
+            store.control_records.sealing_ns(partition),
+        )
+        adjustments = self._adjustments.get(partition.partition)
+        if adjustments is None or adjustments.fold is not fold:
+            adjustments = self._adjustments[partition.partition] = AccountAdjustments(fold)
+        found = await BillsPage(partition, self._reads, read, subjects[0], layouts, adjustments).run(as_of)
+        store.folding.check_kept(partition)
+        if partition.fold is not fold or fold.schemas.changes != schemas:
+            raise UnavailableError("a metric or a load has changed while the bills were read: call again")
+        return found
+
+    async def _marks(self, partition: Partition, call: MarksGet) -> MarksResult:
+        await self._catch_up(partition, call.accounts)
+        bills = partition.fold.bills
+        marks, months = bills.marks, bills.closed.months
+        if call.accounts is not None:
+            due = {account: mark for account in call.accounts if (mark := marks.due(account)) is not None}
+            return MarksResult(due, None, months, partition.applied)
+        accounts = sorted(
+            account for account, one in marks.accounts.items() if one.is_due and account > call.after
+        )
+        due = {account: mark for account in accounts[:_MARKS_MAX] if (mark := marks.due(account)) is not None}
+        return MarksResult(due, marks.of_all.mark if marks.of_all.is_due else None, months, partition.applied)
+
+    def _open_since(self, partition: Partition, account: int) -> OpenSinceResult:
+        months, sealing_ns = (
+            partition.fold.billings.months_of(account),
+            self._store.control_records.sealing_ns(partition),
+        )
+        closed, times = last_closed(partition.fold, account, months), {}
+        for subject in subjects_of(self._store, partition):
+            if not subject.source.is_feature:
+                open_ns = months.open_since(subject.record.schema, subject.zone, sealing_ns)
+            else:
+                open_ns = (
+                    months.month_at(subject.sealed_ns - 1, subject.base).start_ns
+                    if subject.sealed_ns > 0
+                    else 0
+                )
+            if closed is not None:
+                ranges = line_ranges(months, closed, subject.base, subject.zone)
+                open_ns = max(
+                    open_ns, ranges[-1].end_ns if ranges else subject.base(closed.start_ns).start_ns
+                )
+            times[subject.source.uid] = max(open_ns, 0)
+        return OpenSinceResult(times)
+
+    # ------------------------------------------------------------ changing
+
+    async def _change(self, partition: Partition, call: BillsStore | BillsChange) -> BillsChanged:
+        """Write a change, while the fold has all earlier ones."""
+        self._store.raise_rules(partition)
+        if partition.judged.rules.version < BILLS:
+            raise UnavailableError("a store of the cluster knows no bills yet: go on with the upgrade")
+        bills, append = partition.fold.bills, self._store.control_records.append_correction
+        refused, is_new = [], True
+        if isinstance(call, BillsStore):
+            refused = self._store_bills(partition, call)
+        elif isinstance(call, BillsAdjust):
+            refused = [account for account in call.accounts if bills.marks.was_reviewed(account, call.as_of)]
+            append(partition, _allowed(partition, call, set(refused)))
+        elif isinstance(call, BillsWatch):
+            if is_new := call.until_ns > bills.marks.until_ns:
+                append(partition, call)
+        elif isinstance(call, ClosingEnd):
+            if is_new := not any(one.includes(call) for one in bills.closed.closings.get(call.month, ())):
+                append(partition, call)
+        else:
+            append(partition, call)
+        await self._corrections.wait_folded(partition)
+        return BillsChanged(partition.applied, refused, is_new)
+
+    def _store_bills(self, partition: Partition, call: BillsStore) -> list[int]:
+        """Write the pages of some bills. Return the accounts that have got a billing day since the read, or whose bills are closed."""
+        fold, judged = partition.fold, partition.judged
+        rows = judged.ledger.billings.rows
+        refused = set(rows["account"][rows["offset"] >= call.as_of].tolist())
+        if call.bills and call.month in fold.bills.closed.months:
+            accounts = [bill.account_id for bill in call.bills]
+            stored = set(
+                fold.bills.closed.between(call.month, min(accounts), max(accounts))[
+                    ["account", "end_ns"]
+                ].tolist()
+            )
+            is_ended = call.month in fold.bills.closed.closings
+            refused |= {
+                bill.account_id
+                for bill in call.bills
+                if (bill.account_id, bill.end_ns) in stored
+                or (
+                    is_ended
+                    and fold.bills.closed.empty_since(
+                        bill.account_id, bill_at(fold.billings.months_of(bill.account_id), bill.end_ns - 1)
+                    )
+                )
+            }
+        for bills in _pages([bill for bill in call.bills if bill.account_id not in refused]):
+            own = {(bill.account_id, bill.end_ns) for bill in bills}
+            page = ClosedPage(
+                call.month,
+                call.as_of,
+                [(bill.account_id, bill.end_ns) for bill in bills],
+                page_of(call.sources, bills, lambda account: judged.erased.offset_of(account) >= 0),
+                [one for one in call.settled if one[1:] in own or not call.bills],
+                sorted({account for account, _ in own}.intersection(call.joined)),
+            )
+            if bills or page.settled:
+                self._store.control_records.append_correction(partition, page)
+        return sorted(refused.intersection(bill.account_id for bill in call.bills))
+
+
+def _pages(bills: list[BillInfo]) -> Iterator[list[BillInfo]]:
+    """Yield the bills of each page; there is one page at least."""
+    page: list[BillInfo] = []
+    groups = 0
+    for bill in bills:
+        if len(page) == _PAGE_BILLS or groups > _PAGE_GROUPS:
+            yield page
+            page, groups = [], 0
+        page.append(bill)
+        groups += sum(len(line.groups) for line in bill.usage if line.groups)
+    yield page
+
+
+def _allowed(partition: Partition, call: BillsAdjust, refused: set[int]) -> BillsAdjust:
+    """Return the record of a review: without some accounts, and without what may name an erased customer."""
+    lines = []
+    for line in call.adjustments:
+        account = line.change.account_id
+        if account not in refused:
+            is_erased = partition.judged.erased.offset_of(account) >= 0
+            details = line.details and without_free_values(line.details)
+            lines.append(msgspec.structs.replace(line, correction="", details=details) if is_erased else line)
+    return BillsAdjust(call.as_of, [account for account in call.accounts if account not in refused], lines)

@@ -1,0 +1,305 @@
+"""Which bills and lines a question means for an account. Accounts with the same months share the result."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from tallymark_protocol.account_months import MARGIN_NS, NO_BILLINGS, AccountMonths, Base, base_of
+from tallymark_protocol.bill_periods import (
+    BillPeriod,
+    bill_at,
+    bill_periods,
+    line_ranges,
+    month_spec,
+    named_month,
+)
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError
+from tallymark_protocol.features import FeatureRecord, grants_metric, overage_metric
+from tallymark_protocol.identifiers import OWN_PREFIX
+from tallymark_protocol.messages import BillsRead, LineSource, View
+from tallymark_protocol.model import PeriodType
+from tallymark_protocol.period_names import OWN_KINDS, PeriodKind
+from tallymark_protocol.periods import DAY_NS, Period, month_of, resolve
+from tallymark_protocol.schema import MetricRecord
+from tallymark_protocol.zones import UTC, ZoneTable
+from tallymark_store.engine.store import Store
+from tallymark_store.fold.billings import OWN_MONTH
+from tallymark_store.partition.partition import Partition
+
+_MONTHS_MAX: Final = 12  # calendar months that a question for all accounts may span
+_FORGOTTEN_NS: Final = 100 * DAY_NS  # what a billing was so long before a period makes no difference there
+
+
+class Subject(NamedTuple):
+    """A metric or a feature that bills have lines of."""
+
+    source: LineSource
+    record: MetricRecord  # of a feature: the metric of its overage
+    base: Base
+    zone: ZoneTable
+    number: int  # the metric's slot, or the feature's place in the ledger; -1: the partition has none
+    sealed_ns: int = 0  # of a feature: a grace time has closed the months that end before this instant
+
+
+class Slot(NamedTuple):
+    """A line that a bill may have."""
+
+    subject: Subject
+    start_ns: int
+    end_ns: int
+    is_sealed: bool
+    # The cells that have the total: each with its slot, its start, and whether it is subtracted. None: the total takes a query.
+    cells: list[tuple[int, int, bool]] | None = None
+
+
+class Layout(NamedTuple):
+    """A bill without its figures."""
+
+    bill: BillPeriod
+    has_ended: bool
+    usage: list[Slot]
+    features: list[Slot]
+    has_adjustments: bool = True  # False: the lines are only some of a metric's, and not its last one
+
+
+def subjects_of(store: Store, partition: Partition) -> list[Subject]:
+    """Return all metrics, then all features with months."""
+    records = sorted(store.catalog.all(), key=lambda record: record.schema.code)
+    found = [metric_subject(partition, one) for one in records if not one.schema.code.startswith(OWN_PREFIX)]
+    for feature in sorted(store.features.all(), key=lambda record: record.feature.code):
+        overage = store.catalog.get(overage_metric(feature.feature.code))
+        if feature.books is not None and overage is not None:
+            found.append(_feature_subject(store, partition, feature, overage))
+    return found
+
+
+def metric_subject(partition: Partition, record: MetricRecord) -> Subject:
+    """Return a metric as a subject."""
+    schema, fold = record.schema, partition.fold
+    slot = fold.schemas.slot_of_uid(record.uid)
+    # Releases without bills have exported calendar months by name. Other periods would overlap what was invoiced.
+    is_earlier = slot >= 0 and fold.schemas.offsets_of(slot)[0] < fold.rules.bills_offset
+    base = None if is_earlier else base_of(schema, record.zone)
+    source = LineSource(
+        record.uid,
+        schema.code,
+        int(schema.agg_type),
+        keys=[dimension.key for dimension in schema.filters],
+        free=[not dimension.values for dimension in schema.filters],
+        has_grace=schema.grace_seconds is not None,
+    )
+    return Subject(source, record, base or partial(month_of, zone=record.zone), record.zone, slot)
+
+
+def _feature_subject(
+    store: Store, partition: Partition, feature: FeatureRecord, overage: MetricRecord
+) -> Subject:
+    ledger = partition.judged.ledger
+    place = ledger.place_of(feature.uid)
+    zone = feature.zone if place < 0 else ledger.features[place].zone
+    source = LineSource(overage.uid, feature.feature.code, int(overage.schema.agg_type), is_feature=True)
+    sealed_ns = store.bookkeeper.sealed_ns(partition, feature)
+    return Subject(source, overage, partial(month_of, zone=zone), zone, place, sealed_ns)
+
+
+def is_wanted(source: LineSource, read: BillsRead) -> bool:
+    """Return whether a read asks for the lines of a source."""
+    asked = read.asked.features if source.is_feature else read.asked.metrics
+    code = grants_metric(source.code) if source.is_feature else source.code
+    return (asked is None or source.code in asked) and (
+        read.asked.covered is None or code in read.asked.covered
+    )
+
+
+async def wanted_subjects(
+    store: Store, partition: Partition, read: BillsRead
+) -> tuple[list[Subject], list[Subject]]:
+    """Return the subjects that a read asks for, and all subjects.
+
+    Raises:
+        NotFoundError: a metric or a feature that the read names doesn't exist.
+        InvalidRequestError: bills have no lines of it.
+    """
+    others = []
+    for code in read.asked.metrics or ():
+        record = store.catalog.get(code) or await store.catalog.fetch(code)
+        if record is None:
+            raise NotFoundError(f"there is no metric {code!r:.80}", code=ErrorCode.UNKNOWN_METRIC)
+        if code.startswith(OWN_PREFIX):
+            if not read.asked.by_line:
+                raise InvalidRequestError(f"bills have no line of the metric {code!r}: ask for a feature")
+            others.append(metric_subject(partition, record))
+    for code in read.asked.features or ():
+        check_has_months(await store.features.fetch(code), code)
+        await store.catalog.fetch(overage_metric(code))
+    everything = subjects_of(store, partition)
+    return [one for one in (*everything, *others) if is_wanted(one.source, read)], everything
+
+
+def check_has_months(record: FeatureRecord | None, code: str) -> None:
+    """Check that a feature keeps months. Raises NotFoundError or InvalidRequestError."""
+    if record is None:
+        raise NotFoundError(f"there is no feature {code!r:.80}", code=ErrorCode.NOT_FOUND)
+    if record.books is None and not record.feature.draws:
+        raise InvalidRequestError(f"no metric draws on the feature {code!r}, so nothing is used of it")
+    if record.books is None:
+        raise InvalidRequestError(
+            f"the feature {code!r} is from a release that kept no months: update it once, if only to what it is"
+        )
+
+
+class Layouts:
+    """Finds the layouts of one read. Raises InvalidRequestError where the period is none, or too long.
+
+    Args:
+        partition: that is read.
+        read: the call.
+        subjects: the wanted ones, and all.
+        now_ns: the present by the log.
+        sealing_ns: the time by which periods are sealed.
+
+    Attributes:
+        common: the layouts of accounts without a billing day.
+    """
+
+    def __init__(
+        self,
+        partition: Partition,
+        read: BillsRead,
+        subjects: tuple[Sequence[Subject], Sequence[Subject]],
+        now_ns: int,
+        sealing_ns: int,
+    ) -> None:
+        self._fold = partition.fold
+        self._wanted, self._everything = subjects
+        self._now_ns, self._sealing_ns = now_ns, sealing_ns
+        self._ended_ns = min(read.ended_ns or now_ns, now_ns)
+        self._has_usage = read.view is not View.SHARE
+        self._spec = read.asked.period
+        self._line: Subject | None = None  # whose own periods the read means
+        if read.asked.by_line and len(self._wanted) == 1:
+            (subject,) = self._wanted
+            month = named_month(self._spec, now_ns, subject.zone)
+            is_billed = subject.source.is_feature or not subject.source.code.startswith(OWN_PREFIX)
+            if month is not None and is_billed:
+                self._spec = month_spec(month)
+            else:
+                self._line = subject
+        self._floor_ns = resolve(self._spec, now_ns, PeriodType.CALENDAR, 1, UTC).start_ns - _FORGOTTEN_NS
+        self._known: dict[object, list[Layout]] = {}
+        self._is_long = len(NO_BILLINGS.named(self._spec, now_ns, UTC)) > _MONTHS_MAX
+        if self._is_long and self._line is None and read.accounts is None:
+            raise _too_long()
+        self.common = self._layouts(NO_BILLINGS)
+
+    def of(self, months: AccountMonths) -> list[Layout]:
+        """Return the layouts of an account."""
+        if not months.billings:
+            return self.common
+        floor_ns = self._floor_ns
+        key = tuple(
+            (max(one.from_ns, floor_ns), one.day, id(one.zone), max(one.set_ns, floor_ns))
+            for one in months.billings
+        )
+        found = self._known.get(key)
+        if found is None:
+            found = self._known[key] = self._layouts(months)
+        return found
+
+    def _layouts(self, months: AccountMonths) -> list[Layout]:
+        if self._line is not None:
+            return [self._of_range(months, self._line, one) for one in self._own_ranges(months, self._line)]
+        found = []
+        for bill in bill_periods(months, self._spec, self._now_ns):
+            slots = [
+                self._slot(months, subject, one)
+                for subject in self._wanted
+                if self._has_usage or subject.source.is_feature
+                for one in self._ranges(months, bill, subject)
+            ]
+            found.append(_layout(bill, self._has_ended(months, bill), slots))
+        return found
+
+    def _ranges(self, months: AccountMonths, bill: BillPeriod, subject: Subject) -> list[Period]:
+        """Return the ranges of a bill's lines. The current bill has the running ones, though a 30-day window may end in the next month."""
+        if self._spec.kind is PeriodKind.CURRENT_BILLING_PERIOD:
+            return [months.month_at(self._now_ns, subject.base)]
+        return line_ranges(months, bill, subject.base, subject.zone)
+
+    def _has_ended(self, months: AccountMonths, bill: BillPeriod) -> bool:
+        """Return whether a bill and all lines that it may have are over."""
+        if bill.is_bounded or not 0 <= self._ended_ns - bill.end_ns < MARGIN_NS:
+            return bill.end_ns <= self._ended_ns
+        ranges = (
+            one
+            for subject in self._everything
+            for one in line_ranges(months, bill, subject.base, subject.zone)
+        )
+        return all(one.end_ns <= self._ended_ns for one in ranges)
+
+    def _own_ranges(self, months: AccountMonths, subject: Subject) -> list[Period]:
+        """Return the ranges that a period which is no month's name means for a metric or a feature."""
+        spec, schema = self._spec, subject.record.schema
+        if subject.source.is_feature:
+            return months.named(spec, self._now_ns, subject.zone)
+        base = base_of(schema, subject.zone)
+        if not months.billings or (base is None and spec.kind in OWN_KINDS):
+            return [resolve(spec, self._now_ns, schema.period_type, schema.billing_cycle_day, subject.zone)]
+        if self._is_long:
+            raise _too_long()
+        return months.named(spec, self._now_ns, subject.zone, base)
+
+    def _of_range(self, months: AccountMonths, subject: Subject, period: Period) -> Layout:
+        """Return the layout with one line, of the bill that has this line, or of none."""
+        slots = [self._slot(months, subject, period)]
+        is_billed = subject.source.is_feature or not subject.source.code.startswith(OWN_PREFIX)
+        for shift_ns in (0, -MARGIN_NS, MARGIN_NS) if is_billed else ():
+            bill = bill_at(months, period.end_ns - 1 + shift_ns)
+            if period in (ranges := line_ranges(months, bill, subject.base, subject.zone)):
+                layout = _layout(bill, self._has_ended(months, bill), slots)
+                return layout._replace(has_adjustments=period == ranges[-1])
+        bill = BillPeriod(-1, period.start_ns, period.end_ns, is_own=False, is_bounded=True)
+        return _layout(bill, period.end_ns <= self._now_ns, slots)._replace(has_adjustments=False)
+
+    def _slot(self, months: AccountMonths, subject: Subject, period: Period) -> Slot:
+        if subject.source.is_feature:
+            return Slot(subject, period.start_ns, period.end_ns, period.end_ns < subject.sealed_ns)
+        is_sealed = period.end_ns <= months.open_since(subject.record.schema, subject.zone, self._sealing_ns)
+        return Slot(subject, period.start_ns, period.end_ns, is_sealed, self._cells(months, subject, period))
+
+    def _cells(
+        self, months: AccountMonths, subject: Subject, period: Period
+    ) -> list[tuple[int, int, bool]] | None:
+        schemas, (start_ns, end_ns) = self._fold.schemas, (period.start_ns, period.end_ns)
+        if subject.number < 0:
+            return []
+        if subject.record.schema.aggregation.is_over_time or not 0 <= start_ns < end_ns:
+            return None
+        slots = [(subject.number, False)]
+        for slot, part in schemas.parts_for(subject.number, months):
+            spans = [
+                one
+                for one in zip(part.spans[::2], part.spans[1::2], strict=True)
+                if one[0] < end_ns and start_ns < one[1]
+            ]
+            if spans and not spans[0][0] <= start_ns < end_ns <= spans[0][1]:
+                return None
+            slots += [(slot, part.subtracts)] if spans else []
+        if schemas.counts_months(subject.number) and months.has_whole_cell(start_ns, end_ns):
+            return [(slot, start_ns + OWN_MONTH, subtracts) for slot, subtracts in slots]
+        if all(schemas.period_of(slot, start_ns) == (start_ns, end_ns) for slot, _ in slots):
+            return [(slot, start_ns, subtracts) for slot, subtracts in slots]
+        return None
+
+
+def _layout(bill: BillPeriod, has_ended: bool, slots: list[Slot]) -> Layout:
+    features = [slot for slot in slots if slot.subject.source.is_feature]
+    return Layout(bill, has_ended, [slot for slot in slots if not slot.subject.source.is_feature], features)
+
+
+def _too_long() -> InvalidRequestError:
+    return InvalidRequestError(
+        f"the months of accounts are listed for up to {_MONTHS_MAX} calendar months at a time"
+    )

@@ -1,0 +1,371 @@
+"""The bills of some accounts, or of the next accounts of a partition: closed ones from their pages, and others as they are now."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.library import core
+from tallymark_protocol import int128, limits
+from tallymark_protocol.account_months import MARGIN_NS, NO_BILLINGS, AccountMonths
+from tallymark_protocol.bill_lines import has_usage, is_used, keys_for, regrouped
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.messages import (
+    AdjustmentLine,
+    BillInfo,
+    BillsRead,
+    BillState,
+    FeatureLine,
+    Lines,
+    LineSource,
+    StoredBills,
+    Unanswered,
+    UsageLine,
+    View,
+)
+from tallymark_store.calls.bills.adjustments import AccountAdjustments, last_closed
+from tallymark_store.calls.bills.layouts import Layout, Layouts, Slot, Subject, is_wanted
+from tallymark_store.calls.bills.usage_lines import ROWS_MAX, UsageLines
+from tallymark_store.calls.partition_reads import PartitionReads
+from tallymark_store.fold.parts import counting
+from tallymark_store.partition.ledger.notes import SealedMonth
+from tallymark_store.partition.partition import Partition
+
+_ACCOUNTS_A_TURN: Final = 50  # a few milliseconds of the loop's time
+_PAGE_S: Final = 1.0  # after which a page takes no further account
+_JOINED_MAX: Final = 100  # of a page: the query node reads each of them by itself
+_ZERO: Final = int128.ZERO
+
+
+class BillsPage:
+    """One read. Call `run` once.
+
+    Args:
+        partition: that this store leads.
+        reads: of the store.
+        read: the call.
+        subjects: the wanted ones.
+        layouts: of the call.
+        adjustments: of the partition.
+    """
+
+    def __init__(
+        self,
+        partition: Partition,
+        reads: PartitionReads,
+        read: BillsRead,
+        subjects: Sequence[Subject],
+        layouts: Layouts,
+        adjustments: AccountAdjustments,
+    ) -> None:
+        self._partition = partition
+        self._fold = partition.fold
+        self._closed = partition.fold.bills.closed
+        self._read = read
+        self._subjects = subjects
+        self._layouts = layouts
+        self._adjustments = adjustments
+        self._usage = UsageLines(reads, partition, read)
+        self._joined = frozenset(read.joined)
+        self._sources = {subject.source.uid: subject.source for subject in subjects}
+        self._stored_sources: dict[int, LineSource] = {}
+        self._stored: dict[int, dict[tuple[int, int], BillInfo]] = {}  # by month
+        self._accounts: list[int] = []
+        self._rows = 0
+
+    async def run(self, as_of: int) -> StoredBills:
+        """Return the answer. Raises as `PartitionReads.compute`, but names the accounts whose lines can't be read."""
+        read, fold, loop = self._read, self._fold, asyncio.get_running_loop()
+        self._accounts, has_more = (
+            (sorted(set(read.accounts)), False) if read.accounts is not None else await self._next_accounts()
+        )
+        bills: list[BillInfo] = []
+        adjustments: list[AdjustmentLine] = []
+        unanswered, done, until_s = [], 0, loop.time() + _PAGE_S
+        for done, account in enumerate(self._accounts, 1):
+            try:
+                await self._add_account(account, bills, adjustments)
+            except InvalidRequestError as error:
+                unanswered.append(
+                    Unanswered(account, self._partition.judged.names.name_of(account) or "", error.message)
+                )
+            if not done % _ACCOUNTS_A_TURN:
+                await asyncio.sleep(0)
+            if done < len(self._accounts) and (self._rows > ROWS_MAX or loop.time() > until_s):
+                has_more = True
+                break
+        accounts, marks = self._accounts[:done], fold.bills.marks
+        return StoredBills(
+            self._shown_sources(),
+            bills,
+            adjustments,
+            unanswered,
+            accounts[-1] if has_more else None,
+            as_of,
+            [account for account in accounts if marks.due(account)]
+            if marks.accounts or marks.of_all.is_due
+            else [],
+            all(layout.has_ended for layout in self._layouts.common),
+            {
+                one.source.uid: counting(fold.schemas.record(one.number).parts)
+                for one in self._subjects
+                if one.number >= 0 and not one.source.is_feature
+            },
+            [account for account in accounts if fold.erased.offset_of(account) >= 0]
+            if fold.erased.end
+            else [],
+            read.after < 0 and marks.is_any_due() and any(map(self._needs_lines, self._layouts.common)),
+        )
+
+    def _shown_sources(self) -> list[LineSource]:
+        """Return the sources of the answer's lines, with the keys of their groups."""
+        deleted = [
+            msgspec.structs.replace(source, is_deleted=True)
+            for uid, source in self._stored_sources.items()
+            if uid not in self._sources and is_wanted(source, self._read)
+        ]
+        return [self._with_keys(source) for source in (*self._sources.values(), *deleted)]
+
+    def _with_keys(self, source: LineSource) -> LineSource:
+        keys = self._keys(source)
+        return msgspec.structs.replace(
+            source, keys=keys, free=[source.free[source.keys.index(key)] for key in keys]
+        )
+
+    def _keys(self, source: LineSource) -> list[str]:
+        return keys_for(source, None if self._read.view else self._read.asked.group_by)
+
+    # ------------------------------------------------------------ which accounts
+
+    async def _next_accounts(self) -> tuple[list[int], bool]:
+        """Return the next accounts that may have a line or an adjustment, and whether further ones may follow."""
+        read, fold, common = self._read, self._fold, self._layouts.common
+        joined = sorted(account for account in read.joined if account > read.after)
+        last = joined[_JOINED_MAX - 1] if len(joined) > _JOINED_MAX else limits.ACCOUNT_ID_MAX
+        found: list[Iterable[int]] = [
+            joined,
+            self._first_of(fold.billings.rows["account"]),
+            self._first_of(self._adjustments.accounts),
+        ]
+        for layout in common:
+            if layout.bill.month in self._closed.entries:
+                entries = self._closed.between(layout.bill.month, read.after + 1, limits.ACCOUNT_ID_MAX)
+                found.append(self._first_of(entries["account"][: 4 * read.asked.limit + 8]))
+            if self._needs_lines(layout):
+                found += [self._first_of(self._users_of(slot)) for slot in layout.features]
+                for slot in layout.usage:
+                    accounts, has_more = await self._usage.list_accounts(slot)
+                    found.append(accounts)
+                    last = min(last, accounts[-1]) if has_more else last
+        accounts = sorted({account for some in found for account in some if account <= last})
+        return accounts[: read.asked.limit], last < limits.ACCOUNT_ID_MAX or len(accounts) > read.asked.limit
+
+    def _first_of(self, accounts: npt.NDArray[np.uint64]) -> list[int]:
+        """Return the first of some accounts that the page may have, and one more."""
+        if self._read.after >= 0:
+            accounts = accounts[accounts > np.uint64(self._read.after)]
+        found: list[int] = np.unique(accounts)[: self._read.asked.limit + 1].tolist()
+        return found
+
+    def _needs_lines(self, layout: Layout) -> bool:
+        """Return whether the read needs the present lines of some accounts without a billing day."""
+        closings = self._closed.closings.get(layout.bill.month, ())
+        is_closed = any(one.end.has_calendar and not one.end.skipped for one in closings)
+        if self._read.view is View.REVIEW:
+            return True
+        return not is_closed and (layout.has_ended or self._read.view is not View.CLOSING)
+
+    def _users_of(self, slot: Slot) -> npt.NDArray[np.uint64]:
+        if slot.subject.number < 0:
+            return np.zeros(0, np.uint64)
+        months = self._partition.judged.ledger.tables.months
+        is_near = np.abs(months["start_ns"] - slot.start_ns) < MARGIN_NS
+        found: npt.NDArray[np.uint64] = months["account"][
+            is_near & (months["feature"] == slot.subject.number)
+        ]
+        return found
+
+    # ------------------------------------------------------------ one account
+
+    async def _add_account(
+        self, account: int, bills: list[BillInfo], adjustments: list[AdjustmentLine]
+    ) -> None:
+        fold, read = self._fold, self._read
+        months = fold.billings.months_of(account) if fold.billings.count else NO_BILLINGS
+        layouts = self._layouts.of(months)
+        own = self._adjustments_of(account, months, layouts) if fold.corrections.adjustments else []
+        is_kept = bool(own) or read.accounts is not None or account in self._joined
+        found = []
+        for layout in layouts:
+            bill = await self._bill(
+                account,
+                layout,
+                keeps_empty=account in self._joined or (bool(own) and read.view >= View.REVIEW),
+            )
+            if read.asked.by_line and read.accounts is not None:
+                bill = self._with_empty_lines(bill, layout)
+            if (
+                is_kept
+                or bill.usage
+                or bill.features
+                or bill.present is not None
+                or (read.view is View.CLOSING and self._counts(bill, layout))
+            ):
+                found.append(bill)
+        if account in self._joined or any(one.settlement is None for one in own):
+            last = last_closed(fold, account, months)
+            found = [
+                msgspec.structs.replace(bill, open_ns=0 if last is None else last.end_ns) for bill in found
+            ]
+        bills += found
+        adjustments += own
+
+    def _all_lines(self, lines: list[UsageLine], layout: Layout) -> list[UsageLine]:
+        known = {(line.uid, line.start_ns): line for line in lines}
+        return [
+            known.get((slot.subject.source.uid, slot.start_ns)) or self._usage.empty(slot)
+            for slot in layout.usage
+        ]
+
+    def _with_empty_lines(self, bill: BillInfo, layout: Layout) -> BillInfo:
+        known = {(line.uid, line.start_ns): line for line in bill.features}
+        features = [
+            known.get((subject.source.uid, start_ns))
+            or FeatureLine(subject.source.uid, start_ns, end_ns, _ZERO, _ZERO)
+            for subject, start_ns, end_ns, *_ in layout.features
+        ]
+        return msgspec.structs.replace(bill, usage=self._all_lines(bill.usage, layout), features=features)
+
+    def _counts(self, bill: BillInfo, layout: Layout) -> bool:
+        """Return whether a closing tells of a bill that it leaves alone."""
+        return bill.state == "running" or (
+            bill.state == "closed" and self._closed.is_stored(bill.account_id, layout.bill)
+        )
+
+    def _adjustments_of(
+        self, account: int, months: AccountMonths, layouts: list[Layout]
+    ) -> list[AdjustmentLine]:
+        found = self._adjustments.of(self._partition, account, months)
+        if not found or self._read.view >= View.REVIEW:
+            return found
+        bills = {(account, layout.bill.end_ns) for layout in layouts if layout.has_adjustments}
+        return [
+            one
+            for one in found
+            if (one.bill in bills or (one.settlement is None and not self._read.asked.by_line))
+            and (
+                one.uid in self._sources
+                or (one.details is not None and is_wanted(one.details.source, self._read))
+            )
+        ]
+
+    async def _bill(self, account: int, layout: Layout, *, keeps_empty: bool) -> BillInfo:
+        view, period = self._read.view, layout.bill
+        name = self._partition.judged.names.name_of(account) or ""
+        closed = None if view is View.SHARE else self._closed_bill(account, layout, name)
+        state: BillState = "ended" if layout.has_ended else "running"
+        is_joined = account in self._joined
+        if (closed is not None and view is not View.REVIEW) or (
+            view is View.CLOSING and not layout.has_ended
+        ):
+            return closed or BillInfo(
+                account, period.month, period.start_ns, period.end_ns, state, [], [], name
+            )
+        usage: list[UsageLine] = []
+        if view is not View.REVIEW or closed is not None or is_joined:
+            for line in self._usage.at_once(layout.usage, account):
+                if not isinstance(line, Slot):
+                    usage.append(line)
+                elif has_usage(queried := await self._usage.queried(line, account)):
+                    usage.append(queried)
+            if keeps_empty:
+                usage = self._all_lines(usage, layout)
+            self._rows += sum(len(line.groups) for line in usage if line.groups)
+        features, present = self._feature_lines(account, layout.features, keeps_empty=keeps_empty)
+        if closed is not None:
+            return msgspec.structs.replace(closed, present=Lines(usage, present))
+        bill = BillInfo(account, period.month, period.start_ns, period.end_ns, state, usage, features, name)
+        is_compared = view >= View.REVIEW and (
+            is_joined or features != present or self._read.accounts is not None
+        )
+        return msgspec.structs.replace(bill, present=Lines(usage, present)) if is_compared else bill
+
+    def _closed_bill(self, account: int, layout: Layout, name: str) -> BillInfo | None:
+        period, closed, read = layout.bill, self._closed, self._read
+        stored = None
+        if period.month in closed.entries:
+            if period.month not in self._stored:
+                entries = closed.between(period.month, self._accounts[0], self._accounts[-1])
+                if read.accounts is not None:
+                    entries = entries[np.isin(entries["account"], np.array(self._accounts, np.uint64))]
+                self._stored[period.month] = closed.read(entries, self._stored_sources)
+            stored = self._stored[period.month].get((account, period.end_ns))
+        if stored is None:
+            closed_ns = closed.empty_since(account, period) if period.month in closed.closings else 0
+            if closed_ns and closed.is_stored(account, period):  # since this read has begun
+                self._stored.pop(period.month, None)
+                return self._closed_bill(account, layout, name)
+            return (
+                BillInfo(
+                    account, period.month, period.start_ns, period.end_ns, "closed", [], [], name, closed_ns
+                )
+                if closed_ns
+                else None
+            )
+        if read.view is View.CLOSING:
+            return msgspec.structs.replace(stored, usage=[], features=[])
+        # A question for one of a metric's own periods has that line alone.
+        only = {slot.start_ns for slot in (*layout.usage, *layout.features)} if read.asked.by_line else None
+        usage = []
+        for line in stored.usage:
+            source = self._stored_sources[line.uid]
+            if (line.uid in self._sources or is_wanted(source, read)) and (
+                only is None or line.start_ns in only
+            ):
+                usage.append(regrouped(line, source.keys, self._keys(source)) if line.groups else line)
+                self._rows += len(usage[-1].groups or ())
+        features = [
+            one
+            for one in stored.features
+            if one.uid in self._sources or is_wanted(self._stored_sources[one.uid], read)
+        ]
+        return msgspec.structs.replace(stored, usage=usage, features=features, account=name)
+
+    def _feature_lines(
+        self, account: int, slots: list[Slot], *, keeps_empty: bool
+    ) -> tuple[list[FeatureLine], list[FeatureLine]]:
+        """Return an account's lines as its bill has them, and as they would be if no grace time had closed them."""
+        ledger = self._partition.judged.ledger
+        shown, present = [], []
+        for subject, start_ns, end_ns, is_sealed, _ in slots:
+            tables, place = ledger.tables if subject.number >= 0 else None, subject.number
+            first = -1 if tables is None else core.first_grant(tables.native, account, place)
+            row = -1 if tables is None or first < 0 else core.find_month(tables.native, first, start_ns)
+            if tables is None or row < 0:
+                line = kept = FeatureLine(subject.source.uid, start_ns, end_ns, _ZERO, _ZERO, 0, is_sealed)
+            else:
+                _, _, _, included, over, hard, *_ = tables.months[row].item()
+                line = kept = FeatureLine(
+                    subject.source.uid, start_ns, end_ns, included.tobytes(), over.tobytes(), hard, is_sealed
+                )
+                for note in ledger.notes.of(account, place, SealedMonth):
+                    if note.start_ns == start_ns:
+                        kept = FeatureLine(
+                            subject.source.uid,
+                            start_ns,
+                            end_ns,
+                            note.included,
+                            note.over,
+                            note.hard,
+                            is_sealed=True,
+                        )
+            if keeps_empty or is_used(kept):
+                shown.append(kept)
+            if keeps_empty or is_used(line):
+                present.append(line)
+        return shown, present

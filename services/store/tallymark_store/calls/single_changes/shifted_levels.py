@@ -1,0 +1,117 @@
+"""Restoring levels after a change of an earlier time: a late event, a void, a correction, or a load."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from itertools import islice
+from typing import Final
+
+from tallymark_protocol.errors import InvalidRequestError, NotFoundError, TallymarkError
+from tallymark_protocol.messages import StoreTotals
+from tallymark_protocol.schema import MetricRecord
+from tallymark_protocol.zones import TIME_END_NS
+from tallymark_runtime.loops import share
+from tallymark_store.calls.partition_reads import PartitionReads
+from tallymark_store.engine.store import Store
+from tallymark_store.fold.level_marks import LevelsRestored
+from tallymark_store.partition.partition import Partition
+
+_log = logging.getLogger(__name__)
+
+_POLL_S: Final = 1.0
+_ACCOUNTS_MAX: Final = 1_000  # of a record
+
+
+class ShiftedLevels:
+    """Restores the levels of marked accounts, in the partitions that a store leads.
+
+    Args:
+        store: whose partitions.
+        reads: of the store.
+        restore: restores the levels of a metric and an account from an instant on.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        reads: PartitionReads,
+        restore: Callable[[Partition, MetricRecord, int, int], Awaitable[None]],
+    ) -> None:
+        self._store = store
+        self._reads = reads
+        self._restore = restore
+        self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)  # by partition
+
+    async def run(self) -> None:
+        """Poll the marks, until the store stops."""
+        while True:
+            await asyncio.sleep(_POLL_S)
+            for number, partition in sorted(self._store.partitions.items()):
+                try:
+                    if partition.epoch and partition.error is None:
+                        await self.catch_up(partition)
+                except TallymarkError as error:
+                    _log.info("partition %d: shifted levels wait: %s", number, error)
+
+    async def catch_up(self, partition: Partition) -> None:
+        """Restore what is marked now. The work goes on if the caller gives up. Raises TallymarkError."""
+        marks = partition.fold.bills.levels
+        if marks.accounts or marks.loads:
+            await asyncio.shield(share(self._restore_marked(partition)))
+
+    async def _restore_marked(self, partition: Partition) -> None:
+        async with self._turns[partition.partition]:
+            marks, as_of = partition.fold.bills.levels, partition.applied
+            loads, accounts = dict(marks.loads), iter(sorted(marks.accounts.items()))
+            for load, (uid, _) in sorted(loads.items()):
+                await self._restore_after_load(partition, uid, load)
+                await self._note(partition, LevelsRestored(as_of, [], [load]))
+            while some := list(islice(accounts, _ACCOUNTS_MAX)):
+                for account, (since_ns, _) in some:
+                    for uid in marks.metrics:
+                        await self._restore_account(partition, uid, account, since_ns)
+                await self._note(partition, LevelsRestored(as_of, [account for account, _ in some], []))
+
+    async def _restore_after_load(self, partition: Partition, uid: int, load: int) -> None:
+        """Restore the levels of a load's accounts; where the load is gone, those of all accounts."""
+        record = self._record_of(partition, load) or self._record_of(partition, uid)
+        after = -1
+        while record is not None:
+            call = StoreTotals(
+                partition.partition,
+                record.schema.code,
+                None,
+                [(0, TIME_END_NS)],
+                top=_ACCOUNTS_MAX,
+                after=after,
+            )
+            rows = await self._reads.list_accounts(partition, call)
+            if not rows:
+                return
+            for row in rows:
+                await self._restore_account(partition, uid, row.account_id, 0)
+            after = rows[-1].account_id
+
+    async def _restore_account(self, partition: Partition, uid: int, account: int, since_ns: int) -> None:
+        record = self._record_of(partition, uid)
+        try:
+            if record is not None:
+                await self._restore(partition, record, account, since_ns)
+        except (InvalidRequestError, NotFoundError) as error:  # erased, sealed, or without raw events
+            _log.warning("the levels of account %d can't be restored: %s", account, error.message)
+
+    def _record_of(self, partition: Partition, uid: int) -> MetricRecord | None:
+        slot = partition.fold.schemas.slot_of_uid(uid)
+        record = (
+            None if slot < 0 else self._store.catalog.get(partition.fold.schemas.record(slot).schema.code)
+        )
+        return record if record is not None and record.uid == uid else None
+
+    async def _note(self, partition: Partition, change: LevelsRestored) -> None:
+        store, generation = self._store, self._store.generation(partition.partition)
+        store.control_records.append_correction(store.appends.leading(partition.partition), change)
+        await store.wait_committed(partition, partition.log_end, generation)
+        await store.wait_applied(partition)

@@ -1,0 +1,164 @@
+"""What a fold has of bills, and how the records of the log change that (ADR 36)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Any, Final
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_protocol.bill_periods import month_bounds, month_name
+from tallymark_protocol.messages import (
+    AdjustmentDetails,
+    AdjustmentInfo,
+    BillsAdjust,
+    BillsChange,
+    BillsWatch,
+    ClosingEnd,
+    Mark,
+    Settlement,
+)
+from tallymark_protocol.periods import DAY_NS
+from tallymark_protocol.zones import TIME_END_NS
+from tallymark_store.fold.bill_marks import Marks
+from tallymark_store.fold.closed_bills import ENTRY, ClosedBills, Closing, with_values
+from tallymark_store.fold.correction_steps import ClosedPage, Settle, Step
+from tallymark_store.fold.corrections import Corrections
+from tallymark_store.fold.erased import ERASED_TEXT
+from tallymark_store.fold.level_marks import LevelMarks
+
+_LONGEST_NS: Final = 35 * DAY_NS  # of a line
+
+
+class Bills(msgspec.Struct):
+    """The bills of a fold. `Corrections.adjustments` has their adjustments, too."""
+
+    closed: ClosedBills = msgspec.field(default_factory=ClosedBills)
+    marks: Marks = msgspec.field(default_factory=Marks)
+    details: dict[str, AdjustmentDetails] = {}  # by id, of the adjustments that reviews have made
+    settled: dict[str, tuple[int, int]] = {}  # by id: the account and the end of the bill that has settled it
+    levels: LevelMarks = msgspec.field(default_factory=LevelMarks)
+
+    def take(
+        self,
+        change: BillsChange | ClosedPage,
+        corrections: Corrections,
+        place: tuple[int, int],
+        append_ns: int,
+    ) -> None:
+        """Take in a record. `place` is its partition and its offset."""
+        marks, offset = self.marks, place[1]
+        if isinstance(change, BillsWatch):
+            marks.until_ns = max(marks.until_ns, change.until_ns)
+        elif isinstance(change, ClosedPage):
+            self._take_page(change, corrections, append_ns)
+            self._mark_again(change, [account for account, _ in change.bills], change.as_of, offset)
+        elif isinstance(change, ClosingEnd):
+            self.closed.closings[change.month] = [
+                *self.closed.closings.get(change.month, ()),
+                Closing(change, append_ns),
+            ]
+            self._mark_again(change, list(marks.accounts), change.began, offset)
+        elif isinstance(change, BillsAdjust):
+            self._take_adjustments(change, corrections, place, append_ns)
+        else:
+            marks.clear(change, offset)
+
+    def _take_page(self, change: ClosedPage, corrections: Corrections, append_ns: int) -> None:
+        if change.bills:
+            self.closed.add(
+                change.month, change.bills, msgspec.structs.replace(change.page, closed_ns=append_ns)
+            )
+        ids = []
+        for name, account, end_ns in change.settled:
+            _, known = corrections.adjustments.get(name, (0, None))
+            if known is not None and known.settlement is None:
+                self.settled[name] = account, end_ns
+                ids.append(name)
+        corrections.take_settlement(Settle(ids, Settlement("bill", month_name(change.month))), append_ns)
+
+    def _mark_again(
+        self, change: ClosedPage | ClosingEnd, accounts: list[int], as_of: int, offset: int
+    ) -> None:
+        """Mark what may have changed between the read of bills and their closing. Of joined accounts, that isn't known here."""
+        since_ns = max(month_bounds(change.month).start_ns - _LONGEST_NS, 0)
+        self.marks.mark_again([None, *accounts], as_of, since_ns, offset)
+        for account in change.joined:
+            self.marks.mark(account, Mark(since_ns, TIME_END_NS), offset, is_effect=True)
+
+    def _take_adjustments(
+        self, change: BillsAdjust, corrections: Corrections, place: tuple[int, int], append_ns: int
+    ) -> None:
+        self.marks.note_review(change.accounts, place[1])
+        for number, line in enumerate(change.adjustments):
+            name, settled_ns = f"{place[0]}-{place[1]}-{number}", append_ns if line.settlement else 0
+            made = AdjustmentInfo(
+                name, line.change, line.correction, line.is_revert, append_ns, line.settlement, settled_ns
+            )
+            corrections.adjustments[name] = line.uid, made
+            if line.details is not None:
+                self.details[name] = line.details
+
+    def take_step(self, step: Step, offset: int) -> None:
+        """Mark the accounts of a correction's step, if it reaches into closed lines."""
+        if step.times is None:
+            return
+        since_ns, deferred = step.times[0], set(step.deferred)
+        for account in sorted(deferred.union(step.accounts) if since_ns < self.marks.until_ns else deferred):
+            mark = Mark(since_ns, since_ns, account in deferred, step.terms.name, step.is_revert)
+            self.marks.mark(account, mark, offset)
+
+    def erase(self, accounts: Collection[int], corrections: Corrections) -> None:
+        """Replace what may name some erased customers."""
+        self.closed.erase(accounts)
+        self.marks.erase(accounts)
+        for name, details in self.details.items():
+            if details.groups and corrections.adjustments[name][1].change.account_id in accounts:
+                self.details[name] = without_free_values(details)
+
+    def share(
+        self, is_own: Callable[[npt.NDArray[np.uint64]], npt.NDArray[np.bool_]], ids: Collection[str]
+    ) -> Bills:
+        """Return the bills of some accounts, whose adjustments have some ids. `is_own` says of each account whether it is one of them."""
+        accounts = np.fromiter(self.marks.accounts, np.uint64, len(self.marks.accounts))
+        marked = {account: self.marks.accounts[account] for account in accounts[is_own(accounts)].tolist()}
+        shifted = np.fromiter(self.levels.accounts, np.uint64, len(self.levels.accounts))
+        return Bills(
+            self.closed.share(is_own),
+            msgspec.structs.replace(self.marks, accounts=marked),
+            {name: one for name, one in self.details.items() if name in ids},
+            {name: one for name, one in self.settled.items() if name in ids},
+            LevelMarks(
+                self.levels.metrics,
+                {account: self.levels.accounts[account] for account in shifted[is_own(shifted)].tolist()},
+                self.levels.loads,
+            ),
+        )
+
+    def encoded(self) -> bytes:
+        """Return the state for a checkpoint and a digest; nothing where there is none."""
+        if self.marks == Marks() and not self.details and not self.levels.metrics:
+            return b""
+        return msgspec.msgpack.encode(self, enc_hook=np.ndarray.tobytes)
+
+    @classmethod
+    def decoded(cls, data: bytes) -> Bills:
+        """Return the state that `encoded` has written. Raises ValueError."""
+        return msgspec.msgpack.decode(data, type=cls, dec_hook=_entries_of) if data else cls()
+
+
+def without_free_values(details: AdjustmentDetails) -> AdjustmentDetails:
+    """Return the details of an erased account's adjustment."""
+    texts: dict[str, str] = {}
+    groups = with_values(
+        details.groups or (),
+        details.source.free,
+        lambda text: texts.setdefault(text, f"{ERASED_TEXT}.{len(texts)}"),
+    )
+    return msgspec.structs.replace(details, groups=groups) if details.groups else details
+
+
+def _entries_of(_kind: Any, data: bytes) -> npt.NDArray[Any]:
+    return np.frombuffer(data, ENTRY)

@@ -1,0 +1,74 @@
+"""Finding the events of a batch that reach into closed bills, and the times of loads, whose switch may reach there later."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_protocol import layout as lay
+from tallymark_protocol.loads import is_part
+from tallymark_protocol.messages import Mark
+from tallymark_protocol.schema import Part
+from tallymark_protocol.single_events import account_numbers, metric_numbers, sent_times
+from tallymark_protocol.zones import TIME_END_NS
+from tallymark_store.fold.bill_marks import Marks
+from tallymark_store.fold.schemas import SchemaTable
+
+Ints = npt.NDArray[np.int64]
+Bytes = npt.NDArray[np.uint8]
+
+
+def load_slots(schemas: SchemaTable) -> frozenset[int]:
+    """Return the slots of a partition's loads."""
+    parts = {slot for slot in range(schemas.count) if is_part(schemas.record(slot).schema.code)}
+    return frozenset(parts - set(schemas.voids_slots))
+
+
+def mark_batch(
+    marks: Marks,
+    schemas: SchemaTable,
+    loads: frozenset[int],
+    batch: tuple[Bytes, Ints, Bytes | None],
+    offset: int,
+    append_ns: int,
+) -> None:
+    """Take notice of a batch: its payload, its columns, and its verdicts."""
+    data, columns, verdicts = batch
+    slots, metrics, times = (
+        schemas.metrics_of(data, columns)[0].tolist(),
+        metric_numbers(data, columns),
+        sent_times(data, columns),
+    )
+    times = np.where(times == lay.TIME_ABSENT, append_ns, times)
+    counts = np.array([slot >= 0 and schemas.counts_months(slot) for slot in slots], np.bool_)[metrics]
+    if verdicts is not None:
+        counts &= verdicts == 0
+    for number, slot in enumerate(slots):
+        if slot in loads and len(own := times[counts & (metrics == number)]):
+            uid = schemas.record(slot).uid
+            marks.loads[uid] = min(marks.loads.get(uid, TIME_END_NS), int(own.min()))
+    late = np.flatnonzero(counts & (times < marks.until_ns))
+    late = late[times[late].argsort(kind="stable")]
+    accounts, firsts = np.unique(account_numbers(data, columns)[late], return_index=True)
+    for account, time_ns in zip(accounts.tolist(), times[late[firsts]].tolist(), strict=True):
+        marks.mark(account, Mark(time_ns, time_ns), offset, is_effect=True)
+
+
+def mark_switch(
+    marks: Marks,
+    schemas: SchemaTable,
+    parts: tuple[Sequence[Part], Sequence[Part]],
+    bills_offset: int,
+    offset: int,
+) -> None:
+    """Mark all accounts where a load begins or ends to count in closed bills. `parts` are those of a metric before and after a record."""
+    before, after = ({part.uid: part for part in own if not part.subtracts} for own in parts)
+    for uid in sorted({*before, *after}):
+        slot = schemas.slot_of_uid(uid)
+        if slot >= 0 and before.get(uid) != after.get(uid):
+            is_earlier = schemas.offsets_of(slot)[0] < bills_offset  # nobody has noted its times
+            since_ns = 0 if is_earlier else marks.loads.get(uid, TIME_END_NS)
+            if since_ns < marks.until_ns:
+                marks.mark(None, Mark(since_ns, since_ns), offset)

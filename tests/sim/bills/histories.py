@@ -1,0 +1,281 @@
+"""A random history of two accounts: each step is a call of the SDK, and the same change of the model's facts."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime as dt
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from tallymark import AsyncClient, Event, OutcomeUnknownError, TallymarkError
+
+from ..world.loop import SimulationError
+from .model import FIRST, METRICS, NEVER, Facts, Grant, Move, Span, Usage
+
+DAY, HOUR, MINUTE = dt.timedelta(days=1), dt.timedelta(hours=1), dt.timedelta(minutes=1)
+ZONES = ("UTC", "Asia/Kolkata", "Pacific/Auckland", "America/Los_Angeles")
+MODELS = ("small", "large")
+_REPORTABLE = 32 * DAY  # a sender reports no older usage
+
+
+async def done(call: Callable[..., Awaitable[Any]], *args: Any, **options: Any) -> Any:
+    """Repeat a call until it is answered."""
+    while True:
+        try:
+            return await call(*args, **options)
+        except TallymarkError as error:
+            if not error.retriable and not isinstance(error, OutcomeUnknownError):
+                raise
+            await asyncio.sleep(0.1)
+
+
+class History:
+    """The steps of two accounts. The owner sets `client` and `now`.
+
+    Attributes:
+        facts: all that has happened.
+        closed: by account, the months whose bills are closed.
+        is_erased: whether one account is erased, so that nothing more happens.
+        counts: of the steps.
+    """
+
+    client: AsyncClient
+    now: dt.datetime
+
+    def __init__(self, number: int, rng: random.Random, rates: Any, start: dt.datetime, trace: Any) -> None:
+        self.facts = Facts((f"payer {number}", f"trial {number}"), rates)
+        self.closed: dict[str, list[Span]] = {account: [] for account in self.facts.accounts}
+        self.is_erased = False
+        self.counts = Counter[str]()
+        self.will_be_erased = rng.random() < 0.15
+        self.undoable: list[
+            tuple[str, str, list[Usage], list[Usage]]
+        ] = []  # a metric, a name, the old events and the new
+        self._rng = rng
+        self._start = start
+        self._trace = trace
+        # The model doesn't know the nanosecond at which an erasure ends amounts.
+        metrics = [one for one in METRICS if not (self.will_be_erased and one.startswith("time_"))]
+        self._metrics = ["sum", "sum", *rng.sample(metrics, 3)]
+        self._names = (f"{number}.{count}" for count in range(10**6))
+
+    async def prepare(self) -> None:
+        """Give the accounts billing days and plans."""
+        rng = self._rng
+        for account in self.facts.accounts:
+            if rng.random() < 0.5:
+                day, zone = self.facts.billing[account] = rng.choice((1, 9, 17, 31)), rng.choice(ZONES)
+                await done(
+                    self.client.accounts.set_billing, account, day=day, time_zone=zone, since="2023-10-01"
+                )
+            if rng.random() < 0.8:
+                await self._add_grant(
+                    Grant(
+                        account,
+                        rng.randint(50, 400),
+                        self.facts.month(account, self._start)[0],
+                        every="month",
+                    )
+                )
+
+    async def step(self, *, may_join: bool) -> None:
+        """Make a step, or none."""
+        steps = [self._send] * 6 + [
+            self._grant,
+            self._void,
+            self._correct,
+            self._load,
+            self._undo,
+            self._undo,
+        ]
+        step = self._rng.choice(steps + [self._move] * may_join)
+        if not self.is_erased and await step() is not False:
+            self.counts[step.__name__.lstrip("_")] += 1
+
+    def note_closing(self, account: str, name: str) -> None:
+        """Take notice that an account's bills of a month are closed, if they have ended."""
+        self.closed[account] += [
+            month
+            for month in self.months(account)
+            if self.facts.name(account, month) == name and month not in self.closed[account]
+        ]
+
+    def months(self, account: str) -> list[Span]:
+        """Return an account's months that have ended."""
+        found = [self.facts.month(account, self._start)]
+        while found[-1][1] <= self.now:
+            found.append(self.facts.month(account, found[-1][1]))
+        return found[:-1]
+
+    async def erase(self) -> None:
+        """Erase the second account."""
+        self.is_erased = True
+        self.counts["erase"] += 1
+        await done(self.client.accounts.erase, self.facts.accounts[1])
+
+    # ------------------------------------------------------------ events
+
+    def _time(self, account: str) -> dt.datetime:
+        """Return an instant that no other event has: mostly of the last days, sometimes weeks ago, or at the edge of a month."""
+        rng = self._rng
+        while True:
+            time = (self.now - rng.choice((3, 3, 20, 70)) * rng.random() * DAY).replace(
+                minute=0, second=0, microsecond=0
+            )
+            if rng.random() < 0.15:
+                time = self.facts.month(account, time)[0] - rng.choice((0, 20)) * MINUTE
+            time += rng.randrange(600) * dt.timedelta(seconds=1)
+            if self._start <= time < self.now - HOUR and all(one.time != time for one in self.facts.events):
+                return time
+
+    def _may_change(self, event: Usage) -> bool:
+        """Return whether a change reaches the sender's endpoint or an adjustment: the sender alone says what is too old for it."""
+        payer = self.facts.payer(event.account, event.time)
+        is_closed = self.facts.month(payer, event.time) in self.closed[payer]
+        return (
+            event.metric != "sum"
+            or event.time > self.now - _REPORTABLE
+            or (is_closed and event.time.minute < 10)
+        )
+
+    def _new_events(self, metric: str, load: str = "") -> list[Usage]:
+        rng, found = self._rng, []
+        for _ in range(rng.randint(1, 3)):
+            account = rng.choice(self.facts.accounts)
+            value = rng.randint(1, 4) if metric == "count_unique" else rng.randint(-5, 60)
+            event = Usage(
+                next(self._names),
+                account,
+                metric,
+                self._time(account),
+                value,
+                rng.choice(MODELS),
+                load,
+                False,
+            )
+            if self._may_change(event):
+                self.facts.events.append(event)
+                found.append(event)
+        return found
+
+    async def _store(self, events: list[Usage], code: str) -> None:
+        sent = [
+            Event(one.account, code, one.value, one.time, {"model": one.model}, id=one.id) for one in events
+        ]
+        receipt = await done(self.client.ingest, sent)
+        if receipt.n_rejected:
+            raise SimulationError(f"BILL-0: events are refused: {receipt.rejected}")
+
+    def _switch(self, what: str, old: list[Usage], new: list[Usage]) -> None:
+        self._trace(self.facts.accounts[0], "%s: %s for %s", what, new, old)
+        for events, counts in ((old, False), (new, True)):
+            for event in events:
+                event.counts = counts
+
+    async def _send(self) -> None:
+        metric = self._rng.choice(self._metrics)
+        events = self._new_events(metric)
+        await self._store(events, metric)
+        self._switch("sends", [], events)
+
+    async def _load(self) -> bool:
+        metric, name = self._rng.choice(self._metrics), f"load {next(self._names)}"
+        events = [] if metric == "count_unique" else self._new_events(metric, name)  # sets have no loads
+        if events:
+            version = await done(self.client.loads.create, metric, name, replace=True)
+            await self._store(events, version.code)
+            await done(self.client.loads.apply, metric, name, version)
+            self._switch("loads", [], events)
+            self.undoable.append((metric, name, [], events))
+        return bool(events)
+
+    # ------------------------------------------------------------ corrections
+
+    def _untouched(self) -> list[Usage]:
+        """Return the events that count as they were sent."""
+        return [
+            one
+            for one in self.facts.events
+            if one.counts and one.id and not one.load and self._may_change(one)
+        ]
+
+    async def _void(self) -> bool:
+        if not self._untouched():
+            return False
+        event = self._rng.choice(self._untouched())
+        await done(self.client.void, event.account, event.metric, id=event.id)
+        self._switch("voids", [event], [])
+        return True
+
+    async def _correct(self) -> bool:
+        if not self._untouched():
+            return False
+        rng, name = self._rng, f"correction {next(self._names)}"
+        chosen = rng.choice(self._untouched())
+        span = chosen.time - rng.choice((0, 9)) * DAY, chosen.time + rng.choice((HOUR, 9 * DAY))
+        old = [
+            one
+            for one in self.facts.events
+            if (one.account, one.metric) == (chosen.account, chosen.metric) and span[0] <= one.time < span[1]
+        ]
+        if any(one not in self._untouched() for one in old):
+            return False
+        factor = None if chosen.metric in {"count", "count_unique"} else rng.choice((None, 2))
+        preview = await done(
+            self.client.corrections.preview, chosen.metric, span, account=chosen.account, factor=factor
+        )
+        await done(self.client.corrections.apply, preview, name)
+        new = [Usage(**vars(one) | {"id": "", "value": one.value * factor}) for one in old] if factor else []
+        self.facts.events += new
+        self._switch("corrects", old, new)
+        self.undoable.append((chosen.metric, name, old, new))
+        return True
+
+    async def _undo(self) -> bool:
+        found = [one for one in self.undoable if all(map(self._may_change, (*one[2], *one[3])))]
+        if not found:
+            return False
+        metric, name, old, new = chosen = self._rng.choice(found)
+        self.undoable.remove(chosen)
+        calls = self.client.corrections if old else self.client.loads
+        await done(calls.revert, metric, name)
+        self._switch("reverts", new, old)
+        return True
+
+    # ------------------------------------------------------------ grants and joins
+
+    async def _grant(self) -> None:
+        rng, account = self._rng, self._rng.choice(self.facts.accounts)
+        starts = self._time(account).replace(minute=15, second=0)
+        # No two grants are gone at the same instant, so that their age doesn't matter.
+        expires = starts + rng.choice((10, 45, 900)) * DAY + dt.timedelta(seconds=1 + len(self.facts.grants))
+        await self._add_grant(Grant(account, rng.randint(20, 300), starts, expires))
+
+    async def _add_grant(self, grant: Grant) -> None:
+        name, expires = next(self._names), None if grant.expires == NEVER else grant.expires
+        terms = {"every": grant.every, "starts_at": grant.starts, "expires_at": expires, "limit": "soft"}
+        await done(self.client.grant, grant.account, "credits", grant.amount, id=name, **terms)
+        self._trace(grant.account, "gets %s", grant)
+        self.facts.grants.append(grant)
+
+    async def _move(self) -> bool:
+        facts, (payer, trial) = self.facts, self.facts.accounts
+        if len(facts.moves) == 2 or (facts.moves and facts.moves[0].time == self.now):
+            return False
+        since = max([FIRST, *(end for months in self.closed.values() for _, end in months)])
+        if facts.billing:
+            since = max(since, *(facts.month(account, self.now)[0] for account in facts.accounts))
+        move, replay = Move(self.now, since, not facts.moves), facts.replay(self.now)[1]
+        if move.is_join:
+            usable = replay.usable(trial, self.now)
+            move.grants = [
+                place for place in usable if not facts.grants[place].every and replay.left(place, self.now)
+            ]
+            await done(self.client.accounts.join, trial, into=payer)
+        else:
+            await done(self.client.accounts.separate, trial)
+        self._trace(payer, "%s", move)
+        facts.moves.append(move)
+        return True

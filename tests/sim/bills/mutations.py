@@ -1,0 +1,80 @@
+"""Deliberate defects of bills."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from tallymark_ingest.operations import join_credits
+from tallymark_protocol.messages import Mark
+from tallymark_query.bills import differences, joined_lines, reviews, senders
+from tallymark_store.calls.bills.pages import BillsPage
+from tallymark_store.correcting.metrics import Concerned
+from tallymark_store.fold import fold
+from tallymark_store.fold.bills import Bills
+
+from ..mutation import Mutation, Patch
+from .simulation import Options
+
+
+def _forget_earlier_adjustments() -> list[Patch]:
+    def due(bill: Any, *args: Any, **options: Any) -> Any:
+        return differences.due_adjustments(replace(bill, adjustments=[]), *args, **options)
+
+    return [(reviews, "due_adjustments", due)]
+
+
+def _show_closed_bills_as_they_are_now() -> list[Patch]:
+    original = BillsPage._bill
+
+    async def bill(self: Any, account: int, layout: Any, *, keeps_empty: bool) -> Any:
+        found = await original(self, account, layout, keeps_empty=keeps_empty)
+        if found.state != "closed" or self._read.view:
+            return found
+        return replace(found, features=self._feature_lines(account, layout.features, keeps_empty=False)[1])
+
+    return [(BillsPage, "_bill", bill)]
+
+
+def _settle_nothing_by_closing() -> list[Patch]:
+    original = Bills._take_page
+    return [
+        (Bills, "_take_page", lambda self, change, *more: original(self, replace(change, settled=[]), *more))
+    ]
+
+
+def _bill_what_a_sender_reports() -> list[Patch]:
+    async def settled(_: Any, line: Any, _mark: Mark, _earlier: Any) -> Any:
+        return [line]
+
+    return [(senders.SentParts, "settled", settled)]
+
+
+def _keep_moved_credits() -> list[Patch]:
+    async def rebalance(*_: Any) -> None:
+        pass
+
+    return [(join_credits, "rebalance", rebalance)]
+
+
+_SMALL = Options(count=3, faults=False)
+
+ALL = [
+    Mutation("overlook_late_events", "BILL-3", _SMALL, lambda: [(fold, "mark_batch", lambda *_: None)]),
+    Mutation("overlook_loads", "BILL-3", _SMALL, lambda: [(fold, "mark_switch", lambda *_: None)]),
+    Mutation("forget_earlier_adjustments", "BILL-3", _SMALL, _forget_earlier_adjustments),
+    Mutation("change_closed_bills", "BILL-2", _SMALL, _show_closed_bills_as_they_are_now),
+    Mutation("settle_nothing_by_closing", "BILL-4", _SMALL, _settle_nothing_by_closing),
+    Mutation("bill_what_a_sender_reports", "BILL-5", _SMALL, _bill_what_a_sender_reports),
+    Mutation("keep_moved_credits", "BILL-6", _SMALL, _keep_moved_credits),
+    Mutation(
+        "leave_overage_unjoined",
+        "BILL-1",
+        _SMALL,
+        lambda: [(joined_lines.JoinedLines, "feature", lambda _, _bill, line, _others: line)],
+    ),
+    Mutation(
+        "leave_backfills_uncorrected", "BILL-", _SMALL, lambda: [(Concerned, "backfills", lambda *_: [])]
+    ),
+]

@@ -1,0 +1,117 @@
+"""Every way out: each returns the same entries, by account, metric or feature's amount, and end of the period."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime as dt
+import json
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from fractions import Fraction
+from functools import partial
+from typing import Any
+
+from tallymark import AsyncClient, Bill
+from tallymark_alerts.senders.ports import Answer, Report, Verdict
+from tallymark_api import bill_routes, invoice_lines
+from tallymark_api.periods import RangeParams, period_of
+from tallymark_api.routes import Call, Surroundings
+
+from .model import FEATURE
+
+Key = tuple[str, str, dt.datetime]
+
+
+class Figures(dict[Key, Fraction]):
+    """Sums, without those of 0."""
+
+    def add(self, account: str, subject: str, end: dt.datetime | str, amount: Any) -> None:
+        """Add an amount."""
+        key = account, subject, dt.datetime.fromisoformat(end) if isinstance(end, str) else end
+        self[key] = self.get(key, 0) + Fraction(amount or 0)
+        if not self[key]:
+            del self[key]
+
+
+def of_bills(bills: Sequence[Bill], *, with_adjustments: bool = True) -> Figures:
+    """Return the figures of the SDK's bills."""
+    found = Figures()
+    for bill in bills:
+        account = str(bill.account_id)
+        for line in bill.usage:
+            found.add(account, line.metric_code, line.period.end, line.total)
+        for line in bill.features:
+            found.add(account, "included", line.period.end, line.included)
+            found.add(account, "over", line.period.end, line.over)
+        for one in bill.adjustments if with_adjustments else ():
+            found.add(
+                account, "over" if one.feature else one.change.metric_code, one.change.period.end, one.total
+            )
+            found.add(account, "included", one.change.period.end, one.included)
+    return found
+
+
+async def by_http(client: AsyncClient, month: str, numbers: dict[str, str]) -> Figures:
+    """Return the figures of `GET /v1/bills`. `numbers` has the accounts by name."""
+    found, cursor = Figures(), ""
+    while cursor is not None:
+        params = bill_routes.BillParams(period=month, cursor=cursor, limit=7)
+        answer = await bill_routes.list_bills(
+            Surroundings(client, None, None, None), Call({}, params, {}, b"", None, {})
+        )
+        page = json.loads(b"".join(answer.document))
+        for bill in page["bills"]:
+            account = numbers.get(bill["account"], bill["account"])
+            for line in bill["usage"]:
+                found.add(account, line["metric"], line["period"]["end"], line["total"])
+            for line in bill["features"]:
+                found.add(account, "included", line["period"]["end"], line["included"])
+                found.add(account, "over", line["period"]["end"], line["over"])
+            for one in bill["adjustments"]:
+                found.add(
+                    account,
+                    "over" if one["feature"] else one["metric"],
+                    one["period"]["end"],
+                    one["difference"],
+                )
+                found.add(account, "included", one["period"]["end"], one["included"])
+        cursor = page["next"]
+    return found
+
+
+async def exported(client: AsyncClient, month: str) -> Figures:
+    """Return the figures of a month's exports."""
+    found = Figures()
+
+    @contextlib.contextmanager
+    def writer() -> Iterator[Any]:
+        rows: list[list[str]] = []
+        yield rows.extend
+        for _, account, code, _, end, total, *more in rows:
+            amounts = zip(("included", "over"), more, strict=True) if code == FEATURE else [(code, total)]
+            for subject, amount in amounts:
+                found.add(account, subject, end, amount)
+
+    rows = invoice_lines.Rows(client, period_of(RangeParams(period=month)))
+    schemas = await invoice_lines.countable(client)
+    sources = [partial(rows.of_metrics, schemas), partial(rows.of_features, [FEATURE])]
+    await invoice_lines.write_lines(client, [schema.code for schema in schemas], sources, writer)
+    return found
+
+
+class Receiver:
+    """The endpoint of a sender.
+
+    Attributes:
+        received: by account the sum of the reports.
+    """
+
+    def __init__(self) -> None:
+        self.received: Counter[int] = Counter()
+        self.reports: dict[str, Report] = {}
+
+    async def send(self, report: Report) -> Answer:
+        """Take a report, once."""
+        if self.reports.setdefault(report.identifier, report) is report:
+            self.received[report.account_id] += report.amount
+        return Answer(Verdict.TAKEN)

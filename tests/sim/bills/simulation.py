@@ -1,0 +1,418 @@
+"""The profile `bills`: random histories of pairs of accounts, while months pass and stores fail, against a model of the whole bill.
+
+BILL-1  a bill that has ended is the model's, until it is closed
+BILL-2  a closed bill never changes, and its lines are the statements
+BILL-3  a closed line and its adjustments add up to the model's line
+BILL-4  the SDK, HTTP and the export have the same figures, and each adjustment is on one bill, unless a sender has it
+BILL-5  a sender's reports and the adjustments that it hasn't settled add up to the model's usage
+BILL-6  what is left of the grants is the model's
+"""
+
+from __future__ import annotations
+
+import asyncio
+import datetime as dt
+from collections import Counter
+from collections.abc import Iterator
+from fractions import Fraction
+from typing import Any
+
+import msgspec
+
+from tallymark import (
+    AggType,
+    AsyncClient,
+    Bill,
+    DimensionFilter,
+    Draw,
+    EventSource,
+    Feature,
+    MetricSchema,
+    PeriodType,
+)
+from tallymark_alerts.senders.books import ClusterBooks
+from tallymark_alerts.senders.ledger import ledger_schema
+from tallymark_alerts.senders.metrics import Corrections
+from tallymark_alerts.senders.records import Sender
+from tallymark_alerts.senders.rounds import Rounds
+from tallymark_protocol.instants import from_ns, to_ns
+from tallymark_protocol.zones import UTC
+from tallymark_runtime.cluster_records import SENDERS, metric_key, metric_of
+
+from ..calls import simulation as calls
+from ..calls.simulation import CallSimulation
+from ..profile import Profile
+from ..world.clock import EPOCH_NS
+from ..world.coordination import SimCoordinator
+from ..world.loop import MILLISECOND, SECOND, SimulationError
+from .histories import DAY, MODELS, History, done
+from .model import COPY, FEATURE, METRICS
+from .readers import Figures, Receiver, by_http, exported, of_bills
+
+_SENDER_ID = "snd_0123456789abcdef"
+_START = from_ns(EPOCH_NS) - 20 * DAY  # of all usage
+_FAILOVERS = ("power", "kill", "kill_in_write", "isolate", "end_lease", "checkpoint")
+_BACKFILL_ROUND, _ERASURE_ROUND = 1, 3
+
+
+class Options(calls.Options, kw_only=True):
+    """The options of a run."""
+
+    count: int = 5  # of histories
+    rounds: int = 6  # some weeks apart
+    steps: int = 5  # of a history in each round
+
+
+class BillSimulation(CallSimulation):
+    """One run. Call `run` once."""
+
+    def __init__(self, seed: int, options: Options) -> None:
+        kinds = options.kinds or (_FAILOVERS if seed % 2 and options.faults else ())
+        super().__init__(seed, msgspec.structs.replace(options, kinds=kinds))
+        self._rates = [(from_ns(EPOCH_NS), self._draw_rates())]
+        self._histories = [
+            History(number, self._new_rng(), self._rates, _START, self.trace)
+            for number in range(options.count)
+        ]
+        self._now = from_ns(EPOCH_NS)
+        self._metrics = list(METRICS)
+        self._numbers: dict[str, str] = {}  # of the accounts, by name
+        self._closed: dict[
+            tuple[str, dt.datetime], Figures
+        ] = {}  # the lines of each bill, when it was first seen closed
+        self._receiver = Receiver()
+        self._counts = Counter[str]()
+
+    def figures(self) -> Counter[str]:
+        """Return how much has happened."""
+        counts = sum((one.counts for one in self._histories), self._counts)
+        return counts + Counter(histories=len(self._histories), reports=len(self._receiver.reports))
+
+    @property
+    def _client(self) -> AsyncClient:
+        return self.cluster.auditor.client
+
+    def _run(self) -> None:
+        self.cluster.start()
+        self._pass(dt.timedelta(minutes=20))
+        self._work(self._prepare())
+        for number in range(self.options.rounds):
+            self.faults.plan(self.world.now_ns + SECOND, 400 * MILLISECOND, start_ns=self.world.now_ns)
+            self.world.after(2 * SECOND, self._mend)
+            self._work(self._round(number))
+            self._pass(self.rng.choice((2, 9, 16, 25)) * DAY)
+        for days in (0, 33):  # the second closing settles what the first has left
+            self._pass(days * DAY)
+            self._work(self._close_all())
+        self._work(self._check_bills())
+        self._work(self._check_ways())
+
+    def _mend(self) -> None:
+        """End all faults, and keep the clocks as they are."""
+        offsets = {process: process.clock.offset_ns for process in self.processes.values()}
+        self.faults.mend()
+        for process, offset_ns in offsets.items():
+            process.clock.offset_ns = offset_ns
+
+    def _work(self, work: Any) -> None:
+        task = self.cluster.auditor.loop.create_task(work)
+        if not self.world.run(self.world.now_ns + 300 * SECOND, task.done) and self.defect is None:
+            raise SimulationError(f"LIVE-1: no answer after 300 s, in {' > '.join(_awaited(task))}")
+        self._raise_defect()
+        task.result()
+
+    def _pass(self, time: dt.timedelta) -> None:
+        """Set all clocks ahead, to 20 minutes past an hour, where no event is timed. Processes that have learnt the time start again."""
+        cluster = self.cluster
+        self._now = (self._now + time).replace(minute=20)
+        by_ns = to_ns(self._now) - cluster.query._clock.now_ns() + 5 * SECOND
+        for clock in (
+            *(role._clock for role in cluster.roles),
+            *(one.clock for one in self.processes.values()),
+        ):
+            clock.jump(max(by_ns, 0))
+        for role in (*cluster.gateways, cluster.auditor):
+            role.kill()
+            role.start()
+        self._go(cluster.is_serving, "started")
+        for history in self._histories:
+            history.client, history.now = self._client, self._now
+
+    # ------------------------------------------------------------ steps for all accounts
+
+    def _draw_rates(self) -> dict[str, int]:
+        return {model: self.rng.randint(1, 4) for model in MODELS}
+
+    def _feature(self) -> Feature:
+        return Feature(FEATURE, [Draw("sum", by="model", rates=self._rates[-1][1], otherwise=1)])
+
+    async def _create(self, code: str, aggregation: str, **more: Any) -> None:
+        schema = MetricSchema(
+            code=code,
+            agg_type=AggType[aggregation.upper()],
+            period_type=PeriodType.CALENDAR,
+            filters=[DimensionFilter(key="model")] if code in {"sum", "max", "time_sum"} else [],
+            **more,
+        )
+        await done(self._client.metrics.create, schema)
+
+    async def _prepare(self) -> None:
+        client = self._client
+        self._rates[0] = self._now, self._rates[0][1]
+        for code in METRICS:
+            await self._create(code, code, **({"time_unit": "hour"} if code == "time_sum" else {}))
+        await client.features.create(self._feature())
+        await client.metrics.create(ledger_schema(_SENDER_ID, await client.metrics.get("sum")))
+        coordinator = SimCoordinator(self.etcd, "auditor", self.cluster.auditor.loop)
+        self._sender = Sender(
+            kind="cloudevents", url="", secret="", metric_code="sum", metric_uid=metric_of(await coordinator.get(metric_key("sum"))).uid,
+            event_name="usage", name="", account_ids=[], accounts=[], decimals=None, is_count=False, ledger_uid=1, cluster_id="",
+            start_ns=to_ns(_START.replace(hour=0) - 40 * DAY), created_at_ns=EPOCH_NS,
+        )  # fmt: skip
+        await coordinator.put(SENDERS + _SENDER_ID.encode(), msgspec.msgpack.encode(self._sender))
+        for history in self._histories:
+            for account in history.facts.accounts:
+                self._numbers[account] = str(await client.account_number(account, registers=True))
+            await history.prepare()
+
+    async def _round(self, number: int) -> None:
+        client, rng = self._client, self.rng
+        if number == _BACKFILL_ROUND:
+            await self._create(COPY, "sum", source=EventSource(metric="sum"))
+            await done(client.backfill, COPY)
+            self._metrics.append(COPY)
+        if number == _ERASURE_ROUND:
+            for history in self._histories:
+                # The revert of a correction from before the backfill needs another one, which an erasure rules out.
+                history.undoable[:] = [one for one in history.undoable if one[0] != "sum" or not one[2]]
+                if history.will_be_erased:
+                    await history.erase()
+        if number and rng.random() < 0.3:
+            self._rates.append((self._now, self._draw_rates()))
+            await done(client.features.update, self._feature())
+
+        async def steps(history: History) -> None:
+            for _ in range(self.options.steps):
+                await history.step(may_join=number >= _BACKFILL_ROUND)
+
+        await asyncio.gather(*map(steps, self._histories))
+        await self._settle()
+        await self._check_bills()
+        for name in self._ended_months():
+            if rng.random() < 0.5:
+                await self._close(name, self._histories)
+            elif not (history := rng.choice(self._histories)).is_erased:
+                await self._close(name, [history], rng.choice(history.facts.accounts))
+
+    async def _settle(self) -> None:
+        """Wait until moved credits have followed and no operation runs, and have the sender report."""
+        client = self._client
+        while True:
+            try:
+                await self._check_left()
+                if not [one async for one in client.operations.list(running=True) if one.kind != "erase"]:
+                    break
+            except SimulationError:
+                self._counts["waits"] += 1
+                if self._counts["waits"] > 100:
+                    raise
+            await asyncio.sleep(1)
+        books = ClusterBooks(_SENDER_ID, self._sender, client)
+        clock = self.cluster.auditor._clock
+        while True:  # a new process compares all hours
+            rounds = Rounds(
+                _SENDER_ID, self._sender, UTC, books, self._receiver, None, clock, self._new_rng()
+            )
+            if not (await done(rounds.run, Corrections(1))).accounts_behind:
+                return
+
+    def _ended_months(self) -> list[str]:
+        return sorted(
+            {
+                history.facts.name(account, month)
+                for history in self._histories
+                for account in history.facts.accounts
+                for month in history.months(account)
+                if month not in history.closed[account]
+            }
+        )
+
+    async def _close(self, name: str, histories: list[History], account: str | None = None) -> None:
+        if account is not None and name not in {
+            histories[0].facts.name(account, one) for one in histories[0].months(account)
+        }:
+            return
+        found = await done(self._client.close_bills, name, account=account)
+        self.trace("finance", "closes %s of %s: %s", name, account, found)
+        if found.unanswered:
+            raise SimulationError(f"BILL-1: {found}")
+        self._counts["closings"] += 1
+        for history in histories:
+            for one in history.facts.accounts if account is None else [account]:
+                history.note_closing(one, name)
+
+    async def _close_all(self) -> None:
+        await self._check_bills()
+        for name in self._ended_months():
+            await self._close(name, self._histories)
+
+    # ------------------------------------------------------------ checks
+
+    async def _check_left(self) -> None:
+        for history in self._histories:
+            for account in history.facts.accounts[: 2 - history.is_erased]:
+                left = (await done(self._client.entitlement, account, FEATURE)).left
+                if left != (expected := history.facts.left(account, self._now)):
+                    raise SimulationError(f"BILL-6: {account} has {left} left, not {expected}")
+
+    def _expected(self, history: History, account: str, month: Any) -> Figures:
+        found, number = Figures(), self._numbers[account]
+        for metric in self._metrics:
+            found.add(number, metric, month[1], history.facts.total(account, metric, month))
+        for subject, amount in zip(("included", "over"), history.facts.feature(account, month), strict=True):
+            found.add(number, subject, month[1], amount)
+        return found
+
+    async def _bills(self, period: Any, account: int | None = None) -> list[Bill]:
+        async def read() -> list[Bill]:
+            return [one async for one in self._client.bills(period, account=account)]
+
+        return await done(read)
+
+    async def _adjustments(self) -> list[tuple[str, Any]]:
+        """Return all adjustments, each with its subject."""
+        codes = {code: code for code in self._metrics} | {f"tallymark.overage.{FEATURE}": "over"}
+        return [
+            (subject, one)
+            for code, subject in codes.items()
+            for one in await done(self._client.adjustments._lines, code, None, None)
+        ]
+
+    async def _check_bills(self) -> None:
+        """Compare all bills that have ended with the model."""
+        adjusted: dict[tuple[str, dt.datetime], Figures] = {}
+        for subject, one in await self._adjustments():
+            _add(
+                adjusted.setdefault((str(one.change.account_id), from_ns(one.change.end_ns)), Figures()),
+                subject,
+                one,
+            )
+        bills = {(str(one.account_id), one.period.end): one for one in await self._bills((_START, self._now))}
+        for history in self._histories:
+            for account in history.facts.accounts:
+                for month in history.months(account):
+                    key, is_closed = (self._numbers[account], month[1]), month in history.closed[account]
+                    bill = bills.get(key)
+                    lines = of_bills([] if bill is None else [bill], with_adjustments=False)
+                    if bill is not None and (bill.state, bill.period.start) != (
+                        "closed" if is_closed else "ended",
+                        month[0],
+                    ):
+                        raise SimulationError(f"BILL-1: {account} has {bill} for {month}")
+                    if is_closed and self._closed.setdefault(key, Figures(lines)) != lines:
+                        raise SimulationError(
+                            f"BILL-2: the closed bill {key} of {account} was {self._closed[key]}, and is {lines}"
+                        )
+                    for entry, amount in adjusted.get(key, {}).items():
+                        lines.add(*entry, amount)
+                    _compare(
+                        "BILL-3" if is_closed else "BILL-1",
+                        account,
+                        lines,
+                        self._expected(history, account, month),
+                    )
+
+    async def _check_ways(self) -> None:
+        """Compare the sums of all closed bills with the model, by each way out."""
+        client, expected, adjustments = self._client, Figures(), await self._adjustments()
+        names = set()
+        for history in self._histories:
+            for account in history.facts.accounts:
+                for month in history.months(account):
+                    expected |= self._expected(history, account, month)
+                    names.add(history.facts.name(account, month))
+            await self._check_statements(history)
+            self._check_reports(history, adjustments)
+        for subject, one in adjustments:
+            self._counts[f"settled_by_{one.settlement and one.settlement.way}"] += 1
+            if one.settlement is None or one.settlement.way == "sender":
+                _add(expected, subject, one, -1)
+        ways = {"the SDK": Figures(), "HTTP": Figures(), "the export": Figures()}
+        for name in sorted(names):
+            found = (
+                of_bills([one for one in await self._bills(name) if one.state == "closed"]),
+                await done(by_http, client, name, self._numbers),
+                await done(exported, client, name),
+            )
+            for total, figures in zip(ways.values(), found, strict=True):
+                for entry, amount in figures.items():
+                    total.add(*entry, amount * (entry[2] <= self._now))
+        # HTTP has the running bills too, on which open adjustments stand.
+        running = of_bills(
+            [one for name in sorted(names) for one in await self._bills(name) if one.state != "closed"]
+        )
+        for entry, amount in running.items():
+            ways["HTTP"].add(*entry, -amount * (entry[2] <= self._now))
+        for way, figures in ways.items():
+            _compare("BILL-4", way, figures, expected)
+        if late := [one for _, one in adjustments if one.settlement is None]:
+            raise SimulationError(f"BILL-4: no bill has {late}")
+
+    async def _check_statements(self, history: History) -> None:
+        account = self.rng.choice(history.facts.accounts)
+        month = self.rng.choice(history.months(account)[:-1])
+        number, name = self._numbers[account], history.facts.name(account, month)
+        for metric in self._metrics:
+            statement = await done(self._client.statement, int(number), metric, name)
+            total = Fraction(statement.total or 0, 10 ** statement.document["decimals"])
+            if total != self._closed[number, month[1]].get((number, metric, month[1]), 0):
+                raise SimulationError(f"BILL-2: the statement of {account} is {statement.text}")
+
+    def _check_reports(self, history: History, adjustments: list[tuple[str, Any]]) -> None:
+        numbers = {int(self._numbers[account]) for account in history.facts.accounts}
+        figures = Figures()
+        for subject, one in adjustments:
+            if (
+                subject == "sum"
+                and one.change.account_id in numbers
+                and (one.settlement is None or one.settlement.way != "sender")
+            ):
+                _add(figures, subject, one)
+        found = sum(figures.values()) + sum(self._receiver.received[number] for number in numbers)
+        if found != (expected := sum(one.value for one in history.facts.counting("sum"))):
+            raise SimulationError(
+                f"BILL-5: reports and adjustments of {history.facts.accounts} are {found}, not {expected}: {figures}"
+            )
+
+
+def _awaited(task: asyncio.Task[Any]) -> Iterator[str]:
+    """Yield the functions in which a task waits."""
+    waiting = task.get_coro()
+    while hasattr(waiting, "cr_frame"):
+        yield f"{waiting.cr_code.co_name}:{waiting.cr_frame.f_lineno}"
+        waiting = waiting.cr_await
+
+
+def _add(figures: Figures, subject: str, one: Any, sign: int = 1) -> None:
+    """Add an adjustment as the server has it."""
+    before, after, included = (
+        int.from_bytes(value or b"", "little", signed=True)
+        for value in (one.change.before, one.change.after, one.details.included)
+    )
+    unit = 10**6 if subject in {"average", "time_sum", "time_average"} else 1
+    account, end = str(one.change.account_id), from_ns(one.change.end_ns)
+    figures.add(account, subject, end, sign * Fraction(after - before, unit))
+    figures.add(account, "included", end, sign * included)
+
+
+def _compare(rule: str, what: str, found: Figures, expected: Figures) -> None:
+    wrong = [
+        f"{key}: {float(found.get(key, 0))}, not {float(expected.get(key, 0))}"
+        for key in sorted({*found, *expected})
+        if found.get(key) != expected.get(key)
+    ]
+    if wrong:
+        raise SimulationError(f"{rule}: {what} has {'; '.join(wrong[:4])}")
+
+
+PROFILE = Profile("bills", BillSimulation, Options)
