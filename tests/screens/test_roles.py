@@ -149,7 +149,7 @@ async def test_the_first_page_shows_the_latest_month_with_usage(world):
         "1,301",
         "+34 % from 971",
         "1 without usage any more",
-        "late events still count\tnone\t1 load not applied yet",
+        "none\t1 load not applied yet",
     ):
         assert words in text
     assert (
@@ -168,7 +168,7 @@ async def test_the_first_page_shows_the_latest_month_with_usage(world):
 async def test_finance_sees_what_is_unusual_and_saves_the_months_files(world):
     client, page, base = world
     await client.metrics.create(GB)
-    await client.metrics.create(MetricSchema(code="calls", agg_type=AggType.COUNT))
+    await client.metrics.create(MetricSchema(code="calls", period_type=PeriodType.CALENDAR))
     days = [APRIL.replace(day=day) for day in range(1, 31)]
     await client.ingest(
         [Event("=acme", "gb", 500 if at.day == 17 else 100, at, id=f"{at:%d}") for at in days]
@@ -201,7 +201,6 @@ async def test_finance_sees_what_is_unusual_and_saves_the_months_files(world):
     await client.close_bills("2025-04")
     for account, total in (("%3Dacme", "3300"), ("own", "70")):
         await page.go(f"{base}#/bills/{account}?period=2025-04")
-        await page.run(SAVED)
         await page.text_with("Save the statement of gb")
         await page.click("Save the statement of gb")
         await page.text_with("Statement: done")
@@ -230,6 +229,7 @@ async def test_finance_closes_a_month_corrects_a_day_and_sees_the_credit(world):
     await page.text_with("30 becomes 20, by an adjustment on the next bill")
     await page.click("Yes, correct")
     await page.text_with("The correction is in force")
+    await page.text_with("voided by came twice")
     assert "gb\t2025-04-01 to 2025-04-30\t30\t3" in await page.go(f"{base}#/bills/acme?period=2025-04")
     assert "gb\t2025-04-01 to 2025-04-30\t-10\tcame twice" in await page.go(
         f"{base}#/bills/acme?period=2025-05"

@@ -36,19 +36,25 @@ class ExportParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         str | None,
         Meta(description="In place of metrics: how much of a feature was used, included and over."),
     ] = None
+    hard_limit: Annotated[
+        bool, Meta(description="With a feature: a column for the overage that came under a hard limit.")
+    ] = False
 
 
 async def export(around: Surroundings, call: Call) -> Answer:
     """Return the file that `tallymark export` writes."""
     params: ExportParams = call.params
     client, period = around.client, period_of(RangeParams(period=params.period))
-    rows = invoice_lines.Rows(client, period)
+    rows = invoice_lines.Rows(client, period, has_hard=params.hard_limit)
     columns: Sequence[str] = invoice_lines.METRIC_COLUMNS
     if params.feature is not None:
         if params.metric is not None:
             raise InvalidRequestError("a feature has other columns than a metric: ask for two files")
-        columns, codes = invoice_lines.FEATURE_COLUMNS, [grants_metric(params.feature)]
+        columns = [*invoice_lines.FEATURE_COLUMNS, *[invoice_lines.HARD_COLUMN] * params.hard_limit]
+        codes = [grants_metric(params.feature)]
         sources = [partial(rows.of_features, [params.feature])]
+    elif params.hard_limit:
+        raise InvalidRequestError("hard_limit goes with a feature")
     else:
         schemas = (
             await invoice_lines.countable(client)
@@ -56,7 +62,7 @@ async def export(around: Surroundings, call: Call) -> Answer:
             else [await client.metrics.get(params.metric, timeout=limits.CALL_SECONDS)]
         )
         codes = [schema.code for schema in schemas]
-        sources = [partial(rows.of_metrics, schemas)]
+        sources = [partial(rows.of_metrics, schemas, are_all=params.metric is None)]
     files: list[bytes] = []
     await invoice_lines.write_lines(client, codes, sources, partial(_writer, columns, files))
     return Answer(200, files[0], _CSV)

@@ -26,6 +26,7 @@ from tallymark_protocol.instants import rfc3339
 from tallymark_protocol.messages import (
     AdjustmentLine,
     BillsPage,
+    LineSource,
     QueryBills,
     Settlement,
     SettleRequest,
@@ -37,6 +38,7 @@ from tallymark_protocol.sent_usage import LEDGER_PREFIX
 
 METRIC_COLUMNS: Final = ("account", "account_id", "metric", "from", "to", "total", "events")
 FEATURE_COLUMNS: Final = ("account", "account_id", "feature", "from", "to", "used", "included", "over")
+HARD_COLUMN: Final = "over_hard_limit"  # on request, behind these
 TOTAL: Final = 5  # the place of the total, which may begin with a minus, as the numbers behind it may
 _ROWS: Final = 10_000  # written at once
 _ATTEMPTS_MAX: Final = 5  # where loads are applied meanwhile
@@ -112,22 +114,32 @@ class Rows:
         period: of the bills.
         by: the keys of dimensions that have columns.
         has_ids: whether the last column is for the ids of adjustments.
+        has_hard: whether features have the `HARD_COLUMN`.
 
     Attributes:
         states: of the bills so far.
+        hard_lines: how many lines so far have overage under a hard limit.
     """
 
     def __init__(
-        self, client: AsyncClient, period: Any, by: Sequence[str] = (), *, has_ids: bool = False
+        self,
+        client: AsyncClient,
+        period: Any,
+        by: Sequence[str] = (),
+        *,
+        has_ids: bool = False,
+        has_hard: bool = False,
     ) -> None:
         self.states: set[str] = set()
         self._client = client
         self._period = period
         self._by = by
         self._has_ids = has_ids
+        self._has_hard = has_hard
+        self.hard_lines = 0
 
-    async def of_metrics(self, schemas: Sequence[MetricSchema]) -> Lines:
-        """Yield the lines of some metrics, and their adjustments on closed bills."""
+    async def of_metrics(self, schemas: Sequence[MetricSchema], *, are_all: bool = False) -> Lines:
+        """Yield the lines of some metrics, and their adjustments on closed bills. `are_all` has those of deleted metrics as well."""
         if isinstance(self._period, Period):  # all time, which no bill has
             for schema in schemas:
                 keys = self._keys(schema)
@@ -142,10 +154,10 @@ class Rows:
                     yield [([item.account, str(item.account_id), schema.code], *_bounds(self._period), cells)]
             return
         by_code = {schema.code: schema for schema in schemas}
-        for codes in self._read_together([*by_code]):
+        for codes in [[*by_code]] if are_all and self._is_month() else self._read_together([*by_code]):
             keys = [key for key in self._by if any(key in self._keys(by_code[code]) for code in codes)]
-            async for page in self._pages(codes, [], keys):
-                yield list(self._metric_rows(page, by_code))
+            async for page in self._pages(None if are_all and self._is_month() else codes, [], keys):
+                yield list(self._metric_rows(page))
 
     async def of_features(self, features: Sequence[str]) -> Lines:
         """Yield the lines of some features, and their adjustments on closed bills."""
@@ -155,11 +167,13 @@ class Rows:
 
     def _read_together(self, codes: list[str]) -> list[list[str]]:
         """Return the codes for each pass over the accounts. Only a month by its name means the same bills for all of them."""
-        spec = period_of_argument(self._period)
-        is_month = spec.kind is PeriodKind.LOCAL_RANGE and named_month(spec, 0) is not None
-        return [codes] if is_month and codes else [[code] for code in codes]
+        return [codes] if self._is_month() and codes else [[code] for code in codes]
 
-    def _metric_rows(self, page: BillsPage, schemas: Mapping[str, MetricSchema]) -> Iterator[Line]:
+    def _is_month(self) -> bool:
+        spec = period_of_argument(self._period)
+        return spec.kind is PeriodKind.LOCAL_RANGE and named_month(spec, 0) is not None
+
+    def _metric_rows(self, page: BillsPage) -> Iterator[Line]:
         sources = {
             one.uid: (
                 one,
@@ -188,9 +202,10 @@ class Rows:
                     ]
                     yield [name, number, source.code], line.start_ns, line.end_ns, cells
             for one in bill.adjustments:
-                yield from self._adjustment_rows(
-                    schemas[one.change.metric_code], one, (name, bill.account_id)
+                source = (
+                    sources[one.uid][0] if one.uid in sources or one.details is None else one.details.source
                 )
+                yield from self._adjustment_rows(source, one, (name, bill.account_id))
 
     def _feature_rows(self, page: BillsPage) -> Iterator[Line]:
         sources, ids = {one.uid: one for one in page.sources}, [""] * self._has_ids
@@ -198,10 +213,12 @@ class Rows:
             name, number = name_of(bill), str(bill.account_id)
             for line in bill.features:
                 source = sources[line.uid]
-                cells = _feature_cells(wide(line.included), wide(line.over), source.decimals or 0)
+                cells = self._feature_cells(
+                    wide(line.included), wide(line.over), line.hard, source.decimals or 0
+                )
                 yield [name, number, source.code], line.start_ns, line.end_ns, cells + ids
             for one in bill.adjustments:
-                source = sources[one.uid]
+                source = sources[one.uid] if one.uid in sources or one.details is None else one.details.source
                 yield self._feature_adjustment([name, number, source.code], one, source.decimals or 0)
 
     async def of_run(self, schemas: Sequence[MetricSchema], features: Sequence[str], invoice: str) -> Lines:
@@ -216,9 +233,12 @@ class Rows:
                 ids.setdefault(code, []).append(name)
             await client.operations._run(SettleRequest(ids, None, settlement), None)
         for schema in schemas:
+            source = LineSource(
+                0, schema.code, int(schema.agg_type), schema.decimals, keys=self._keys(schema)
+            )
             for one in await client.adjustments._lines(schema.code, None, None):
                 if one.settlement == settlement:
-                    yield list(self._adjustment_rows(schema, one, _payer(one)))
+                    yield list(self._adjustment_rows(source, one, _payer(one)))
         for code in features:
             decimals = (await client.metrics.get(grants_metric(code))).decimals or 0
             for one in await client.adjustments._lines(overage_metric(code), None, None):
@@ -226,7 +246,7 @@ class Rows:
                     yield [self._feature_adjustment([*map(str, _payer(one)), code], one, decimals)]
 
     async def _pages(
-        self, metrics: list[str], features: list[str], keys: list[str]
+        self, metrics: list[str] | None, features: list[str], keys: list[str]
     ) -> AsyncIterator[BillsPage]:
         asked = QueryBills(period_of_argument(self._period), None, metrics, features, keys, by_line=True)
         async for page in bill_pages(self._client, asked, None):
@@ -242,26 +262,28 @@ class Rows:
         return ["(other)" if value is OTHER else str(value or "") for value in values]
 
     def _adjustment_rows(
-        self, schema: MetricSchema, one: AdjustmentLine, payer: tuple[str, int]
+        self, source: LineSource, one: AdjustmentLine, payer: tuple[str, int]
     ) -> Iterator[Line]:
-        keys, change = self._keys(schema), change_of(one.change)
-        for group, (difference, events) in _differences(schema, one, keys).items():
+        keys, change = [key for key in self._by if key in source.keys], change_of(one.change)
+        for group, (difference, events) in _differences(one, keys).items():
             cells = [
-                _text(difference, schema.total_decimals),
+                _text(difference, total_decimals(source)),
                 str(events),
                 *self._values(dict(group), keys),
                 *[one.id] * self._has_ids,
             ]
-            yield [*map(str, payer), schema.code], *_bounds(change.period), cells
+            yield [*map(str, payer), source.code], *_bounds(change.period), cells
 
     def _feature_adjustment(self, names: list[str], one: AdjustmentLine, decimals: int) -> Line:
         change = change_of(one.change)
-        cells = _feature_cells(wide(one.details.included) if one.details else 0, change.difference, decimals)
+        included, hard = (wide(one.details.included), one.details.hard) if one.details else (0, 0)
+        cells = self._feature_cells(included, change.difference, hard, decimals)
         return names, *_bounds(change.period), cells + [one.id] * self._has_ids
 
-
-def _feature_cells(included: int, over: int, decimals: int) -> list[str]:
-    return [_text(included + over, decimals), _text(included, decimals), _text(over, decimals)]
+    def _feature_cells(self, included: int, over: int, hard: int, decimals: int) -> list[str]:
+        self.hard_lines += hard != 0
+        amounts = (included + over, included, over, hard)[: 3 + self._has_hard]
+        return [_text(amount, decimals) for amount in amounts]
 
 
 def _text(amount: int | None, decimals: int) -> str:
@@ -278,13 +300,20 @@ def _payer(one: AdjustmentLine) -> tuple[str, int]:
 
 
 def _differences(
-    schema: MetricSchema, one: AdjustmentLine, keys: Sequence[str]
+    one: AdjustmentLine, keys: Sequence[str]
 ) -> dict[tuple[tuple[str, str | Other | None], ...], tuple[int, int]]:
     """Return the differences of an adjustment's total and events by some keys; as one entry without keys where these aren't known."""
     details = one.details
     # The largest value of a coarser group doesn't follow from the differences of finer ones.
-    is_known = schema.aggregation.subtracts or len(keys) == len(schema.filters)
-    if not keys or details is None or details.groups is None or not is_known:
+    if (
+        not keys
+        or details is None
+        or details.groups is None
+        or not (
+            aggregation_of(AggType(details.source.agg_type)).subtracts
+            or len(keys) == len(details.source.keys)
+        )
+    ):
         return {(): (change_of(one.change).difference, one.change.events)}
     found: dict[tuple[tuple[str, str | Other | None], ...], tuple[int, int]] = {}
     for change in details.groups:
@@ -299,7 +328,10 @@ def csv_rows(file: IO[str], columns: Sequence[str]) -> Callable[[list[list[str]]
     """Write the header of a CSV file, and return a function that writes rows."""
     table = csv.writer(_Lines(file))
     table.writerow(columns)
-    safe = partial(_safe, len(FEATURE_COLUMNS if columns[2] == "feature" else METRIC_COLUMNS))
+    safe = partial(
+        _safe,
+        len(FEATURE_COLUMNS) + (HARD_COLUMN in columns) if columns[2] == "feature" else len(METRIC_COLUMNS),
+    )
     return lambda rows: table.writerows(map(safe, rows))
 
 

@@ -67,7 +67,9 @@ class ChangeOut(msgspec.Struct, frozen=True, kw_only=True):
     after: str | None
     difference: str
     events: Annotated[int, Meta(description="By how many events the total grows.")]
-    is_sealed: Annotated[bool, Meta(description="True: the total stays, and the change is an adjustment.")]
+    is_sealed: Annotated[
+        bool, Meta(description="True: the line is closed or sealed, so the change is an adjustment.")
+    ]
 
 
 class EffectOut(msgspec.Struct, frozen=True, kw_only=True):

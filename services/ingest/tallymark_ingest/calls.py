@@ -72,6 +72,7 @@ from tallymark_protocol.messages import (
     ErasureCall,
     EventFind,
     EventVoid,
+    FeatureDelete,
     FeaturesResult,
     FrameType,
     JoinCall,
@@ -83,6 +84,8 @@ from tallymark_protocol.messages import (
     LoadDiscard,
     LoadRevert,
     LoadsResult,
+    MarksGet,
+    MarksResult,
     Message,
     MetricBegins,
     MetricCreate,
@@ -103,6 +106,7 @@ from tallymark_protocol.messages import (
     QueryTotals,
     RefusalsResult,
     SourcesKnown,
+    StoreBills,
     StoreEntitlement,
     StoreLeft,
     StoreLevel,
@@ -248,6 +252,8 @@ class GatewayCalls:
             return await self._operations.check(call)
         if isinstance(call, AuditList):
             return await self.audit_log.page(call, self.actor_of(connection), self._operations.running)
+        if isinstance(call, MetricDelete | FeatureDelete):
+            await self._review_bills()
         if isinstance(call, MetricCreate | MetricUpdate | MetricDelete | MetricList):
             if isinstance(call, MetricUpdate) and call.schema.decimals:
                 await self._check_decimals(connection, call.schema)
@@ -380,6 +386,19 @@ class GatewayCalls:
         if not self._stores.nodes.all_know_operations():
             return []
         return await self._operations.erasure(new_name("erase", self._rng), account, actor)
+
+    async def _review_bills(self) -> None:
+        """Have the adjustments made that are due, while their metrics and features exist. Raises TallymarkError."""
+        for partition in range(self._partitioning.partition_count):
+            try:
+                marks = await self._ask_leader(partition, StoreBills(partition, MarksGet(None)), MarksResult)
+            except TallymarkError:  # a deletion needs no partition, and an older store has no bills
+                continue
+            if marks.marks or marks.of_all is not None:
+                left_s = max(less_margin(call_deadline() - asyncio.get_running_loop().time()), 0.001)
+                await (await self.runner.connected())._query(
+                    BillsReview(partition=partition), BillsPage, left_s
+                )
 
     async def _submit(self, connection: ServerConnection, call: OperationSubmit) -> Message:
         status = await self._operations.submit(call, self.actor_of(connection))

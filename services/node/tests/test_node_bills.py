@@ -1,5 +1,6 @@
 """Bills: one answer by every way out, closing, and adjustments."""
 
+import contextlib
 import csv
 import io
 import json
@@ -11,6 +12,7 @@ from tests.months import DAY, HOUR, NOW, at, name_of
 
 from tallymark import (
     AggType,
+    AlreadyExistsError,
     Client,
     DimensionFilter,
     Draw,
@@ -141,12 +143,16 @@ def test_mistakes_are_refused(client, name):
         client.close_bills("current")
 
 
-def test_overage_under_a_hard_limit_is_marked(client, name):
+def test_overage_under_a_hard_limit_is_marked(client, name, tally):
     sell(client, name)
     client.grant(name, name, 100, every="month", starts_at=at(-3))
     client.ingest([Event(name, name, 130, at(-3, 5)), Event(name, name, -50, at(-3, 6))])
     (line,) = client.bill(name, OLD).features
     assert (line.used, line.included, line.over, line.over_hard_limit) == (130, 100, 30, 30)
+    assert "--hard-limit" in tally("export", OLD, "--feature", name).stderr
+    assert exported(tally, OLD, "--feature", name, "--hard-limit", columns=("over", "over_hard_limit")) == [
+        ("30", "30")
+    ]
 
 
 # ---------------------------------------------------------------- closed bills
@@ -248,6 +254,26 @@ def test_an_erasure_changes_no_quantity(client, name, tally):
         assert name not in bill.account
         assert "secret" not in repr(bill)
         assert exported(tally, month, "-m", name, "--by", "model") == [(str(number), "10")]
+
+
+def test_closed_lines_outlast_their_metric_and_their_feature(client, name, tally):
+    """Neither is billed again when it is created again."""
+    sell(client, name, name)
+    create(client, f"{name}.gb", decimals=2)
+    client.ingest([Event(name, name, 190, at(-3, 5)), Event(name, f"{name}.gb", 100, at(-3, 5))])
+    client.close_bills(OLD, account=name)
+    client.ingest(Event(name, f"{name}.gb", 25, at(-3, 5)))
+    client.metrics.delete(f"{name}.gb")
+    client.features.delete(name)
+    client.features.create(Feature(name, [Draw(name)]))
+    client.grant(name, name, 100, every="month", limit="soft", starts_at=at(-3))
+    client.close_bills(NEXT, account=name)
+    for _ in range(2):
+        rows = [row for month in (OLD, NEXT) for row in exported(tally, month) if row[0] == name]
+        assert rows == [(name, "1"), (name, "190"), (name, "0.25")]
+        with contextlib.suppress(AlreadyExistsError):
+            create(client, f"{name}.gb")
+    assert [one.feature for one in client.bill(name, NEXT).adjustments] == [""]
 
 
 # ---------------------------------------------------------------- joined accounts

@@ -89,7 +89,9 @@ def test_a_billing_day_opens_no_sealed_month_again(client, name):
     client.ingest(Event(name, name, 5, at(0) - HOUR))
     seal(client, name)
     before = client.statement(name, name, (at(-1), at(0)))
-    month_from(client, name, NOW + DAY)
+    with pytest.raises(InvalidRequestError, match=f"sealed usage until {name_of(0)}-01"):
+        month_from(client, name, NOW + DAY)
+    client.accounts.set_billing(name, day=(NOW + DAY).day, time_zone="UTC", since=f"{name_of(0)}-01")
     assert not client.ingest(Event(name, name, 7, at(0) - HOUR)).ok
     assert client.verify_statement(before) == []
 

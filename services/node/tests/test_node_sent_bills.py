@@ -8,7 +8,7 @@ import time
 from collections import Counter
 
 import pytest
-from tests.months import DAY, HOUR, NOW, name_of
+from tests.months import DAY, HOUR, NOW, at, name_of
 
 from tallymark import AggType, Client, Event, MetricSchema, PeriodType
 
@@ -118,3 +118,19 @@ def test_a_sender_settles_the_difference_that_it_reports(client, code, send):
         (one.change.difference, one.settled_by) for one in client.adjustments.list(code, settled=True)
     ] == [(2, "sender")]
     assert client.bill(code).adjustments == []
+
+
+def test_a_sender_that_began_within_a_closed_month_settles_only_its_part(client, code, send):
+    month = client.accounts.set_billing(
+        code, day=(NOW - 2 * DAY).day, time_zone="UTC", since=f"{name_of(-3)}-01"
+    ).period
+    client.ingest([Event(code, code, 100, month.start - days * DAY, id=str(days)) for days in (1, 20)])
+    endpoint = send(month.start - 3 * DAY)
+    client.close_bills(client.bill(code, "last").month, account=code)
+    client.ingest([Event(code, code, 30, month.start - DAY), Event(code, code, 7, month.start - 20 * DAY)])
+    assert [one.total for one in client.bill(code).adjustments] == [7]
+    endpoint.wait_for({code: 130})
+    client.corrections.apply(client.corrections.preview(code, (at(-3), month.start), account=code), "all")
+    assert [one.total for one in client.bill(code).adjustments] == [7, -107]
+    client.corrections.revert(code, "all")
+    assert [one.total for one in client.bill(code).adjustments] == [7, -107, 107]

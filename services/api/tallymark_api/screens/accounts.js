@@ -135,15 +135,19 @@ export async function accountMetric([name, code], settings) {
   const metric = await metricOf(code);
   const { span } = await shownSpan(settings, [metric], name);
   const screen = ["accounts", name, code];
+  const billing = await ask("/v1/billing", { account: name }).catch(() => ({}));
+  const heading = h("h2", {}, `Events of ${span.name}`);
+  const events = h("section", { class: "wide" }, heading, eventList(name, code, span));
   return [`${name}, ${code}`,
-    h("h1", {}, link(["accounts", name], name), h("small", {}, link(["metrics", code], code), ` — days of ${metric.time_zone}`)),
+    h("h1", {}, link(["accounts", name], name), h("small", {}, link(["metrics", code], code), ` — days of ${metric.time_zone}`,
+      billing.day && [`. The account's months begin on day ${billing.day}, ${billing.time_zone}, so `, link(["bills", name], "its bills"), " may have other totals"])),
     spanLinks(span, metric.time_zone, screen),
     totals(metric, name, span, screen),
     breakdowns(metric, name, span, screen),
     !Object.keys(span.filters).length && explanation(metric, name, span),
     corrections(metric, name),
     adjustments(metric, name),
-    correctionForm(metric, name, span),
+    correctionForm(metric, name, span, () => events.replaceChildren(heading, ...eventList(name, code, span))),
     isSealing(metric) && statement(metric, name, span),
-    h("section", { class: "wide" }, h("h2", {}, `Events of ${span.name}`), eventList(name, code, span))];
+    events];
 }

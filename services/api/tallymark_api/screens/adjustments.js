@@ -42,8 +42,8 @@ export function corrections(metric, account) {
 
 const WAYS = [["repeats", "Take out events that came twice"], ["all", "Take out all events"], ["factor", "Multiply their values by the factor"]];
 
-/** Returns the section that corrects an account's events of a range, after a preview. */
-export function correctionForm(metric, account, span) {
+/** Returns the section that corrects an account's events of a range, after a preview. `onChange` is called once events have changed. */
+export function correctionForm(metric, account, span, onChange) {
   const fields = [["way", "What to do", { options: WAYS }], ["factor", "Factor", { placeholder: "1/1000", size: 8 }], ["name", "Name of the correction", { required: true }], ["reason", "Reason"]];
   const where = Object.fromEntries(Object.entries(span.filters).filter(([, value]) => value).map(([name, value]) => [name.slice("filter.".length), value]));
   const plan = async ({ way, factor, name, reason }) => {
@@ -54,9 +54,9 @@ export function correctionForm(metric, account, span) {
     const changes = found.changes.map((one) => ` ${one.metric} from ${day(one.period.start, metric.time_zone)} on: ${number(one.before ?? "0")} becomes ${number(one.after ?? "0")}${one.is_sealed ? ", by an adjustment on the next bill" : ""}.`);
     return {
       says: `This covers ${many(found.events, "event")}.${changes.join("")}${found.joined ? ` The events of ${found.joined.join(", ")} are corrected on their own screens.` : ""}`,
-      work: () => changing("POST", metricPath(metric.code, "corrections"), { ...choice, name, reason, until: found.until }),
+      work: () => changing("POST", metricPath(metric.code, "corrections"), { ...choice, name, reason, until: found.until }).then(onChange),
       done: () => ["The correction is in force. ", link(["bills", account], "Show the running bill"), " "],
-      undo: () => changing("POST", metricPath(metric.code, `corrections/${encodeURIComponent(name)}/revert`)),
+      undo: () => changing("POST", metricPath(metric.code, `corrections/${encodeURIComponent(name)}/revert`)).then(onChange),
     };
   };
   return h("section", { class: "wide line" }, h("div", {}, folded(`Correct the events of ${span.name}`, async () => asking(fields, "Correct", plan))));

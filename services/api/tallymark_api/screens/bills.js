@@ -74,8 +74,10 @@ export async function bill([account], settings) {
   };
   const statement = ({ metric, period: { start, end } }) => act(`Save the statement of ${metric}`,
     async () => saveText(`${account} ${metric} ${period} statement`, "json", await textOf("/v1/statement", { account, metric, from: start, to: end })), "Statement");
+  const closes = Object.assign(closing(period, account), { hidden: true });
   const shown = async () => {
     const found = (await ask("/v1/bills", { account, period })).bills;
+    if (found.some((one) => one.state === "ended")) closes.hidden = false;
     return found.length ? found.map((one) => [
       h("p", {}, "State: ", stateOf(one)), linesOf(one, zone, named), one.state === "closed" && h("p", { class: "row tools" }, one.usage.map(statement)),
     ]) : [h("p", { class: "soft" }, "No period of this account ends in this month.")];
@@ -84,5 +86,5 @@ export async function bill([account], settings) {
     h("h1", {}, link(["accounts", account], account), h("small", {}, `Its bill that ends in ${nameOf(period)}. `, link(["bills"], "All bills", { period }))),
     monthLinks(["bills", account], period),
     live("Bill", shown, { class: "wide" }),
-    closing(period, account)];
+    closes];
 }

@@ -10,7 +10,7 @@ const days = ({ start, end }, zone) => `${day(start, zone)} to ${day(Date.parse(
 
 export const stateOf = (bill) => [bill.state === "closed" ? badge("closed") : STATES[bill.state], bill.is_changing && ", being changed"];
 
-export const causeOf = (one) => (one.is_revert ? `end of ${one.correction}` : one.correction || "late usage or other changes");
+export const causeOf = (one) => (one.is_revert ? `end of ${one.correction}` : one.correction || "late, voided or loaded usage");
 
 function adjustmentRows(one, zone) {
   const row = (name, difference) => [name, days(one.period, zone(one)), difference, causeOf(one)];
@@ -22,20 +22,21 @@ function adjustmentRows(one, zone) {
 /**
  * Returns the tables of a bill.
  * @param {(line: object) => string} zone by whose clocks a line's days are shown
- * @param {(line: object) => string|Element} named shows the metric of a line
+ * @param {(line: object) => string|Element} named shows the metric of a line; without it, the bill is for its customer, who gets no causes
  */
-export function linesOf(bill, zone, named = (line) => line.metric) {
-  const usage = bill.usage.flatMap((line) => [[named(line), days(line.period, zone(line)), line.total, line.count],
+export function linesOf(bill, zone, named) {
+  const usage = bill.usage.flatMap((line) => [[named?.(line) ?? line.metric, days(line.period, zone(line)), line.total, line.count],
     ...line.accounts.map((one) => [`… from ${one.account}`, "", one.total, one.count])]);
   const features = bill.features.flatMap((line) => [line, ...line.accounts].map((one) => [
     one === line ? line.feature : `… from ${one.account}`, days(one.period, zone(line)), one.used, one.included, one.over]));
   const adjustments = bill.adjustments.flatMap((one) => adjustmentRows(one, zone));
+  const width = named ? 4 : 3;
   const hard = bill.features.filter((line) => Number(line.over_hard_limit));
   return [
     usage.length > 0 && table([["metric", false], ["period", false], ["total", "mixed"], ["events", true]], usage),
     features.length > 0 && table([["feature", false], ["period", false], ["used", "mixed"], ["included", "mixed"], ["over", "mixed"]], features),
     hard.map((line) => h("p", { class: "soft warn" }, `${number(line.over_hard_limit)} of the overage of ${line.feature} came under a hard limit.`)),
-    adjustments.length > 0 && table([["adjustment of", false], ["period", false], ["difference", "mixed"], ["cause", false]], adjustments),
+    adjustments.length > 0 && table([["adjustment of", false], ["period", false], ["difference", "mixed"], ["cause", false]].slice(0, width), adjustments.map((row) => row.slice(0, width))),
     usage.length + features.length + adjustments.length === 0 && h("p", { class: "soft" }, "The bill has no line."),
   ];
 }

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING
 
 import click
 
-from tallymark_node.cli.common import ACCOUNT, STATUS_REFUSED, Options, client_command, connected
+from tallymark_node.cli.common import ACCOUNT, STATUS_REFUSED, Options, ask, client_command, connected
 from tallymark_node.cli.effects import many
 
 if TYPE_CHECKING:
     from tallymark import AdjustmentLine, Bill, FeatureLine, Period, UsageLine
+    from tallymark_protocol.zones import ZoneTable
 
 
 @click.command(short_help="Show ACCOUNT's bill: usage, overage and adjustments.")
@@ -25,9 +27,11 @@ async def bill(options: Options, account: int | str, period: str, by: tuple[str,
     """
     from tallymark import InvalidRequestError
     from tallymark_node import output
+    from tallymark_protocol.zones import transitions
 
     async with connected(options) as client:
         found = [one async for one in client.bills(period, account=account, group_by=by)]
+        billing = None if options.as_json else await client.accounts.billing(account)
     if not found:
         raise InvalidRequestError("no month of the account ends in this period")
     for number, one in enumerate(found):
@@ -36,7 +40,7 @@ async def bill(options: Options, account: int | str, period: str, by: tuple[str,
             continue
         if number:
             output.line()
-        _show(one)
+        _show(one, None if billing is None else transitions(billing.time_zone))
 
 
 @click.group(short_help="List and close the bills of a month.")
@@ -68,8 +72,9 @@ async def list_bills(options: Options, period: str) -> None:
 @bills.command(short_help="Close the bills of MONTH.")
 @click.argument("month")
 @click.option("--account", type=ACCOUNT, help="Only the bill of this account.")
+@click.option("--yes", is_flag=True, help="Don't ask at a terminal.")
 @client_command
-async def close(options: Options, month: str, account: int | str | None) -> int | None:
+async def close(options: Options, month: str, account: int | str | None, yes: bool) -> int | None:
     """Close the bills of MONTH that have ended: 2026-11, or last-month.
 
     A closed bill never changes: whatever comes later is an adjustment on a later bill. Exit status 1: some bills can't be made.
@@ -78,6 +83,10 @@ async def close(options: Options, month: str, account: int | str | None) -> int 
 
     from tallymark_node import output
 
+    if not yes and sys.stdin.isatty():
+        ask(
+            f"Close {'the bills' if account is None else f'the bill of {account}'} of {month}? This can't be undone"
+        )
     async with connected(options) as client:
         found = await client.close_bills(month, account=account)
     if options.as_json:
@@ -102,25 +111,27 @@ def _json(found: Bill) -> object:
     return msgspec.to_builtins(bill_document(found))
 
 
-def _span(period: Period) -> str:
+def _span(period: Period, zone: ZoneTable | None = None) -> str:
     from tallymark_node import output
 
-    return output.span(period.start_ns, period.end_ns)
+    return output.span(period.start_ns, period.end_ns, zone)
 
 
 def _state(found: Bill) -> str:
     return found.state + ", being changed" * found.is_changing
 
 
-def _show(found: Bill) -> None:
+def _show(found: Bill, zone: ZoneTable | None) -> None:
     from tallymark_node import output
 
-    output.line(output.printable(f"{found.account}, {found.month}: {_span(found.period)}, {_state(found)}"))
+    output.line(
+        output.printable(f"{found.account}, {found.month}: {_span(found.period, zone)}, {_state(found)}")
+    )
     if found.usage:
-        rows = [row for line in found.usage for row in _usage_rows(line)]
+        rows = [row for line in found.usage for row in _usage_rows(line, zone)]
         output.table(("metric", "period", "total", "events"), rows, numbers={2, 3})
     if found.features:
-        rows = [row for line in found.features for row in _feature_rows(line)]
+        rows = [row for line in found.features for row in _feature_rows(line, zone)]
         output.table(("feature", "period", "used", "included", "over"), rows, numbers={2, 3, 4})
     for line in found.features:
         if line.over_hard_limit:
@@ -129,7 +140,7 @@ def _show(found: Bill) -> None:
                 output.printable(f"{amount} of the overage of {line.feature} came under a hard limit")
             )
     if found.adjustments:
-        rows = [row for one in found.adjustments for row in _adjustment_rows(one)]
+        rows = [row for one in found.adjustments for row in _adjustment_rows(one, zone)]
         output.table(("adjustment of", "period", "difference", "cause"), rows, numbers={2})
     if not (found.usage or found.features or found.adjustments):
         output.line("the bill has no line")
@@ -143,34 +154,34 @@ def _label(group: dict[str, object]) -> str:
     )
 
 
-def _usage_rows(line: UsageLine) -> list[tuple[str, ...]]:
+def _usage_rows(line: UsageLine, zone: ZoneTable | None) -> list[tuple[str, ...]]:
     parts = [
-        (line.metric_code, _span(line.period), line.value),
+        (line.metric_code, _span(line.period, zone), line.value),
         *((_label({**row.group}), "", row.value) for row in line.groups or ()),
         *((f"  from {one.account}", "", one.value) for one in line.accounts),
     ]
     return [(name, period, f"{value.total or 0:,}", f"{value.count:,}") for name, period, value in parts]
 
 
-def _feature_rows(line: FeatureLine) -> list[tuple[str, ...]]:
+def _feature_rows(line: FeatureLine, zone: ZoneTable | None) -> list[tuple[str, ...]]:
     from tallymark_node import output
 
     months = [(line.feature, line), *((f"  from {one.account}", one) for one in line.accounts)]
     return [
         (
             name,
-            _span(one.period),
+            _span(one.period, zone),
             *(output.number(amount, line.decimals) for amount in (one.used, one.included, one.over)),
         )
         for name, one in months
     ]
 
 
-def _adjustment_rows(one: AdjustmentLine) -> list[tuple[str, ...]]:
+def _adjustment_rows(one: AdjustmentLine, zone: ZoneTable | None) -> list[tuple[str, ...]]:
     from tallymark_node.cli.effects import cause_of
     from tallymark_protocol.scale import in_units
 
-    period, cause = _span(one.change.period), cause_of(one)
+    period, cause = _span(one.change.period, zone), cause_of(one)
     if not one.feature:
         groups = [(_label({**group}), "", f"{total:+,}", "") for group, total in one.groups or ()]
         return [(one.change.metric_code, period, f"{one.total:+,}", cause), *groups]

@@ -22,7 +22,7 @@ def many(count: int, noun: str) -> str:
 
 def cause_of(one: Adjustment) -> str:
     """Return what has made an adjustment."""
-    return f"end of {one.correction}" if one.is_revert else one.correction or "late usage or other changes"
+    return f"end of {one.correction}" if one.is_revert else one.correction or "late, voided or loaded usage"
 
 
 class EffectShown(NamedTuple):

@@ -37,6 +37,12 @@ _ADJUSTMENT: Final = "adjustment"  # the column with an adjustment's id
     metavar="FEATURE",
     help="In place of metrics, what was used, included and over of a feature; repeatable.",
 )
+@click.option(
+    "--hard-limit",
+    "has_hard",
+    is_flag=True,
+    help="With --feature: a column for the overage that came under a hard limit.",
+)
 @click.option("--by", multiple=True, metavar="KEY", help="A row for each value of a dimension; repeatable.")
 @click.option(
     "--adjustments",
@@ -57,6 +63,7 @@ async def export(
     period: str,
     codes: tuple[str, ...],
     features: tuple[str, ...],
+    has_hard: bool,
     by: tuple[str, ...],
     invoice: str | None,
     output: Path | None,
@@ -69,13 +76,22 @@ async def export(
     An adjustment on a closed bill is a row with the earlier period, and the differences. With --adjustments its id is in the column
     adjustment; an export with the same RUN has the rows that the run has settled again, and no bill has them.
     """
-    from tallymark_api.invoice_lines import FEATURE_COLUMNS, METRIC_COLUMNS, Rows, countable, write_lines
+    from tallymark_api.invoice_lines import (
+        FEATURE_COLUMNS,
+        HARD_COLUMN,
+        METRIC_COLUMNS,
+        Rows,
+        countable,
+        write_lines,
+    )
     from tallymark_api.periods import RangeParams, period_of
     from tallymark_protocol.features import grants_metric
 
     wanted = period_of(RangeParams(period=period))
     if features and (codes or by):
         raise click.UsageError("--feature has other columns than --metric and --by: write two files")
+    if has_hard and not features:
+        raise click.UsageError("--hard-limit goes with --feature")
     if invoice is not None and _ADJUSTMENT in by:
         raise click.BadParameter(f"--adjustments needs the column {_ADJUSTMENT!r}", param_hint="--by")
     async with connected(options) as client:
@@ -86,15 +102,22 @@ async def export(
         for key in by:
             if key not in known:
                 raise click.BadParameter(f"no metric has the dimension {key!r:.80}", param_hint="--by")
-        rows = Rows(client, wanted, by, has_ids=invoice is not None)
-        lines = [partial(rows.of_metrics, schemas), partial(rows.of_features, features)]
-        columns = [*(FEATURE_COLUMNS if features else METRIC_COLUMNS), *by]
+        rows = Rows(client, wanted, by, has_ids=invoice is not None, has_hard=has_hard)
+        lines = [
+            partial(rows.of_metrics, schemas, are_all=not (codes or features)),
+            partial(rows.of_features, features),
+        ]
+        columns = [*(FEATURE_COLUMNS if features else METRIC_COLUMNS), *by, *[HARD_COLUMN] * has_hard]
         if invoice is not None:
             lines.append(partial(rows.of_run, schemas, features, invoice))
             columns.append(_ADJUSTMENT)
         decimals = max([DECIMALS_MAX, *(schema.total_decimals for schema in schemas)])
         codes = (*(schema.code for schema in schemas), *map(grants_metric, features))
         written = await write_lines(client, codes, lines, partial(_writer, output, columns, decimals))
+    if rows.hard_lines and not has_hard:
+        tell(
+            f"{rows.hard_lines:,} of the lines have overage that came under a hard limit: --hard-limit says how much"
+        )
     if "closed" in rows.states and len(rows.states) > 1:
         tell("only some of the bills are closed: the others may still change, and have no adjustments here")
     if output is not None:
@@ -134,9 +157,9 @@ def _parquet(path: Path, columns: list[str], decimals: int) -> Iterator[Any]:
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-    from tallymark_api.invoice_lines import FEATURE_COLUMNS, TOTAL
+    from tallymark_api.invoice_lines import FEATURE_COLUMNS, HARD_COLUMN, TOTAL
 
-    amounts = FEATURE_COLUMNS[TOTAL:] if columns[2] == "feature" else ["total"]
+    amounts = [*FEATURE_COLUMNS[TOTAL:], HARD_COLUMN] if columns[2] == "feature" else ["total"]
     kinds = {"account_id": pa.uint64(), "events": pa.int64()} | dict.fromkeys(
         amounts, pa.decimal128(38, decimals)
     )

@@ -10,7 +10,15 @@ from typing import Any
 
 import click
 
-from tallymark_node.cli.common import ACCOUNT, STATUS_REFUSED, Options, client_command, connected, metric
+from tallymark_node.cli.common import (
+    ACCOUNT,
+    STATUS_REFUSED,
+    Options,
+    client_command,
+    connected,
+    metric,
+    tell,
+)
 from tallymark_node.cli.corrections import period_options
 from tallymark_node.cli.effects import EffectShown
 from tallymark_node.cli.period import choose_period
@@ -76,6 +84,7 @@ async def settle(
 ) -> None:
     """Settle adjustments of METRIC, once: another document is refused, and no export has them any more."""
     from tallymark_node import output
+    from tallymark_protocol.features import OVERAGE_PREFIX
 
     if not ids and account is None:
         raise click.UsageError("name adjustments as `statement --difference` lists them, or an --account")
@@ -85,6 +94,15 @@ async def settle(
         found = await client.adjustments.settle(
             code, ids or None, credit_note=credit_note, invoice=invoice, account=account
         )
+        accounts = {one.change.account_id for one in found}
+        for other in [one for one in shown.totals if one.startswith(OVERAGE_PREFIX) and one != code]:
+            if any(
+                one.change.account_id in accounts
+                for one in await client.adjustments.list(other, account=account)
+            ):
+                tell(
+                    f"adjustments of {other} stay open, and go on the next bill: settle them too if the document has them"
+                )
     if options.as_json:
         output.document([shown.adjustment_json(one) for one in found])
     else:

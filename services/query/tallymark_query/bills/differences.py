@@ -53,9 +53,15 @@ def due_adjustments(
         return
     closed, present = ({_key(line): line for line in lines} for lines in (bill.usage, bill.present.usage))
     shown, now = ({_key(line): line for line in lines} for lines in (bill.features, bill.present.features))
+    # What was deleted and created again would bill the same usage a second time.
+    gone = {
+        (one.code, one.is_feature)
+        for key in (*closed, *shown)
+        if (one := sources.get(key.uid)) is not None and one.is_deleted
+    }
     for key in sorted({*closed, *present, *shown, *now}):
         source = sources.get(key.uid)
-        if source is None or source.is_deleted:
+        if source is None or (source.code, source.is_feature) in gone:
             continue
         # Only a joined line has the corrections of sealed periods, of which other lines have had their adjustments at once.
         is_joined = key in present and present[key].shares is not None

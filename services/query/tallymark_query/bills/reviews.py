@@ -237,7 +237,7 @@ class _Review:
         for bill, line in due:
             mark = marks if isinstance(marks, Mark) else marks[bill.account_id]
             caused = msgspec.structs.replace(line, correction=mark.correction, is_revert=mark.is_revert)
-            found += await parts.settled(caused, mark, bill.adjustments)
+            found += await parts.settled(caused, mark, bill)
         return found
 
     async def _change(self, partition: int, call: BillsChange) -> BillsChanged:

@@ -7,15 +7,19 @@ from typing import NamedTuple
 
 import msgspec
 
-from tallymark_protocol import int128
+from tallymark_protocol import int128, limits
+from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.joins import Joins
 from tallymark_protocol.messages import (
     AdjustmentDetails,
     AdjustmentLine,
+    BillInfo,
     Consistency,
+    EventsResult,
     Mark,
     Settlement,
+    StoreEvents,
     StoreTotals,
     TotalsResult,
 )
@@ -41,6 +45,7 @@ class Sender(NamedTuple):
     id: str
     record: SenderRecord
     metric: MetricRecord
+    voids: str | None  # the code of the metric that has the copies of its voided events
 
 
 class SentParts:
@@ -55,10 +60,8 @@ class SentParts:
         self._joins = joins
         self._now_ns = now_ns
 
-    async def settled(
-        self, line: AdjustmentLine, mark: Mark, earlier: Sequence[AdjustmentLine]
-    ) -> list[AdjustmentLine]:
-        """Return an adjustment as open, as settled by a sender, or in two parts. `earlier` has the other adjustments of its bill."""
+    async def settled(self, line: AdjustmentLine, mark: Mark, bill: BillInfo) -> list[AdjustmentLine]:
+        """Return an adjustment of a bill as open, as settled by a sender, or in two parts."""
         details, change = line.details, line.change
         assert details is not None, "a review has made the adjustment"
         sender = self._sender_of(line)
@@ -72,15 +75,38 @@ class SentParts:
         oldest_ns = max(sender.record.start_ns, oldest_reportable(self._now_ns, sender.metric.zone))
         if oldest_ns <= max(mark.changed_ns, change.start_ns):
             return [sent]
-        if oldest_ns >= change.end_ns or sender.record.start_ns > change.start_ns:
+        if oldest_ns >= change.end_ns:
             return [line]
-        unsent = await self._unreported(sender, line, oldest_ns) - sum(
-            difference_of(one.change)
-            for one in earlier
-            if (one.uid, one.change.end_ns) == (line.uid, change.end_ns)
-            and one.details is not None
-            and (one.settlement is None or one.settlement.way != "sender")
+        earlier = [
+            one
+            for one in bill.adjustments
+            if (one.uid, one.change.end_ns) == (line.uid, change.end_ns) and one.details is not None
+        ]
+        by_sender = sum(
+            difference_of(one.change) for one in earlier if one.settlement and one.settlement.way == "sender"
         )
+        if sender.record.start_ns <= change.start_ns:
+            unsent = (
+                await self._unreported(sender, line, oldest_ns)
+                - sum(difference_of(one.change) for one in earlier)
+                + by_sender
+            )
+        elif (
+            bill.closed_ns
+            and sender.metric.schema.aggregation.subtracts
+            and not sender.metric.schema.aggregation.is_over_time
+        ):
+            # The ledger has nothing of the line's beginning, so the events tell what has come since the closing.
+            corrections = {one.correction for one in (line, *earlier)}
+            try:
+                later = await self._stored_later(
+                    sender, line, (oldest_ns, change.end_ns), bill.closed_ns, corrections
+                )
+            except InvalidRequestError:  # raw events are gone
+                return [line]
+            unsent = difference_of(change) - (later - by_sender)
+        else:
+            return [line]
         if unsent in {0, difference_of(change)}:
             return [line if unsent else sent]
         between = int128.to_bytes(int128.from_bytes(change.before or int128.ZERO) + unsent)
@@ -107,20 +133,10 @@ class SentParts:
 
     async def _unreported(self, sender: Sender, line: AdjustmentLine, end_ns: int) -> int:
         """Return by how much the usage in a line's whole hours before an instant exceeds what was reported of them."""
-        account, zone, aggregation = (
-            line.change.account_id,
-            sender.metric.zone,
-            sender.metric.schema.aggregation,
-        )
-        span, unit = (line.change.start_ns, end_ns), 10**aggregation.more_decimals
-        shares = self._joins.shares(account, line.uid, [span])
-        pieces = (
-            [(account, span)]
-            if shares is None
-            else [(one.account_id, piece) for one in shares for piece in one.pieces]
-        )
+        zone, aggregation = sender.metric.zone, sender.metric.schema.aggregation
+        unit = 10**aggregation.more_decimals
         found = 0
-        for one, (start_ns, until_ns) in pieces:
+        for one, (start_ns, until_ns) in self._pieces(line, (line.change.start_ns, end_ns)):
             hours = hour_of(max(start_ns - 1, 0), zone).end_ns, hour_of(until_ns, zone).start_ns
             if hours[0] < hours[1]:
                 reported, used = [
@@ -130,6 +146,46 @@ class SentParts:
                 found += sum(row.stats.total(aggregation) or 0 for row in used.rows)
                 found -= sum(int128.from_bytes(row.stats.sum) for row in reported.rows) * unit
         return int(abs(found) // unit * unit) * (1 if found > 0 else -1)  # reports are whole numbers
+
+    async def _stored_later(
+        self,
+        sender: Sender,
+        line: AdjustmentLine,
+        span: tuple[int, int],
+        closed_ns: int,
+        corrections: set[str],
+    ) -> int:
+        """Return by how much a sum of a span has grown since a closing: by events, by voids, and by some corrections."""
+        found, has_values = 0, sender.metric.schema.aggregation.has_values
+        for account, piece in self._pieces(line, span):
+            partition = partition_of(account, self._partition_count)
+            for code, sign in ((sender.record.metric_code, 1), (sender.voids, -1))[: 1 + bool(sender.voids)]:
+                offset: int | None = 0
+                while offset is not None:
+                    asked = StoreEvents(
+                        partition, account, code, *piece, offset, limits.PAGE_EVENTS_MAX, corrected=True
+                    )
+                    page = await self._asking.ask(partition, asked, EventsResult)
+                    for event in page.events:
+                        is_later = event.append_time_ns > closed_ns
+                        grown = (
+                            is_later
+                            if not event.correction
+                            else -(not is_later and event.correction in corrections)
+                        )
+                        found += sign * grown * (int(event.value) if has_values else 1)
+                    offset = page.next_offset
+        return found
+
+    def _pieces(self, line: AdjustmentLine, span: tuple[int, int]) -> list[tuple[int, tuple[int, int]]]:
+        """Return the accounts whose events a line has within a span, each with a range."""
+        account = line.change.account_id
+        shares = self._joins.shares(account, line.uid, [span])
+        return (
+            [(account, span)]
+            if shares is None
+            else [(one.account_id, piece) for one in shares for piece in one.pieces]
+        )
 
     async def _read(self, code: str, account: int, span: tuple[int, int]) -> TotalsResult:
         partition = partition_of(account, self._partition_count)

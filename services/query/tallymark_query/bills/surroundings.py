@@ -94,5 +94,12 @@ class Surroundings:
             record = readable(SenderRecord, item)
             metric = None if record is None else self._metrics.get(record.metric_code)
             if record is not None and metric is not None:
-                found.append(Sender(item.key.removeprefix(SENDERS).decode(errors="replace"), record, metric))
+                found.append(
+                    Sender(
+                        item.key.removeprefix(SENDERS).decode(errors="replace"),
+                        record,
+                        metric,
+                        self._metrics.voids_of(record.metric_code),
+                    )
+                )
         return found

@@ -43,3 +43,16 @@ def may_have_usage(
         ):
             return True
     return False
+
+
+def sealed_usage_until(partition: Partition, account: int, from_ns: int, sealing_ns: int) -> int:
+    """Return the end of an account's last sealed period with usage that ends after an instant; 0 for none. Raises DamagedError."""
+    fold, found = partition.fold, 0
+    for slot in filter(fold.schemas.counts_months, range(fold.schemas.count)):
+        record, time_ns = fold.schemas.record(slot), max(from_ns, 0)
+        open_ns = fold.billings.months_of(account).open_since(record.schema, record.zone, sealing_ns)
+        while time_ns < open_ns:
+            stats, _, time_ns = period_stats(fold, account, slot, time_ns)
+            if stats is not None and stats.count:
+                found = max(found, min(time_ns, open_ns))
+    return found

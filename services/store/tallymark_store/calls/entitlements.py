@@ -46,7 +46,7 @@ from tallymark_protocol.periods import Period, month_of, resolve
 from tallymark_protocol.zones import UTC, transitions
 from tallymark_runtime.lease import LeaseKeeper
 from tallymark_store.calls.bills.layouts import check_has_months
-from tallymark_store.calls.earlier_usage import may_have_usage
+from tallymark_store.calls.earlier_usage import may_have_usage, sealed_usage_until
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.correcting.calls import CorrectionCalls
 from tallymark_store.correcting.ledger_recounts import LedgerRecounts
@@ -157,7 +157,7 @@ class EntitlementCalls:
             set_ns = now_ns if may_have_usage(partition, self._reads, call.account_id, from_ns, now_ns) else 0
         change = billing_change(ledger, call.account_id, day, zone, since_ns, now_ns, set_ns)
         if change is not None:
-            _check_unclosed(partition, change)
+            _check_unclosed(partition, change, store.control_records.sealing_ns(partition))
             store.control_records.append_ledger_change(partition, change)
             if ledger.features:
                 store.bookkeeper.post(partition)
@@ -278,9 +278,13 @@ class EntitlementCalls:
         return place
 
 
-def _check_unclosed(partition: Partition, change: SetBilling) -> None:
-    """Refuse a billing day that would move a closed bill, or the period of an adjustment. Raises InvalidRequestError."""
+def _check_unclosed(partition: Partition, change: SetBilling, sealing_ns: int) -> None:
+    """Refuse a billing day that would move a closed or a sealed line, or the period of an adjustment. Raises InvalidRequestError."""
     fold, account = partition.fold, change.account
+    if sealed_ns := sealed_usage_until(partition, account, change.from_ns, sealing_ns):
+        raise InvalidRequestError(
+            f"the account has sealed usage until {rfc3339(sealed_ns)}, which since would move: name a later date, or give no since"
+        )
     if change.from_ns >= fold.bills.marks.until_ns:
         return
     closed = fold.bills.closed
