@@ -75,12 +75,10 @@ def period_cell_stats(fold: Fold, account: int, slot: int, start: int) -> Stats 
     status = core.period_cell(state, slot, account, start, found)
     if status < 0:
         raise fold.state.spilled.damaged(-1)
-    *words, links = found
-    return (
-        stats_of(aggregation(fold.schemas, slot), words, links and fired_thresholds(links))
-        if status
-        else None
-    )
+    if not status:
+        return None
+    *words, links = found[:]
+    return stats_of(aggregation(fold.schemas, slot), words, links and fired_thresholds(links))
 
 
 class RunningAmount(NamedTuple):

@@ -82,7 +82,10 @@ class Billings:
     def months_of(self, account: int) -> AccountMonths:
         """Return an account's months."""
         rows = self.rows_of(account)
-        return _months_of(self._rows.array[rows], self._zones, self._upgraded_ns) if rows else NO_BILLINGS
+        if not rows:
+            return NO_BILLINGS
+        own = self._rows.array[rows[0] : rows[0] + 1] if len(rows) == 1 else self._rows.array[rows]
+        return _months_of(own, self._zones, self._upgraded_ns)
 
     def snapshot(self, account: int | None = None) -> Callable[[int], AccountMonths]:
         """Return `months_of` as it is now, for a thread; of one account, or of all."""
