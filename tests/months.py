@@ -3,8 +3,8 @@
 import datetime as dt
 from zoneinfo import ZoneInfo
 
-from tallymark_protocol.periods import from_ns
-from tallymark_runtime.clock import RealClock
+from tallymark_protocol.periods.boundaries import from_ns
+from tallymark_runtime.system.clock import RealClock
 
 NOW = from_ns(RealClock().now_ns())
 HOUR, DAY = dt.timedelta(hours=1), dt.timedelta(days=1)

@@ -13,7 +13,7 @@ from tallymark import AsyncClient, Event, MetricSchema
 from tallymark_bench import measured_server
 from tallymark_bench.closed_loop import closed_loop
 from tallymark_bench.figures import BATCH, Figure, Options, rate
-from tallymark_protocol.chunk import prepare_columns
+from tallymark_protocol.chunks.events import prepare_columns
 
 PAIRS: Final = 10  # of loads with and without a key, in turn
 _ADMIN_KEY: Final = "the key of this measurement alone"

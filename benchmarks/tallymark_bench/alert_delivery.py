@@ -25,7 +25,7 @@ from tallymark import AlertThreshold, AsyncClient, Event, MetricSchema, Tallymar
 from tallymark_bench import measured_cluster
 from tallymark_bench.closed_loop import percentile
 from tallymark_bench.figures import Figure, Options
-from tallymark_runtime.loops import new_event_loop
+from tallymark_runtime.system.loops import new_event_loop
 
 _LOAD_EVENTS_S: Final = 200_000
 _BATCH: Final = 1_000

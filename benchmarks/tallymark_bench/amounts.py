@@ -14,7 +14,7 @@ import numpy as np
 from tallymark import AggType, AlertThreshold, AsyncClient, Event, MetricSchema, PeriodType, last_month
 from tallymark_bench import measured_server
 from tallymark_bench.figures import Figure, Options
-from tallymark_protocol.periods import DAY_NS
+from tallymark_protocol.periods.boundaries import DAY_NS
 
 _CALL: Final = 50_000  # events
 _CALLS: Final = 20_000  # for running totals, of each metric

@@ -16,8 +16,8 @@ from tallymark import AggType, AsyncClient, Draw, Event, Feature, MetricSchema, 
 from tallymark_bench import measured_server
 from tallymark_bench.figures import BATCH, Figure, Options
 from tallymark_bench.voiding import command_s
-from tallymark_protocol.features import grant_event
-from tallymark_protocol.instants import from_ns
+from tallymark_protocol.definitions.features import grant_event
+from tallymark_protocol.periods.instants import from_ns
 
 _METRICS: Final = {
     "calls": AggType.COUNT,

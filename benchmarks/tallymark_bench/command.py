@@ -19,7 +19,7 @@ from tallymark_bench.figures import Figure, Options
 from tallymark_bench.measured_cluster import LEASE_TTL_S
 from tallymark_bench.scenarios import COMPARED, SCENARIOS
 from tallymark_node.config import SETTINGS
-from tallymark_runtime.loops import new_event_loop
+from tallymark_runtime.system.loops import new_event_loop
 
 _QUICK = Options(
     seconds=3.0,

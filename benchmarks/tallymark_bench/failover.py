@@ -17,12 +17,12 @@ import msgspec
 from tallymark import AsyncClient, Event, MetricSchema, TallymarkError
 from tallymark_bench import measured_cluster
 from tallymark_bench.figures import Figure
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import StatusResult, StoreStatus
-from tallymark_runtime.cluster_records import LEADERS, Leader
+from tallymark_protocol.values.identifiers import partition_of
+from tallymark_runtime.cluster.records import LEADERS, Leader
 from tallymark_runtime.coordinator import open_remote
-from tallymark_runtime.peer import PeerClient
-from tallymark_runtime.randomness import new_random
+from tallymark_runtime.network.peer import PeerClient
+from tallymark_runtime.system.randomness import new_random
 
 _CALLS_A_SECOND = 480
 _REST_S = 5.0

@@ -9,7 +9,7 @@ import asyncio
 import json
 from typing import Final
 
-from tallymark_framing.connecting import split_address
+from tallymark_framing.addresses import split_address
 
 _END: Final = b"\r\n\r\n"
 

@@ -9,10 +9,10 @@ import numpy.typing as npt
 
 from tallymark_bench.figures import Figure
 from tallymark_bench.scenarios import Ints
-from tallymark_protocol import layout as lay
+from tallymark_protocol.chunks import layout as lay
+from tallymark_protocol.chunks.payload import COLUMNS, OK, place_payload
+from tallymark_protocol.definitions.metrics import make_record
 from tallymark_protocol.model import AggType, MetricSchema
-from tallymark_protocol.payload import COLUMNS, OK, place_payload
-from tallymark_protocol.schema import make_record
 from tallymark_store.fold import Fold
 
 _BATCH = 10_000

@@ -26,7 +26,7 @@ import msgspec
 from tallymark import AsyncClient, TallymarkError
 from tallymark_bench.application_calls import Caller, prepare
 from tallymark_bench.call_figures import Figures, summary, table
-from tallymark_runtime.loops import new_event_loop
+from tallymark_runtime.system.loops import new_event_loop
 
 # How often a user makes each kind of call.
 USERS_CALLS: Final = {

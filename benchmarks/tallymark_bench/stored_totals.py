@@ -11,7 +11,7 @@ import msgspec
 
 from tallymark_protocol import limits
 from tallymark_runtime.disk import DiskError
-from tallymark_runtime.read_only_disk import ReadOnlyDisk
+from tallymark_runtime.disk.read_only import ReadOnlyDisk
 from tallymark_store.checkpoints.recovery import recover
 from tallymark_store.verify.overlay_disk import OverlayDisk
 from tallymark_store.verify.recount import running_totals

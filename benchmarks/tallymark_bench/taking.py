@@ -12,7 +12,7 @@ from tallymark import AggType, AsyncClient, Draw, Event, Feature, MetricSchema, 
 from tallymark_bench import measured_server
 from tallymark_bench.closed_loop import closed_loop
 from tallymark_bench.figures import Figure, Options
-from tallymark_protocol.features import grant_event
+from tallymark_protocol.definitions.features import grant_event
 
 PAIRS: Final = 8  # of loads with plain events and with taking events, in turn
 _ACCOUNTS: Final = 1_000

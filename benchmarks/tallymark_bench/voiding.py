@@ -14,8 +14,8 @@ import numpy as np
 from tallymark import AggType, AsyncClient, DimensionFilter, Event, MetricSchema, PeriodType
 from tallymark_bench import measured_server
 from tallymark_bench.figures import BATCH, Figure, Options
-from tallymark_protocol.instants import rfc3339
-from tallymark_protocol.periods import ALL_TIME, DAY_NS
+from tallymark_protocol.periods.boundaries import ALL_TIME, DAY_NS
+from tallymark_protocol.periods.instants import rfc3339
 
 _VOIDS: Final = 40
 _REPEATS: Final = 1_700

@@ -15,10 +15,10 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, MetricSchema
-from tallymark_api.problems import Problem, RefusedEvent
+from tallymark_documents.problems import Problem, RefusedEvent
 from tallymark_node import dev
 from tallymark_node.config import Settings
-from tallymark_protocol.periods import ALL_TIME
+from tallymark_protocol.periods.boundaries import ALL_TIME
 from tests.screens.browser import browser
 
 from .conftest import ADMIN

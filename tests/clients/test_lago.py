@@ -11,7 +11,7 @@ from lago_python_client.models import BatchEvent, BillableMetric, Event
 
 from tallymark_node import dev
 from tallymark_node.config import Settings
-from tallymark_runtime.clock import RealClock
+from tallymark_runtime.system.clock import RealClock
 
 from .conftest import ADMIN
 

@@ -23,7 +23,7 @@ from tallymark import (
     InvalidRequestError,
     MetricSchema,
 )
-from tallymark_protocol.periods import ALL_TIME
+from tallymark_protocol.periods.boundaries import ALL_TIME
 
 from .conftest import ADMIN
 from .javascript import PACKAGE, PROGRAMS, ROOT, run

@@ -19,9 +19,9 @@ from msgspec import msgpack
 from testcontainers.core.container import DockerContainer
 from testcontainers.core.network import Network
 
-from tallymark_runtime.clock import RealClock
-from tallymark_runtime.cluster_records import LEADERS, Leader
+from tallymark_runtime.cluster.records import LEADERS, Leader
 from tallymark_runtime.coordinator.etcd import PREFIX
+from tallymark_runtime.system.clock import RealClock
 
 ROOT = Path(__file__).resolve().parents[2]
 COMPOSE_FILE = ROOT / "deploy" / "compose" / "compose.yaml"

@@ -20,7 +20,7 @@ from tallymark import (
     PeriodType,
     TallymarkError,
 )
-from tallymark_protocol.identifiers import partition_of
+from tallymark_protocol.values.identifiers import partition_of
 
 ROOT = Path(__file__).resolve().parents[2]
 METRIC = "container_events"

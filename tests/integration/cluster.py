@@ -17,12 +17,12 @@ from processes import Etcd, Process, RoleProcess
 from server import own_host
 
 from tallymark import AsyncClient, Event, TallymarkError
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import PartitionStatus, StatusResult, StoreDigest, StoreStatus
-from tallymark_runtime.cluster_records import LEADERS, Leader, epoch_of
+from tallymark_protocol.values.identifiers import partition_of
+from tallymark_runtime.cluster.records import LEADERS, Leader, epoch_of
 from tallymark_runtime.coordinator import KeyValue, open_remote
-from tallymark_runtime.coordinator.opening import DEFAULT_PREFIX
-from tallymark_runtime.peer import PeerClient
+from tallymark_runtime.coordinator.factory import DEFAULT_PREFIX
+from tallymark_runtime.network.peer import PeerClient
 
 PARTITIONS = 6
 LEASE_SECONDS = 2.0

@@ -16,12 +16,12 @@ from cluster import PARTITIONS, Cluster
 from ledger import ACCOUNTS, WAIT_SECONDS_MAX, Entry, Ledger, Load, Outcome, create_metrics
 
 from tallymark import AsyncClient, BackpressureError, UnavailableError
-from tallymark_protocol.chunk import encode_events
-from tallymark_protocol.codec import decode_receipt
+from tallymark_protocol.chunks.events import encode_events
 from tallymark_protocol.errors import Reason
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import FrameType, Receipt
-from tallymark_runtime.peer import PeerClient
+from tallymark_protocol.values.identifiers import partition_of
+from tallymark_protocol.wire.codec import decode_receipt
+from tallymark_runtime.network.peer import PeerClient
 
 PARKED_SECONDS = 0.3  # a call's timeout, so short that the caller has to survive a fault
 RIDING_SECONDS = 60.0  # a call's timeout, so long that the SDK survives a fault by itself

@@ -15,7 +15,7 @@ import msgspec
 from tallymark_ingest.operations import runner
 from tallymark_node.main import main
 from tallymark_protocol import messages
-from tallymark_runtime.delegation import CallersRights
+from tallymark_runtime.auth.delegation import CallersRights
 
 CHANGES = (
     messages.CorrectionApply | messages.CorrectionRevert | messages.LoadCreate | messages.LoadApply | messages.LoadRevert

@@ -30,11 +30,11 @@ from tallymark import (
     PeriodType,
     UnavailableError,
 )
-from tallymark_protocol.chunk import encode_events
-from tallymark_protocol.codec import decode_receipt
+from tallymark_protocol.chunks.events import encode_events
 from tallymark_protocol.errors import Reason
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import FrameType
+from tallymark_protocol.values.identifiers import partition_of
+from tallymark_protocol.wire.codec import decode_receipt
 
 ALWAYS = (0, 2**62)
 ACCOUNTS = 12

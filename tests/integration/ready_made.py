@@ -197,7 +197,12 @@ def _load() -> None:
     # Leave out `tallymark_node.main`, which the process runs itself.
     for name in ("cluster", "common", "events", "ingest", "metrics", "serve", "usage"):
         importlib.import_module(f"tallymark_node.cli.{name}")
-    for name in ("tallymark_runtime.logs", "tallymark_runtime.process", "tallymark_node.run", "uvloop"):
+    for name in (
+        "tallymark_runtime.system.logs",
+        "tallymark_runtime.system.process",
+        "tallymark_node.run",
+        "uvloop",
+    ):
         importlib.import_module(name)
     importlib.import_module("tallymark_node.dev")
 

@@ -17,13 +17,8 @@ from pathlib import Path
 from ready_made import ReadyMade
 
 from tallymark_protocol.errors import UnavailableError
-from tallymark_protocol.messages import (
-    PartitionStatus,
-    StatusResult,
-    StoreDigest,
-    StoreStatus,
-)
-from tallymark_runtime.peer import PeerClient
+from tallymark_protocol.messages import PartitionStatus, StatusResult, StoreDigest, StoreStatus
+from tallymark_runtime.network.peer import PeerClient
 
 PARTITIONS = 4
 READY_SECONDS_MAX = 60.0

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from cluster import Cluster
 
-from tallymark_runtime.assignments import COPIES
+from tallymark_runtime.cluster.assignments import COPIES
 from tallymark_runtime.disk import RealDisk
 from tallymark_store.wal import RECORD_HEADER_BYTES, open_wal
 from tallymark_store.wal.format import segment_name

@@ -14,7 +14,7 @@ from cluster_load import World
 from processes import POLL_SECONDS
 
 from tallymark import AsyncClient, MetricSchema
-from tallymark_runtime.cluster_records import METRICS, metric_of
+from tallymark_runtime.cluster.records import METRICS, metric_of
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 

@@ -11,7 +11,7 @@ import server as server_module
 from cluster import Cluster
 
 from tallymark import AsyncClient, Event, MetricSchema, PeriodType
-from tallymark_runtime.cluster_records import METRICS, metric_of
+from tallymark_runtime.cluster.records import METRICS, metric_of
 from tallymark_runtime.coordinator import open_remote
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]

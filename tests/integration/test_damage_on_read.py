@@ -10,7 +10,7 @@ from tallymark import AsyncClient, Event, MetricSchema, UnavailableError, curren
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_protocol.errors import ErrorCode
-from tallymark_protocol.identifiers import partition_of
+from tallymark_protocol.values.identifiers import partition_of
 
 NEEDLE = b"a-needle-in-the-log"
 

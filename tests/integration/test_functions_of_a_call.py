@@ -19,7 +19,7 @@ import pytest
 from ready_made import ReadyMade
 
 from tallymark import AggType, AsyncClient, Event, MetricSchema
-from tallymark_runtime.loops import new_event_loop
+from tallymark_runtime.system.loops import new_event_loop
 
 pytestmark = pytest.mark.ci
 

@@ -23,8 +23,8 @@ from tallymark_ingest.server import GatewayServer
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_protocol.errors import ErrorCode, WireError
+from tallymark_runtime.cluster.move_switch import MOVE
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
-from tallymark_runtime.moving import MOVE
 
 pytestmark = pytest.mark.ci
 

@@ -16,16 +16,16 @@ from cluster import Cluster
 from tests.sim.operations import jobs, readers
 
 from tallymark import AsyncClient, TallymarkError
-from tallymark_protocol.codec import encode
 from tallymark_protocol.messages import AccountErase, EraseRequest, OperationSubmit
-from tallymark_runtime.clock import RealClock
+from tallymark_protocol.wire.codec import encode
+from tallymark_runtime.system.clock import RealClock
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 _CALLER = """
 import os, signal, sys
 from tallymark import Client
-from tallymark_protocol.codec import decode_call
+from tallymark_protocol.wire.codec import decode_call
 with Client(sys.argv[2:], timeout=120) as client:
     client._wait(client._async._call(decode_call(bytes.fromhex(sys.argv[1])), object, None))
     os.kill(os.getpid(), signal.SIGKILL)

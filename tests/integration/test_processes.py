@@ -22,10 +22,10 @@ from server import own_host
 
 from tallymark import AsyncClient, Event, MetricSchema, NotAllowedError
 from tallymark_node.main import cli
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import ClusterInfo, ClusterStatus
-from tallymark_runtime.peer import PeerClient
-from tallymark_runtime.randomness import new_random
+from tallymark_protocol.values.identifiers import partition_of
+from tallymark_runtime.network.peer import PeerClient
+from tallymark_runtime.system.randomness import new_random
 
 pytestmark = pytest.mark.ci
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tallymark import AggType, AsyncClient, Draw, Event, EventSource, Feature, MetricSchema
-from tallymark_protocol.periods import ALL_TIME
+from tallymark_protocol.periods.boundaries import ALL_TIME
 
 pytestmark = pytest.mark.ci
 

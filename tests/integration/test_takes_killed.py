@@ -8,16 +8,9 @@ from collections import Counter
 import pytest
 from cluster import PARTITIONS, Cluster
 
-from tallymark import (
-    AsyncClient,
-    Draw,
-    Feature,
-    MetricSchema,
-    TallymarkError,
-    UnavailableError,
-)
-from tallymark_protocol.features import grant_event
-from tallymark_protocol.identifiers import partition_of
+from tallymark import AsyncClient, Draw, Feature, MetricSchema, TallymarkError, UnavailableError
+from tallymark_protocol.definitions.features import grant_event
+from tallymark_protocol.values.identifiers import partition_of
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 

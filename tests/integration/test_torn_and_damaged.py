@@ -18,8 +18,8 @@ from server import PARTITIONS, POLL_SECONDS, WAIT_SECONDS_MAX, Server, wait_unti
 
 from tallymark import AsyncClient, Event, IngestError, UnavailableError
 from tallymark_protocol.errors import ErrorCode
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.limits import DEDUP_WINDOW_NS
+from tallymark_protocol.values.identifiers import partition_of
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.checkpoints import recovery
 from tallymark_store.checkpoints.wal_start import load_wal_start

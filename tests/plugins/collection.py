@@ -8,7 +8,7 @@ import sys
 import pytest
 from _pytest.assertion import rewrite
 
-from tallymark_runtime import process
+from tallymark_runtime.system import process
 
 from .tiers import is_left_out
 

@@ -4,7 +4,7 @@ import asyncio
 import sys
 from pathlib import Path
 
-from tallymark_runtime.loops import new_event_loop
+from tallymark_runtime.system.loops import new_event_loop
 
 sys.path.insert(0, str(Path(__file__).parent))
 

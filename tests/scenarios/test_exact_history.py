@@ -25,7 +25,7 @@ from tallymark import (
 )
 from tallymark_node import dev
 from tallymark_node.config import Settings
-from tallymark_protocol.aggregations import FIRST_AGGREGATIONS
+from tallymark_protocol.arithmetic.aggregations import FIRST_AGGREGATIONS
 
 pytestmark = pytest.mark.ci
 

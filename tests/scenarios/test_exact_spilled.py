@@ -8,7 +8,7 @@ import random
 import pytest
 import test_exact_history as history
 
-from tallymark_store.checkpoints import spilling
+from tallymark_store.checkpoints import spiller
 
 pytestmark = pytest.mark.long
 
@@ -24,16 +24,16 @@ class SpillingScene(history.Scene):
 def spilling_all_the_time(monkeypatch):
     """Spill as often as the loop has time, and count the spilled units."""
     spilled = []
-    monkeypatch.setattr(spilling, "POLL_S", 0.002)
+    monkeypatch.setattr(spiller, "POLL_S", 0.002)
     monkeypatch.setattr(history, "Scene", SpillingScene)
-    relieve = spilling.Spilling.relieve
+    relieve = spiller.Spilling.relieve
 
     async def counted(self):
         before = self.spilled_units
         await relieve(self)
         spilled.append(self.spilled_units - before)
 
-    monkeypatch.setattr(spilling.Spilling, "relieve", counted)
+    monkeypatch.setattr(spiller.Spilling, "relieve", counted)
     yield
     assert sum(spilled) > 100
     assert sum(units > 0 for units in spilled) > 4

@@ -3,7 +3,7 @@
 import time
 
 from tallymark import Allowance, Draw, Event, Feature
-from tallymark_node.made_up_usage import ACCOUNTS, DAY_NS, METRICS, daily_events
+from tallymark_node.cli.demo.made_up_usage import ACCOUNTS, DAY_NS, METRICS, daily_events
 
 DAY = DAY_NS
 DAYS = 70

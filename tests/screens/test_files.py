@@ -8,8 +8,8 @@ import pytest
 from tallymark import AggType, AsyncClient, MetricSchema, PeriodType
 from tallymark_node import dev
 from tallymark_node.config import Settings
-from tallymark_protocol.periods import ALL_TIME
-from tallymark_runtime.clock import RealClock
+from tallymark_protocol.periods.boundaries import ALL_TIME
+from tallymark_runtime.system.clock import RealClock
 
 from .browser import browser
 

@@ -9,9 +9,10 @@ from urllib.parse import quote
 import pytest
 
 from tallymark import AsyncClient
-from tallymark_node import demo, dev, history
+from tallymark_node import dev
+from tallymark_node.cli.demo import git_history, git_log
 from tallymark_node.config import Settings
-from tallymark_protocol.periods import ALL_TIME
+from tallymark_protocol.periods.boundaries import ALL_TIME
 
 from . import sample, screenshots
 from .browser import browser
@@ -100,28 +101,30 @@ async def test_every_full_screen_looks_right(world, unused_tcp_port):
 
 def early_changes(folder):
     """Return the changes of this repository up to its first release."""
-    subprocess.run(["git", "clone", "-q", "--bare", "--shared", demo.repository(None), folder], check=True)
+    subprocess.run(
+        ["git", "clone", "-q", "--bare", "--shared", git_history.repository(None), folder], check=True
+    )
     subprocess.run(["git", "-C", folder, "update-ref", "HEAD", "b82e97c"], check=True)
-    return list(history.read(folder))
+    return list(git_log.read(folder))
 
 
 async def test_the_screens_of_the_demo_look_right(world, tmp_path):
     """Its accounts are addresses of mail, and its dimensions are folders."""
     node, client, page = world
     changes = await asyncio.to_thread(early_changes, tmp_path / "bare.git")
-    for schema in demo.metric_schemas(changes):
+    for schema in git_history.metric_schemas(changes):
         await client.metrics.create(schema)
-    await demo._load(client, iter(changes), asyncio.Event())
-    [best] = await client.top_accounts(demo.LINES, ALL_TIME, limit=1)
+    await git_history._load(client, iter(changes), asyncio.Event())
+    [best] = await client.top_accounts(git_history.LINES, ALL_TIME, limit=1)
     account = f"accounts/{quote(best.account)}"
     screens = [
         "overview",
         "customers",
         "log",
         "plans",
-        f"metrics/{demo.LINES}",
+        f"metrics/{git_history.LINES}",
         account,
-        f"{account}/{demo.LINES}",
+        f"{account}/{git_history.LINES}",
     ]
     await check_looks(page, node, [f"#/{screen}" for screen in screens])
 

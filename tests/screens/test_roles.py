@@ -20,10 +20,10 @@ from tallymark import (
     MetricSchema,
     PeriodType,
 )
-from tallymark_api.screen_files import screen_files
+from tallymark_api.pages.screen_files import screen_files
 from tallymark_node import dev
 from tallymark_node.config import Settings
-from tallymark_protocol.periods import ALL_TIME
+from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_store.calls.status import StatusCalls
 
 from . import sample

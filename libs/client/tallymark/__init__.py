@@ -21,10 +21,10 @@
 
 from tallymark import _former_paths
 from tallymark.answers.bills import AdjustmentLine, Bill, Closed, FeatureLine, UsageLine
-from tallymark.answers.books import Billing, FeatureUsage, Refusal, Refusals
 from tallymark.answers.corrections import Adjustment, Correction, CorrectionEffect, TotalChange
 from tallymark.answers.entitlements import Entitlement, GrantState, Taken
 from tallymark.answers.failures import IngestError
+from tallymark.answers.feature_usage import Billing, FeatureUsage, Refusal, Refusals
 from tallymark.answers.receipt import Original, Receipt, Rejection
 from tallymark.answers.results import (
     OTHER,
@@ -52,7 +52,7 @@ from tallymark.blocking import (
     Senders,
     Webhooks,
 )
-from tallymark.blocking.parts import Adjustments, Corrections, Operations
+from tallymark.blocking.namespaces import Adjustments, Corrections, Operations
 from tallymark.client import AsyncClient
 from tallymark.cluster.accounts import AsyncAccounts, NamedAccount
 from tallymark.cluster.erasures import Erasure
@@ -72,6 +72,8 @@ from tallymark.history.named_corrections import AsyncCorrections
 from tallymark.history.statements import Statement
 from tallymark.limits.reservations import AsyncReservation
 from tallymark.reading.alerts import AlertSubscription, AsyncAlerts
+from tallymark_protocol.arithmetic.quotients import Held
+from tallymark_protocol.definitions.loads import LoadState
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     BackpressureError,
@@ -85,7 +87,6 @@ from tallymark_protocol.errors import (
     TallymarkError,
     UnavailableError,
 )
-from tallymark_protocol.loads import LoadState
 from tallymark_protocol.model import (
     AggType,
     AlertThreshold,
@@ -102,7 +103,7 @@ from tallymark_protocol.model import (
     PropertySets,
     UniqueType,
 )
-from tallymark_protocol.periods import (
+from tallymark_protocol.periods.boundaries import (
     Period,
     current_billing_period,
     current_month,
@@ -111,8 +112,7 @@ from tallymark_protocol.periods import (
     last_month,
     local_period,
 )
-from tallymark_protocol.quotients import Held
-from tallymark_protocol.scale import scale, unscale
+from tallymark_protocol.values.scale import scale, unscale
 
 __all__ = [
     "OTHER",

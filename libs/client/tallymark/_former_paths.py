@@ -9,29 +9,39 @@ from typing import Final
 _PRESENT: Final = {
     "accounts": "cluster.accounts",
     "alerts": "reading.alerts",
-    "backfilling": "history.correcting",
+    "backfilling": "history.calls",
     "blocking_alerts": "blocking",
     "blocking_corrections": "blocking",
     "blocking_keys": "blocking",
     "blocking_senders": "blocking",
-    "correcting": "history.correcting",
+    "correcting": "history.calls",
     "corrections": "history.corrections",
     "entitlements": "answers.entitlements",
     "explanations": "history.explanations",
     "failures": "answers.failures",
     "features": "cluster.features",
     "keys": "cluster.keys",
-    "limiting": "limits.limiting",
+    "limiting": "limits.calls",
     "load_repeats": "cluster.load_repeats",
     "loads": "cluster.loads",
     "metrics": "cluster.metrics",
-    "querying": "reading.querying",
+    "querying": "reading.queries",
     "receipt": "answers.receipt",
     "reservations": "limits.reservations",
     "results": "answers.results",
     "senders": "cluster.senders",
     "statements": "history.statements",
     "webhooks": "cluster.webhooks",
+    "answers.books": "answers.feature_usage",
+    "blocking.deriving": "blocking.wrappers",
+    "blocking.parts": "blocking.namespaces",
+    "cluster.changing": "cluster.conditional_updates",
+    "connections.calling": "connections.calls",
+    "events.ingesting": "events.calls",
+    "events.newcomers": "events.new_accounts",
+    "history.correcting": "history.calls",
+    "limits.limiting": "limits.calls",
+    "reading.querying": "reading.queries",
 }
 
 # Names that lay in another module than their present neighbours: by module and name the present name in `tallymark`.
@@ -39,6 +49,9 @@ _NAMES: Final = {
     ("backfilling", "backfill"): "AsyncClient.backfill",
     ("blocking_corrections", "CorrectionCalls"): "Client",
     ("loads", "BlockingLoads"): "BlockingLoads",
+    ("receipt", "Part"): "answers.receipt.ChunkPositions",
+    ("blocking.parts", "Part"): "blocking.namespaces.Namespace",
+    ("connections.account_numbers", "NameBook"): "connections.account_numbers.NameCache",
 }
 
 
@@ -48,6 +61,7 @@ def keep() -> None:
     for former, present in _PRESENT.items():
         module = sys.modules[f"tallymark.{present}"]
         sys.modules[f"tallymark.{former}"] = module
-        setattr(package, former, module)
+        parent, _, name = f"tallymark.{former}".rpartition(".")
+        setattr(sys.modules[parent], name, module)
     for (former, name), present in _NAMES.items():
         setattr(sys.modules[f"tallymark.{former}"], name, attrgetter(present)(package))

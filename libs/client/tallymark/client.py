@@ -18,18 +18,18 @@ from tallymark.cluster.metrics import AsyncMetrics
 from tallymark.cluster.operations import AsyncOperations
 from tallymark.cluster.senders import AsyncSenders
 from tallymark.cluster.webhooks import AsyncWebhooks
-from tallymark.connections.account_numbers import NameBook
-from tallymark.connections.calling import TIMEOUT_SECONDS_MAX, closed
+from tallymark.connections.account_numbers import NameCache
+from tallymark.connections.calls import TIMEOUT_SECONDS_MAX, closed
 from tallymark.connections.credentials import Tls, identity_for
 from tallymark.connections.delegation import Delegation
 from tallymark.connections.gateways import Gateways
 from tallymark.events.sender import Sender
 from tallymark.events.unresolved import UnresolvedEvents
 from tallymark.history.adjustments import AsyncAdjustments
-from tallymark.history.billing import AsyncBillCalls
-from tallymark.history.correcting import AsyncCorrectionCalls
+from tallymark.history.bills import AsyncBillCalls
+from tallymark.history.calls import AsyncCorrectionCalls
 from tallymark.history.named_corrections import AsyncCorrections
-from tallymark.limits.limiting import AsyncLimitCalls
+from tallymark.limits.calls import AsyncLimitCalls
 from tallymark.limits.reservations import Aggregations
 from tallymark.limits.unanswered_takes import UnansweredTakes
 from tallymark.reading.alerts import AsyncAlerts
@@ -88,7 +88,7 @@ class AsyncClient(AsyncLimitCalls, AsyncCorrectionCalls, AsyncBillCalls):
         ] = []  # the parent's objects, kept so that the child doesn't finalise them
         self._readers = set()
         self._unanswered = UnansweredTakes(self)
-        self._names = NameBook(self._call_until)
+        self._names = NameCache(self._call_until)
         self.operations = AsyncOperations(self)
         self.accounts = AsyncAccounts(self, self.operations)
         self.metrics = AsyncMetrics(self)

@@ -11,9 +11,9 @@ import asyncio
 from fake_gateway import FakeGateway
 
 from tallymark_protocol import messages as m
-from tallymark_protocol.codec import decode_call, encode
 from tallymark_protocol.errors import WireError
 from tallymark_protocol.messages import FrameType
+from tallymark_protocol.wire.codec import decode_call, encode
 
 PERIOD_END = 30 * 86_400 * 10**9
 

@@ -10,11 +10,8 @@ from collections import deque
 
 import google_crc32c
 
-from tallymark_protocol import layout as lay
-from tallymark_protocol.codec import decode_call, encode
-from tallymark_protocol.connection import Connection, Role, State
+from tallymark_protocol.chunks import layout as lay
 from tallymark_protocol.errors import ErrorCode, Reason, WireError
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import (
     EventOutcome,
     FrameType,
@@ -25,6 +22,9 @@ from tallymark_protocol.messages import (
     Topology,
     Welcome,
 )
+from tallymark_protocol.values.identifiers import partition_of
+from tallymark_protocol.wire.codec import decode_call, encode
+from tallymark_protocol.wire.connection import Connection, Role, State
 
 WIDTHS = (8, 2, 8, 8, 1, 4)
 NOW_NS = 1_800_000_000 * 10**9

@@ -24,9 +24,9 @@ from tallymark import (
     UnavailableError,
 )
 from tallymark.events import sender
-from tallymark_protocol import layout as lay
+from tallymark_protocol.chunks import layout as lay
 from tallymark_protocol.errors import ErrorCode
-from tallymark_protocol.identifiers import partition_of
+from tallymark_protocol.values.identifiers import partition_of
 
 
 @pytest.fixture

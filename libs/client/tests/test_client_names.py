@@ -19,10 +19,10 @@ from tallymark import (
 from tallymark.connections import account_numbers
 from tallymark.events import sender
 from tallymark_protocol import limits
-from tallymark_protocol.account_names import encode_name, first_number, home_of
 from tallymark_protocol.errors import ErrorCode, WireError
 from tallymark_protocol.limits import ACCOUNT_NAMES_CALL_MAX
 from tallymark_protocol.messages import AccountNumbers, AccountNumbersResult, UnansweredNames
+from tallymark_protocol.values.account_names import encode_name, first_number, home_of
 
 AWAY = WireError(int(ErrorCode.NOT_LEADER), True, "partition 1 has no leader")
 

@@ -24,11 +24,11 @@ from tallymark import (
     local_period,
 )
 from tallymark_protocol import messages as m
-from tallymark_protocol.codec import encode
 from tallymark_protocol.errors import ErrorCode, WireError
-from tallymark_protocol.frames import HEADER
-from tallymark_protocol.identifiers import encode_event_id
-from tallymark_protocol.zones import ZoneTable
+from tallymark_protocol.periods.zones import ZoneTable
+from tallymark_protocol.values.identifiers import encode_event_id
+from tallymark_protocol.wire.codec import encode
+from tallymark_protocol.wire.frames import HEADER
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from tallymark.connections import gateways
 from tallymark.events import sender as sender_module
 from tallymark.events.sender import SPAN_MAX, Flight, FlightState, Forks
 from tallymark.events.unresolved import SECONDS_MAX, UnresolvedEvents
-from tallymark_protocol.chunk import prepare_events
+from tallymark_protocol.chunks.events import prepare_events
 
 
 @pytest.fixture

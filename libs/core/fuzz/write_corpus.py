@@ -15,7 +15,9 @@ import numpy as np
 
 from tallymark_core.library import core
 from tallymark_ingest.split import split
-from tallymark_protocol.chunk import encode_columns, encode_events
+from tallymark_protocol.chunks.events import encode_columns, encode_events
+from tallymark_protocol.chunks.payload import COLUMNS, OK, validate_payload
+from tallymark_protocol.definitions.metrics import make_record
 from tallymark_protocol.model import (
     AggType,
     AlertThreshold,
@@ -25,8 +27,6 @@ from tallymark_protocol.model import (
     OperationType,
     UniqueType,
 )
-from tallymark_protocol.payload import COLUMNS, OK, validate_payload
-from tallymark_protocol.schema import make_record
 from tallymark_store.fold import Fold, cold_units
 from tallymark_store.fold.unit_files import Piece, SpilledFile, pack_in_memory
 from tallymark_store.fold.units import BLOCK_BYTES

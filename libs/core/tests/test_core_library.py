@@ -10,7 +10,8 @@ import pytest
 
 from tallymark_core import CoreMissingError, layouts
 from tallymark_core.library import HEADER, LIBRARY, Core, core
-from tallymark_protocol import layout, limits
+from tallymark_protocol import limits
+from tallymark_protocol.chunks import layout
 from tallymark_protocol.errors import Reason
 from tallymark_protocol.model import AggType
 

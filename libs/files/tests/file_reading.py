@@ -1,7 +1,7 @@
 """Files in memory, read as tables."""
 
-from tallymark_files.opening import Form, open_table
-from tallymark_files.unpacking import SourceFile
+from tallymark_files.formats.detection import Form, open_table
+from tallymark_files.streams.compression import SourceFile
 
 
 def table_of(data, **form):

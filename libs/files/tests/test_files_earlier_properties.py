@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tallymark_files.earlier_properties import EarlierProperties
+from tallymark_files.ingestion.earlier_properties import EarlierProperties
 from tallymark_protocol.model import AggType, DimensionFilter, MetricSchema
 
 from .test_files_events import plan_of

@@ -7,17 +7,17 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from tallymark_files.cells import UnclearError
-from tallymark_files.events import EventReader
-from tallymark_files.forms import Forms
-from tallymark_files.identity import EventIds
+from tallymark_files.cells.columns import UnclearError
+from tallymark_files.ingestion.preview import look_at
 from tallymark_files.mapping import Manner
-from tallymark_files.no_usage import EMPTY, SUMS
-from tallymark_files.planning import Said, make_plan
-from tallymark_files.survey import look_at
+from tallymark_files.recognition.plan import Said, make_plan
+from tallymark_files.rows.converter import EventReader
+from tallymark_files.rows.event_ids import EventIds
+from tallymark_files.rows.notations import Forms
+from tallymark_files.rows.skipped import EMPTY, SUMS
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import AggType, DimensionFilter, MetricSchema, UniqueType
-from tallymark_protocol.scale import in_units
+from tallymark_protocol.values.scale import in_units
 
 from .file_reading import table_of
 

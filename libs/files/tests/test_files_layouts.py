@@ -6,13 +6,13 @@ from decimal import Decimal
 
 import pytest
 
-from tallymark_files.account_names import name_warnings
-from tallymark_files.cells import UnclearError
-from tallymark_files.events import EventReader
-from tallymark_files.forms import Forms
-from tallymark_files.layouts import arranged, check_values
+from tallymark_files.cells.columns import UnclearError
+from tallymark_files.ingestion.lookalike_names import name_warnings
 from tallymark_files.mapping import Manner
-from tallymark_files.planning import Said, make_plan
+from tallymark_files.recognition.layouts import arranged, check_values
+from tallymark_files.recognition.plan import Said, make_plan
+from tallymark_files.rows.converter import EventReader
+from tallymark_files.rows.notations import Forms
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import AggType, DimensionFilter, MetricSchema
 

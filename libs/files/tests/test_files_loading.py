@@ -9,13 +9,13 @@ import pytest
 
 from tallymark import UnavailableError
 from tallymark.answers.failures import ingest_error
-from tallymark_files.events import EventReader
-from tallymark_files.forms import Forms
-from tallymark_files.loading import Tally, load, reason_text
+from tallymark_files.formats.tables import BadRow
+from tallymark_files.ingestion.loader import Tally, load, reason_text
+from tallymark_files.ingestion.rejects import Rejects
 from tallymark_files.mapping import Manner
-from tallymark_files.planning import Said, make_plan
-from tallymark_files.rejects import Rejects
-from tallymark_files.tables import BadRow
+from tallymark_files.recognition.plan import Said, make_plan
+from tallymark_files.rows.converter import EventReader
+from tallymark_files.rows.notations import Forms
 from tallymark_protocol.errors import InvalidRequestError, Reason, sentence
 from tallymark_protocol.model import AggType, MetricSchema
 

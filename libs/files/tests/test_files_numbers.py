@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tallymark_files.cells import CellError, UnclearError
-from tallymark_files.numbers import SignSearch, decimal_of, read_numbers, sign_shown, size_of
+from tallymark_files.cells.columns import CellError, UnclearError
+from tallymark_files.cells.numbers import SignSearch, decimal_of, read_numbers, sign_shown, size_of
 
 
 def read(texts, decimals=0, sign=None, **options):

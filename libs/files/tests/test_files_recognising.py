@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from tallymark_files.cells import UnclearError
+from tallymark_files.cells.columns import UnclearError
 from tallymark_files.mapping import Manner
-from tallymark_files.no_usage import OF_NOBODY, SUMS, UNFIT
-from tallymark_files.sums import COUNT, LEAVE_OUT
+from tallymark_files.rows.skipped import OF_NOBODY, SUMS, UNFIT
+from tallymark_files.rows.total_rows import COUNT, LEAVE_OUT
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import MetricSchema
 

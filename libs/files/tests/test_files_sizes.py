@@ -7,8 +7,8 @@ import zipfile
 import openpyxl
 import pytest
 
-from tallymark_files.opening import Form, open_table
-from tallymark_files.unpacking import SourceFile
+from tallymark_files.formats.detection import Form, open_table
+from tallymark_files.streams.compression import SourceFile
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
 
 ROWS = b"customer,at,gb\nacme,2026-11-01,5\n"

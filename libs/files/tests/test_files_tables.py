@@ -14,10 +14,10 @@ import pyarrow as pa
 import pyarrow.parquet
 import pytest
 
-from tallymark_files.cells import UnclearError
-from tallymark_files.opening import Form, open_table
-from tallymark_files.pieces import PIECE_BYTES
-from tallymark_files.unpacking import SourceFile
+from tallymark_files.cells.columns import UnclearError
+from tallymark_files.formats.detection import Form, open_table
+from tallymark_files.streams.blocks import PIECE_BYTES
+from tallymark_files.streams.compression import SourceFile
 from tallymark_protocol.errors import InvalidRequestError
 
 from .file_reading import cells_of, table_of

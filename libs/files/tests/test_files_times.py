@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tallymark_files.cells import UnclearError
-from tallymark_files.times import OrderSearch, months_of, read_times, to_utc
+from tallymark_files.cells.columns import UnclearError
+from tallymark_files.cells.times import OrderSearch, months_of, read_times, to_utc
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.zones import transitions
+from tallymark_protocol.periods.zones import transitions
 
 NOON = 1_796_040_000 * 10**9  # 2026-11-30T12:00Z
 DAY = 86_400 * 10**9

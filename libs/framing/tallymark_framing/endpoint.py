@@ -2,7 +2,7 @@
 
 `Endpoint` owns the transport, and joins the writes of one turn (`write_turns`) into one. `FramedProtocol` is the endpoint of frames:
 it feeds received bytes into the pure `Connection`. The two ends know the frames' meaning: `link.Link` and
-`tallymark_runtime.server_connection.ServerConnection`.
+`tallymark_runtime.server.connection.ServerConnection`.
 
 Roles that share a process exchange frames without bytes (`local_connections`).
 """
@@ -14,12 +14,12 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol, cast
 
 from tallymark_framing.write_turns import turn_of
-from tallymark_protocol.connection import Connection, State
 from tallymark_protocol.errors import RemoteProtocolError, WireError
-from tallymark_protocol.frames import Frame
 from tallymark_protocol.messages import Appended, AppendHeader, Call, Message
+from tallymark_protocol.wire.connection import Connection, State
+from tallymark_protocol.wire.frames import Frame
 
-Part = bytes | bytearray | memoryview
+BodyPiece = bytes | bytearray | memoryview
 
 _ESTABLISHED: Final = (State.OPEN, State.DRAINING)
 # Parts up to this size in all are joined (one copy, one system call); larger parts go out as a vector.
@@ -60,7 +60,7 @@ class AppendRequest(Protocol):
         ...
 
 
-def joined(parts: tuple[Part, ...]) -> bytes:
+def joined(parts: tuple[BodyPiece, ...]) -> bytes:
     """Return the body that parts make; a single one of `bytes` isn't copied."""
     return parts[0] if len(parts) == 1 and isinstance(parts[0], bytes) else b"".join(parts)
 
@@ -79,7 +79,7 @@ class Endpoint(asyncio.Protocol):
         # None before connection_made and after connection_lost.
         self._transport: asyncio.Transport | None = None
         self._write_buffer_high_bytes = write_buffer_high_bytes
-        self._parts: list[Part] = []  # written in this turn, not yet handed to the transport
+        self._parts: list[BodyPiece] = []  # written in this turn, not yet handed to the transport
         self._parts_bytes = 0  # their size
         self._flushed_parts = 0  # how many parts were handed over at once the last time
 
@@ -105,7 +105,7 @@ class Endpoint(asyncio.Protocol):
         transport = self._transport
         return self._parts_bytes + (transport.get_write_buffer_size() if transport is not None else 0)
 
-    def write(self, *parts: Part) -> None:
+    def write(self, *parts: BodyPiece) -> None:
         """Write parts in order, together with everything else written in this turn, or round of the loop."""
         if self._transport is None:
             return

@@ -15,9 +15,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from tallymark_framing.endpoint import AppendRequest, FramedProtocol, Part, joined
-from tallymark_protocol.codec import decode_error
-from tallymark_protocol.connection import Connection, Role, State
+from tallymark_framing.endpoint import AppendRequest, BodyPiece, FramedProtocol, joined
 from tallymark_protocol.errors import (
     ErrorCode,
     RemoteProtocolError,
@@ -25,8 +23,10 @@ from tallymark_protocol.errors import (
     UnavailableError,
     error_from_wire,
 )
-from tallymark_protocol.frames import FIRST_PAIRED_TYPE, HEADER_BYTES, REQUEST_ID_MAX, Frame, type_name
 from tallymark_protocol.messages import Call, FrameType, Hello, Message
+from tallymark_protocol.wire.codec import decode_error
+from tallymark_protocol.wire.connection import Connection, Role, State
+from tallymark_protocol.wire.frames import FIRST_PAIRED_TYPE, HEADER_BYTES, REQUEST_ID_MAX, Frame, type_name
 
 # An enum takes five times as long to find a member by name as a module does.
 _ERROR: Final = int(FrameType.ERROR)
@@ -237,7 +237,7 @@ class Link(FramedProtocol):
             self._answers = None
 
     def request(
-        self, waiter: Waiter, kind: int, *parts: Part, timeout_s: float, is_late_welcome: bool = False
+        self, waiter: Waiter, kind: int, *parts: BodyPiece, timeout_s: float, is_late_welcome: bool = False
     ) -> None:
         """Send a request over an open link; `waiter` is told later what became of it.
 
@@ -287,7 +287,7 @@ class Link(FramedProtocol):
         other = self._other_end
         return other is not None and self.is_open and other.take_now(request)
 
-    def send_one_way(self, kind: int, *parts: Part) -> None:
+    def send_one_way(self, kind: int, *parts: BodyPiece) -> None:
         """Send a frame that is never answered, at once. Raises LocalProtocolError as `request` does."""
         header = self.connection.send_header(kind, sum([len(part) for part in parts]))
         if self._pass_frame is not None:
@@ -296,7 +296,7 @@ class Link(FramedProtocol):
         self.write(header, *parts)
         self.flush()
 
-    def _write_early(self, size: int, *parts: Part) -> None:
+    def _write_early(self, size: int, *parts: BodyPiece) -> None:
         """Write a request, of `size` bytes in all, without waiting for the loop's next round, where that pays.
 
         A lone caller's request waits for no other. Where several callers send at once, the first request would go alone

@@ -15,7 +15,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from tallymark_framing.write_turns import turn_of
-from tallymark_protocol.frames import Frame
+from tallymark_protocol.wire.frames import Frame
 
 ProtocolFactory = Callable[[], asyncio.Protocol]
 

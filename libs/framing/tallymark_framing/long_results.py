@@ -8,8 +8,8 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from tallymark_framing.turns import listed
-from tallymark_protocol.codec import decode
 from tallymark_protocol.messages import QueryResult, Row, TotalsResult
+from tallymark_protocol.wire.codec import decode
 
 T = TypeVar("T")
 

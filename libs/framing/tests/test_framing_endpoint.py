@@ -11,7 +11,7 @@ import pytest
 
 from tallymark_framing.endpoint import FramedProtocol
 from tallymark_framing.write_turns import turn_of
-from tallymark_protocol.connection import Connection, Role
+from tallymark_protocol.wire.connection import Connection, Role
 
 
 class Transport(asyncio.Transport):

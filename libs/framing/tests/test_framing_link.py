@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from tallymark_framing.connecting import open_link
+from tallymark_framing.addresses import open_link
 from tallymark_framing.link import Link, LinkOptions, LinkOwner
-from tallymark_protocol.codec import encode
-from tallymark_protocol.connection import Connection, Role
 from tallymark_protocol.errors import BackpressureError, ErrorCode, TallymarkError, UnavailableError, to_wire
-from tallymark_protocol.frames import Frame
 from tallymark_protocol.messages import FrameType, Hello, Welcome
+from tallymark_protocol.wire.codec import encode
+from tallymark_protocol.wire.connection import Connection, Role
+from tallymark_protocol.wire.frames import Frame
 
 HELLO = Hello(1, 1, "test")
 

@@ -9,9 +9,9 @@ import pytest
 from tallymark_framing import long_results
 from tallymark_framing.long_results import decode_in_turns
 from tallymark_framing.turns import listed, ordered
-from tallymark_protocol.codec import encode
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.messages import GroupValue, QueryResult, Row, Stats, TotalsResult
+from tallymark_protocol.wire.codec import encode
 
 ROWS = [
     Row(Stats(count=number, min=-number), bucket=number % 7, group=[GroupValue(0, f"value {number}")])

@@ -14,8 +14,9 @@ from typing import Any, Final, Literal, NamedTuple, get_args
 
 import msgspec
 
-from tallymark_protocol.aggregations import Aggregation, aggregation_of
-from tallymark_protocol.aggregations import AggType as AggType  # noqa: PLC0414 - it belongs to the model
+from tallymark_protocol.arithmetic.aggregations import Aggregation, aggregation_of
+from tallymark_protocol.arithmetic.aggregations import AggType as AggType  # noqa: PLC0414 - it belongs to the model
+from tallymark_protocol.metric_kinds import is_internal
 
 SCALE = 1_000_000  # `scale(1)`: values carry six decimals
 
@@ -133,6 +134,11 @@ class MetricSchema(msgspec.Struct, frozen=True, kw_only=True):
     def aggregation(self) -> Aggregation:
         """What tells the metric's aggregation from the others."""
         return aggregation_of(self.agg_type)
+
+    @property
+    def is_internal(self) -> bool:
+        """Whether Tallymark keeps the metric for its own records, such as a feature's grants or a sender's reports."""
+        return is_internal(self.code)
 
     @property
     def has_retired_thresholds(self) -> bool:

@@ -1,7 +1,7 @@
 """The fields of one event, read from placed columns in plain Python."""
 
-from tallymark_protocol import layout as lay
-from tallymark_protocol import payload as pay
+from tallymark_protocol.chunks import layout as lay
+from tallymark_protocol.chunks import payload as pay
 
 
 def _number(data, columns, i, column, width, absent, *, signed=False):

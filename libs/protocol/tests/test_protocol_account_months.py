@@ -10,11 +10,11 @@ from importlib import resources
 
 import pytest
 
-from tallymark_protocol.account_months import AccountMonths, Billing
-from tallymark_protocol.instants import to_ns
-from tallymark_protocol.period_names import named_period
-from tallymark_protocol.periods import DAY_NS, HOUR_NS, month_of
-from tallymark_protocol.zones import UTC, transitions
+from tallymark_protocol.periods.account_months import AccountMonths, Billing
+from tallymark_protocol.periods.boundaries import DAY_NS, HOUR_NS, month_of
+from tallymark_protocol.periods.instants import to_ns
+from tallymark_protocol.periods.names import named_period
+from tallymark_protocol.periods.zones import UTC, transitions
 
 # Half hours, both hemispheres, both ends of the clock, and days without midnight: Santiago's and Havana's.
 ZONES = [

@@ -2,10 +2,10 @@
 
 import pytest
 
-from tallymark_protocol.aggregations import AggType, aggregation_of
+from tallymark_protocol.arithmetic.aggregations import AggType, aggregation_of
+from tallymark_protocol.arithmetic.quotients import Held, held_of, quotient
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.model import MetricSchema
-from tallymark_protocol.quotients import Held, held_of, quotient
 
 
 @pytest.mark.parametrize(

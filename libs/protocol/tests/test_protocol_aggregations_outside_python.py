@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from tallymark_protocol.aggregations import AGGREGATION_NAMES, AggType
+from tallymark_protocol.arithmetic.aggregations import AGGREGATION_NAMES, AggType
 
 ROOT = Path(__file__).parents[3]
 

@@ -10,11 +10,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tallymark_protocol import chunk, chunk_sections, limits, payload
-from tallymark_protocol import layout as lay
+from tallymark_protocol import limits
+from tallymark_protocol.chunks import events as chunk
+from tallymark_protocol.chunks import layout as lay
+from tallymark_protocol.chunks import payload, sections
 from tallymark_protocol.errors import InvalidRequestError, Reason
-from tallymark_protocol.identifiers import decode_event_id
 from tallymark_protocol.model import Event, OperationType, PropertySets
+from tallymark_protocol.values.identifiers import decode_event_id
 
 from . import column_reading as read
 
@@ -115,7 +117,7 @@ events_strategy = st.builds(
     value=st.one_of(st.just(1), st.integers(-(2**63), 2**63 - 1), st.integers(2**63, 2**64 - 1), text),
     timestamp=st.one_of(
         st.none(),
-        st.integers(0, 2**63 - 1).filter(lambda time: not chunk_sections.coarse_unit(time)),
+        st.integers(0, 2**63 - 1).filter(lambda time: not sections.coarse_unit(time)),
         st.datetimes(
             dt.datetime(1971, 1, 1),  # noqa: DTZ001
             dt.datetime(2261, 1, 1),  # noqa: DTZ001

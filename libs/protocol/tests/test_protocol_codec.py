@@ -10,7 +10,7 @@ pytestmark = pytest.mark.ci
 RACE = """
 import sys, threading
 import msgspec
-from tallymark_protocol.codec import decode, encode
+from tallymark_protocol.wire.codec import decode, encode
 
 sys.setswitchinterval(1e-6)
 data = encode([1, [[1, "a"], [[2, "b"]]], {"c": [3, "d"]}])

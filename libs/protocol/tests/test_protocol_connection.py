@@ -9,8 +9,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tallymark_protocol import limits
-from tallymark_protocol.codec import decode, decode_error, encode
-from tallymark_protocol.connection import Connection, Role, State, negotiate
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -18,7 +16,10 @@ from tallymark_protocol.errors import (
     RemoteProtocolError,
     WireError,
 )
-from tallymark_protocol.frames import (
+from tallymark_protocol.messages import FrameType, Hello, Welcome
+from tallymark_protocol.wire.codec import decode, decode_error, encode
+from tallymark_protocol.wire.connection import Connection, Role, State, negotiate
+from tallymark_protocol.wire.frames import (
     BODY_BYTES_MAX,
     HEADER,
     HEADER_BYTES,
@@ -27,7 +28,6 @@ from tallymark_protocol.frames import (
     is_request,
     type_name,
 )
-from tallymark_protocol.messages import FrameType, Hello, Welcome
 
 HELLO = Hello(1, 1, "test 1.0", ["a", "b"])
 WELCOME = Welcome(0, "node-1", "store", 5, ["b", "c"])

@@ -16,11 +16,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tallymark_core.library import core
-from tallymark_protocol import layout as lay
 from tallymark_protocol import limits
-from tallymark_protocol import payload as pay
+from tallymark_protocol.chunks import layout as lay
+from tallymark_protocol.chunks import payload as pay
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.identifiers import decode_event_id, encode_event_id, encode_text
+from tallymark_protocol.values.identifiers import decode_event_id, encode_event_id, encode_text
 
 
 def table(entries, width="<u4"):

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tallymark_protocol import limits
-from tallymark_protocol.chunk_sections import GIVE_UP, id_column, id_column_of_rows
-from tallymark_protocol.identifiers import encode_event_id
+from tallymark_protocol.chunks.sections import GIVE_UP, id_column, id_column_of_rows
+from tallymark_protocol.values.identifiers import encode_event_id
 
 LONGEST = limits.EVENT_ID_BYTES_MAX - 1
 EDGES = [0, *(sign * 2**bits for bits in range(7, 73, 8) for sign in (1, -1)), 2**64]

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError
-from tallymark_protocol.identifiers import (
+from tallymark_protocol.values.identifiers import (
     check_account_id,
     decode_event_id,
     encode_event_id,

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.instants import Period, to_ns
+from tallymark_protocol.periods.instants import Period, to_ns
 
 START = dt.datetime(2026, 12, 1, tzinfo=dt.UTC)
 END = dt.datetime(2026, 12, 31, 23, tzinfo=dt.timezone(dt.timedelta(hours=-1)))

@@ -4,10 +4,10 @@ import random
 
 import pytest
 
-from tallymark_protocol import joins
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.joins import Joins
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.rules import joins
+from tallymark_protocol.rules.joins import Joins
 
 ACCOUNTS = range(5)
 UIDS = (7, 8)

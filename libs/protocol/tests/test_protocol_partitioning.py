@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tallymark_protocol.identifiers import partition_of
-from tallymark_protocol.partitioning import Move, Partitioning
+from tallymark_protocol.values.identifiers import partition_of
+from tallymark_protocol.values.partitions import Move, Partitioning
 
 MOVED = Partitioning(12, (Move((10, 20), 1_000), Move((30, 40, 50, 60), 2_000)))
 

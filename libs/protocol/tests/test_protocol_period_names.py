@@ -11,9 +11,10 @@ from hypothesis import strategies as st
 from zone_clocks import local, seeded, table, zones_and_instants
 
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.instants import Period, to_ns
 from tallymark_protocol.model import PeriodType
-from tallymark_protocol.period_names import (
+from tallymark_protocol.periods.boundaries import FIXED_PERIOD_NS, day_of, month_of, period_of, resolve
+from tallymark_protocol.periods.instants import Period, to_ns
+from tallymark_protocol.periods.names import (
     NEWER_KINDS,
     PeriodKind,
     PeriodSpec,
@@ -23,8 +24,7 @@ from tallymark_protocol.period_names import (
     last_billing_period,
     local_period,
 )
-from tallymark_protocol.periods import FIXED_PERIOD_NS, day_of, month_of, period_of, resolve
-from tallymark_protocol.zones import TIME_END_NS, UTC, ZoneTable
+from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
 
 DAY = dt.timedelta(days=1)
 

@@ -9,23 +9,12 @@ import msgspec
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
-from zone_clocks import (
-    EPOCH,
-    FAR_S,
-    ZONES,
-    clock,
-    local,
-    seeded,
-    table,
-    utc,
-    zone_names,
-    zones_and_instants,
-)
+from zone_clocks import EPOCH, FAR_S, ZONES, clock, local, seeded, table, utc, zone_names, zones_and_instants
 
-from tallymark_protocol import periods
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import PeriodType
-from tallymark_protocol.periods import (
+from tallymark_protocol.periods import boundaries
+from tallymark_protocol.periods.boundaries import (
     DAY_NS,
     HOUR_NS,
     SECOND_NS,
@@ -42,7 +31,7 @@ from tallymark_protocol.periods import (
     resolve,
     to_ns,
 )
-from tallymark_protocol.zones import TIME_END_NS, UTC, ZoneTable
+from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
 
 
 @cache
@@ -485,10 +474,10 @@ def test_symbols_come_to_periods_of_the_metrics_zone():
     def months(spec: PeriodSpec, zone: ZoneTable) -> Period:
         return resolve(spec, now_ns, PeriodType.DAY, 1, zone)
 
-    assert months(periods.current_month(), UTC) == Period(utc(2024, 3, 1), utc(2024, 4, 1))
-    assert months(periods.last_month(), UTC) == Period(utc(2024, 2, 1), utc(2024, 3, 1))
-    assert months(periods.current_month(), new_york) == Period(utc(2024, 2, 1, 5), utc(2024, 3, 1, 5))
-    assert months(periods.last_month(), new_york) == Period(utc(2024, 1, 1, 5), utc(2024, 2, 1, 5))
+    assert months(boundaries.current_month(), UTC) == Period(utc(2024, 3, 1), utc(2024, 4, 1))
+    assert months(boundaries.last_month(), UTC) == Period(utc(2024, 2, 1), utc(2024, 3, 1))
+    assert months(boundaries.current_month(), new_york) == Period(utc(2024, 2, 1, 5), utc(2024, 3, 1, 5))
+    assert months(boundaries.last_month(), new_york) == Period(utc(2024, 1, 1, 5), utc(2024, 2, 1, 5))
 
 
 @seeded(60)
@@ -497,23 +486,23 @@ def test_billing_periods_are_the_metrics_own(case, period_type, cycle_day):
     """The current one contains now, the last one ends where it starts; a lifetime has no last one."""
     name, now_ns = case
     zone = table(name)
-    current = resolve(periods.current_billing_period(), now_ns, period_type, cycle_day, zone)
-    assert current == resolve(periods.current_period(), now_ns, period_type, cycle_day, zone)
+    current = resolve(boundaries.current_billing_period(), now_ns, period_type, cycle_day, zone)
+    assert current == resolve(boundaries.current_period(), now_ns, period_type, cycle_day, zone)
     assert current == period_of(now_ns, period_type, cycle_day, zone)
     if period_type is PeriodType.LIFETIME:
         with pytest.raises(InvalidRequestError, match="LIFETIME"):
-            resolve(periods.last_billing_period(), now_ns, period_type, cycle_day, zone)
+            resolve(boundaries.last_billing_period(), now_ns, period_type, cycle_day, zone)
     else:
-        last = resolve(periods.last_billing_period(), now_ns, period_type, cycle_day, zone)
+        last = resolve(boundaries.last_billing_period(), now_ns, period_type, cycle_day, zone)
         assert last == period_of(current.start_ns - 1, period_type, cycle_day, zone)
 
 
 def test_an_explicit_period_stays_as_it_is():
     """A Period, and the range spec that stands for it, resolve to themselves, if they are ranges at all."""
     period = Period(3, 9)
-    spec = periods.to_spec(period)
+    spec = boundaries.to_spec(period)
     assert spec == PeriodSpec(PeriodKind.RANGE, 3, 9)
-    assert periods.to_spec(spec) is spec
+    assert boundaries.to_spec(spec) is spec
     for given_period in (period, spec):
         assert resolve(given_period, 0, PeriodType.DAY, 1, UTC) == period
     for bad in (
@@ -529,12 +518,12 @@ def test_an_explicit_period_stays_as_it_is():
 
 def test_the_period_before_the_first_one_lies_before_1970():
     """In January 1970 last month is December 1969: empty, but no error."""
-    assert resolve(periods.last_month(), 5, PeriodType.DAY, 1, UTC) == Period(-31 * DAY_NS, 0)
+    assert resolve(boundaries.last_month(), 5, PeriodType.DAY, 1, UTC) == Period(-31 * DAY_NS, 0)
 
 
 def test_specs_travel():
     """A spec survives MessagePack, and an unknown kind is refused there."""
-    for spec in (periods.last_month(), PeriodSpec(PeriodKind.RANGE, 1, 2)):
+    for spec in (boundaries.last_month(), PeriodSpec(PeriodKind.RANGE, 1, 2)):
         assert msgspec.msgpack.decode(msgspec.msgpack.encode(spec), type=PeriodSpec) == spec
     with pytest.raises(msgspec.ValidationError):
         msgspec.msgpack.decode(msgspec.msgpack.encode({"kind": "next_month"}), type=PeriodSpec)
@@ -542,6 +531,6 @@ def test_specs_travel():
 
 def test_a_field_may_hold_a_period_or_a_spec():
     """Their tags tell them apart, so messages take either where a period is wanted."""
-    for value in (Period(1, 2), periods.last_month()):
+    for value in (Period(1, 2), boundaries.last_month()):
         data = msgspec.msgpack.encode(value)
         assert msgspec.msgpack.decode(data, type=PeriodSpec | Period) == value

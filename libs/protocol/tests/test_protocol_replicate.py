@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tallymark_protocol import limits
-from tallymark_protocol.connection import Connection, Role, State
 from tallymark_protocol.errors import ErrorCode, LocalProtocolError, RemoteProtocolError
-from tallymark_protocol.frames import BODY_BYTES_MAX, HEADER, is_request
 from tallymark_protocol.messages import FrameType, Hello, Welcome
+from tallymark_protocol.wire.connection import Connection, Role, State
+from tallymark_protocol.wire.frames import BODY_BYTES_MAX, HEADER, is_request
 
 
 def pair() -> tuple[Connection, Connection]:

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.scale import scale, unscale
+from tallymark_protocol.values.scale import scale, unscale
 
 seeded = settings(derandomize=True, deadline=None, database=None)
 

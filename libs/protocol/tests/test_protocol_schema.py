@@ -4,16 +4,7 @@ import msgspec
 import pytest
 
 from tallymark_protocol import limits
-from tallymark_protocol.errors import ErrorCode, InvalidRequestError, RemoteProtocolError
-from tallymark_protocol.model import (
-    AggType,
-    AlertThreshold,
-    DimensionFilter,
-    MetricSchema,
-    PeriodType,
-    UniqueType,
-)
-from tallymark_protocol.schema import (
+from tallymark_protocol.definitions.metrics import (
     MetricRecord,
     canonical,
     check_metric_code,
@@ -25,7 +16,16 @@ from tallymark_protocol.schema import (
     update_zone,
     validate,
 )
-from tallymark_protocol.zones import ZoneTable, transitions
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, RemoteProtocolError
+from tallymark_protocol.model import (
+    AggType,
+    AlertThreshold,
+    DimensionFilter,
+    MetricSchema,
+    PeriodType,
+    UniqueType,
+)
+from tallymark_protocol.periods.zones import ZoneTable, transitions
 
 FULL = MetricSchema(
     code="compute_seconds",

@@ -9,9 +9,9 @@ from importlib import resources
 import pytest
 import tzdata
 
-from tallymark_protocol import zones
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
-from tallymark_protocol.zones import HORIZON_S, UTC, ZoneTable, table_from_tzif, transitions
+from tallymark_protocol.periods import zones
+from tallymark_protocol.periods.zones import HORIZON_S, UTC, ZoneTable, table_from_tzif, transitions
 
 ROOT = resources.files("tzdata.zoneinfo")
 NAMES = resources.files("tzdata").joinpath("zones").read_text().split()

@@ -8,8 +8,8 @@ from importlib import resources
 from hypothesis import settings
 from hypothesis import strategies as st
 
-from tallymark_protocol.instants import SECOND_NS
-from tallymark_protocol.zones import ZoneTable, transitions
+from tallymark_protocol.periods.instants import SECOND_NS
+from tallymark_protocol.periods.zones import ZoneTable, transitions
 
 ZONES = [
     "UTC",

@@ -19,11 +19,11 @@ from tallymark_protocol.messages import (
     TailResult,
     Welcome,
 )
-from tallymark_runtime.asking import Asking
-from tallymark_runtime.clock import RealClock
-from tallymark_runtime.cluster_records import Leader, leader_key
+from tallymark_runtime.cluster.records import Leader, leader_key
 from tallymark_runtime.coordinator import MemoryCoordinator
-from tallymark_runtime.transport import FrameServer, HandlerBase
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase
+from tallymark_runtime.stores.requests import Asking
+from tallymark_runtime.system.clock import RealClock
 
 WAIT_S = 20.0
 

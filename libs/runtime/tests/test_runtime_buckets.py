@@ -17,9 +17,10 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_runtime import bucket_urls, buckets
-from tallymark_runtime.buckets import MARKER, PARTS_MAX
-from tallymark_runtime.objects import open_target, without_secrets, write_object
+from tallymark_runtime.object_stores import bucket_urls, buckets
+from tallymark_runtime.object_stores.buckets import MARKER, PARTS_MAX
+from tallymark_runtime.object_stores.targets import without_secrets, write_object
+from tallymark_runtime.object_stores.urls import open_target
 
 PART_BYTES = 64 * 1024
 PIECE = bytes(PART_BYTES // 2)

@@ -10,14 +10,14 @@ from typing import Any
 import msgspec
 import pytest
 
+from tallymark_protocol.definitions.metrics import MetricRecord, encode_record, make_record
 from tallymark_protocol.errors import NotFoundError, RemoteProtocolError, UnavailableError
 from tallymark_protocol.model import MetricSchema
-from tallymark_protocol.schema import MetricRecord, encode_record, make_record
-from tallymark_runtime import catalog
-from tallymark_runtime.assignments import Assignment, assignment_key
-from tallymark_runtime.catalog import LeaderCatalog, NodeCatalog, register
-from tallymark_runtime.clock import ManualClock
-from tallymark_runtime.cluster_records import (
+from tallymark_runtime.catalogs.metrics import MetricCatalog, UnitsCatalog
+from tallymark_runtime.cluster import catalog
+from tallymark_runtime.cluster.assignments import Assignment, assignment_key
+from tallymark_runtime.cluster.catalog import LeaderCatalog, NodeCatalog, register
+from tallymark_runtime.cluster.records import (
     Cluster,
     Leader,
     Units,
@@ -29,7 +29,7 @@ from tallymark_runtime.cluster_records import (
     units_key,
 )
 from tallymark_runtime.coordinator import MemoryCoordinator
-from tallymark_runtime.metric_catalogs import MetricCatalog, UnitsCatalog
+from tallymark_runtime.system.clock import ManualClock
 
 Change = tuple[str, int, bool]  # code, uid, deleted
 

@@ -21,7 +21,6 @@ from tallymark_protocol.errors import (
     UnavailableError,
 )
 from tallymark_protocol.messages import CoordinatorCall, Welcome
-from tallymark_runtime.clock import ManualClock
 from tallymark_runtime.coordinator import (
     CompactedError,
     Compare,
@@ -46,7 +45,8 @@ from tallymark_runtime.coordinator import (
 from tallymark_runtime.coordinator.etcd import EtcdCoordinator
 from tallymark_runtime.coordinator.local import DamagedStateError
 from tallymark_runtime.coordinator.state import CoordinatorState, Leases
-from tallymark_runtime.transport import FrameServer, HandlerBase
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase
+from tallymark_runtime.system.clock import ManualClock
 
 
 class Host(HandlerBase):

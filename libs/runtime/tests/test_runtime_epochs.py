@@ -12,13 +12,11 @@ from typing import Any
 import msgspec
 import pytest
 
+from tallymark_protocol.definitions.metrics import encode_record, make_record
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError, UnavailableError
 from tallymark_protocol.model import MetricSchema
-from tallymark_protocol.schema import encode_record, make_record
-from tallymark_runtime.clock import ManualClock
-from tallymark_runtime.cluster_records import Leader, leader_key, metric_key, metric_of
-from tallymark_runtime.coordinator import KeyValue, MemoryCoordinator
-from tallymark_runtime.epochs import (
+from tallymark_runtime.catalogs.metrics import MetricCatalog
+from tallymark_runtime.cluster.epochs import (
     EPOCH_BASE,
     EPOCH_BASE_MAX,
     EpochBase,
@@ -27,7 +25,9 @@ from tallymark_runtime.epochs import (
     raise_base,
     read_base,
 )
-from tallymark_runtime.metric_catalogs import MetricCatalog
+from tallymark_runtime.cluster.records import Leader, leader_key, metric_key, metric_of
+from tallymark_runtime.coordinator import KeyValue, MemoryCoordinator
+from tallymark_runtime.system.clock import ManualClock
 
 ME = Leader("n", "n:1", "life")
 NOW_NS = 1_800_000_000 * 10**9  # in January 2027

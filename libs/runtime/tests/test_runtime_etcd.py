@@ -7,14 +7,9 @@ import pytest
 from etcd_process import EtcdCluster
 from grpclib.client import Channel
 
-from tallymark_framing.connecting import split_address
+from tallymark_framing.addresses import split_address
 from tallymark_protocol import limits
-from tallymark_protocol.errors import (
-    ErrorCode,
-    InvalidRequestError,
-    NotFoundError,
-    UnavailableError,
-)
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError, UnavailableError
 from tallymark_runtime.coordinator import (
     CompactedError,
     Delete,

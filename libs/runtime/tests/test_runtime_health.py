@@ -8,14 +8,14 @@ from grpclib.const import Status
 from grpclib.exceptions import GRPCError, StreamTerminatedError
 from grpclib.testing import ChannelFor
 
-from tallymark_framing.connecting import split_address
-from tallymark_runtime import health
+from tallymark_framing.addresses import split_address
 from tallymark_runtime.generated.grpc.health.v1 import (
     HealthCheckRequest,
     HealthCheckResponseServingStatus,
     HealthStub,
 )
-from tallymark_runtime.health import Health, HealthServer
+from tallymark_runtime.monitoring import grpc_health
+from tallymark_runtime.monitoring.grpc_health import Health, HealthServer
 
 SERVING = HealthCheckResponseServingStatus.SERVING
 NOT_SERVING = HealthCheckResponseServingStatus.NOT_SERVING
@@ -82,7 +82,7 @@ async def test_an_unknown_service_can_be_watched():
 
 async def test_the_number_of_health_watches_is_bounded(monkeypatch):
     """A surplus watch is refused until another one ends."""
-    monkeypatch.setattr(health, "_WATCHERS_MAX", 1)
+    monkeypatch.setattr(grpc_health, "_WATCHERS_MAX", 1)
     state = Health()
     first = state.watch(HealthCheckRequest())
     await next_of(first)

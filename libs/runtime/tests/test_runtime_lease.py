@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from tallymark_protocol.errors import NotFoundError, UnavailableError
-from tallymark_runtime.clock import ManualClock
-from tallymark_runtime.lease import LeaseKeeper, LeaseThread, deadline_of, renew
+from tallymark_runtime.cluster.lease import LeaseKeeper, LeaseThread, deadline_of, renew
+from tallymark_runtime.system.clock import ManualClock
 
 SECOND = 10**9
 

@@ -10,7 +10,7 @@ import threading
 
 import pytest
 
-from tallymark_runtime import logs
+from tallymark_runtime.system import logs
 
 
 def _record(message="hello %s", *args, level=logging.WARNING, extra=None, exc_info=None):

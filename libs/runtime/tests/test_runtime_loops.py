@@ -7,9 +7,9 @@ import signal
 import pytest
 import uvloop
 
-from tallymark_runtime.clock import ManualClock, RealClock, SteadyClock
-from tallymark_runtime.loops import new_event_loop, run
-from tallymark_runtime.randomness import new_random
+from tallymark_runtime.system.clock import ManualClock, RealClock, SteadyClock
+from tallymark_runtime.system.loops import new_event_loop, run
+from tallymark_runtime.system.randomness import new_random
 
 
 @pytest.mark.parametrize("clock", [RealClock(), ManualClock()])

@@ -3,10 +3,10 @@
 import pytest
 
 from tallymark_protocol.errors import BackpressureError
-from tallymark_runtime.clock import RealClock
-from tallymark_runtime.cluster_records import leader_key
+from tallymark_runtime.cluster.move_switch import MOVE, FencedCoordinator, Stage
+from tallymark_runtime.cluster.records import leader_key
 from tallymark_runtime.coordinator import Get, MemoryCoordinator, Put, absent
-from tallymark_runtime.moving import MOVE, FencedCoordinator, Stage
+from tallymark_runtime.system.clock import RealClock
 
 
 @pytest.fixture

@@ -21,8 +21,8 @@ from tallymark_protocol.messages import (
     StoreStatus,
     Welcome,
 )
-from tallymark_runtime.peer import PeerClient
-from tallymark_runtime.transport import FrameServer, HandlerBase
+from tallymark_runtime.network.peer import PeerClient
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase
 
 
 class Store(HandlerBase):

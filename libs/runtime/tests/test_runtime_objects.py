@@ -13,15 +13,15 @@ import pytest
 from bucket_server import BucketServer
 
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_runtime import buckets
-from tallymark_runtime.objects import (
+from tallymark_runtime.object_stores import buckets
+from tallymark_runtime.object_stores.targets import (
     READ_BYTES,
     ArrowTarget,
     FolderTarget,
     MemoryTarget,
     Target,
-    open_target,
 )
+from tallymark_runtime.object_stores.urls import open_target
 
 
 @pytest.fixture(scope="module")

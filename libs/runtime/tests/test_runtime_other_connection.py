@@ -9,13 +9,14 @@ from contextlib import asynccontextmanager
 import pytest
 
 from tallymark_framing import local_connections
-from tallymark_framing.connecting import split_address
-from tallymark_protocol.connection import Connection, Role
+from tallymark_framing.addresses import split_address
 from tallymark_protocol.messages import FrameType, Hello, Welcome
-from tallymark_runtime import http_guide
-from tallymark_runtime.other_connection import OtherConnection
-from tallymark_runtime.peer import PeerClient
-from tallymark_runtime.transport import FrameServer, HandlerBase, ServerLimits
+from tallymark_protocol.wire.connection import Connection, Role
+from tallymark_runtime.network.peer import PeerClient
+from tallymark_runtime.server import http_hint
+from tallymark_runtime.server.endpoint import ServerLimits
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase
+from tallymark_runtime.server.other_protocols import OtherConnection
 
 WAIT_S = 10.0  # only a defect takes this long
 REQUEST = b"ECHO" + bytes(16)
@@ -67,7 +68,7 @@ async def serving(**limits):
         Greeter(),
         lambda: Welcome(1, "node-1", "ingest", 0),
         limits=ServerLimits(**limits),
-        others={b"ECHO": Echo, **dict.fromkeys(http_guide.FIRST_BYTES, http_guide.HttpGuide)},
+        others={b"ECHO": Echo, **dict.fromkeys(http_hint.FIRST_BYTES, http_hint.HttpGuide)},
     )
     await server.start()
     try:

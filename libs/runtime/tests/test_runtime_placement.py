@@ -10,26 +10,26 @@ import msgspec
 import pytest
 
 from tallymark_protocol.errors import RemoteProtocolError, UnavailableError
-from tallymark_runtime.assignments import (
+from tallymark_runtime.cluster.assignments import (
     ASSIGNMENTS,
     Assignment,
-    Copy,
     Draining,
     Founding,
+    ReplicaRecord,
     assignment_key,
     copy_key,
     draining_key,
     founding_key,
 )
-from tallymark_runtime.clock import ManualClock
-from tallymark_runtime.cluster_records import Node, decode_value, node_key
-from tallymark_runtime.coordinator import MemoryCoordinator
-from tallymark_runtime.placement import (
+from tallymark_runtime.cluster.placement import (
     PLACEMENT,
     establish_assignments,
     found_partitions,
     store_nodes,
 )
+from tallymark_runtime.cluster.records import Node, decode_value, node_key
+from tallymark_runtime.coordinator import MemoryCoordinator
+from tallymark_runtime.system.clock import ManualClock
 
 encode = msgspec.msgpack.encode
 
@@ -158,15 +158,15 @@ async def test_a_partition_is_founded_once_all_its_copies_are_registered(
     await establish_assignments(coordinator, 2, 3)
     for name in ("a", "b"):
         for p in range(2):
-            await coordinator.put(copy_key(p, name), encode(Copy(f"{name}{p}")))
+            await coordinator.put(copy_key(p, name), encode(ReplicaRecord(f"{name}{p}")))
     assert await found_partitions(coordinator, 2) == [0, 1]
-    await coordinator.put(copy_key(1, "c"), encode(Copy("c1")))
+    await coordinator.put(copy_key(1, "c"), encode(ReplicaRecord("c1")))
     assert await found_partitions(coordinator, 2) == [0]
     item = await coordinator.get(founding_key(1))
     assert item is not None
     members = msgspec.msgpack.decode(item.value, type=Founding).members
     assert sorted(members) == [("a", "a1"), ("b", "b1"), ("c", "c1")]
-    await coordinator.put(copy_key(0, "c"), encode(Copy("c0")))
+    await coordinator.put(copy_key(0, "c"), encode(ReplicaRecord("c0")))
     assert await found_partitions(coordinator, 2) == []
 
 
@@ -175,9 +175,9 @@ async def test_the_founding_members_of_a_partition_never_change(coordinator: Mem
     await add_store(coordinator, "a")
     await establish_assignments(coordinator, 3, 1)
     for p in range(3):
-        await coordinator.put(copy_key(p, "a"), encode(Copy(f"first{p}")))
+        await coordinator.put(copy_key(p, "a"), encode(ReplicaRecord(f"first{p}")))
     await asyncio.gather(*(found_partitions(coordinator, 3) for _ in range(5)))
-    await coordinator.put(copy_key(1, "a"), encode(Copy("second")))
+    await coordinator.put(copy_key(1, "a"), encode(ReplicaRecord("second")))
     assert await found_partitions(coordinator, 3) == []
     for p in range(3):
         item = await coordinator.get(founding_key(p))
@@ -204,7 +204,7 @@ class Interfering:
 
 @pytest.mark.parametrize(
     ("key", "value"),
-    [(copy_key(0, "a"), encode(Copy("renewed"))), (assignment_key(0), encode(Assignment(("b",))))],
+    [(copy_key(0, "a"), encode(ReplicaRecord("renewed"))), (assignment_key(0), encode(Assignment(("b",))))],
 )
 async def test_a_partition_is_not_founded_on_outdated_copies(
     coordinator: MemoryCoordinator, key: bytes, value: bytes
@@ -212,7 +212,7 @@ async def test_a_partition_is_not_founded_on_outdated_copies(
     """A copy or the assignment changes between the read and the transaction."""
     await add_store(coordinator, "a")
     await establish_assignments(coordinator, 1, 1)
-    await coordinator.put(copy_key(0, "a"), encode(Copy("old")))
+    await coordinator.put(copy_key(0, "a"), encode(ReplicaRecord("old")))
     assert await found_partitions(Interfering(coordinator, key, value), 1) == [0]
     assert await coordinator.get(founding_key(0)) is None
 

@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
-from tallymark_runtime.assignments import Assignment
-from tallymark_runtime.planner import Move, StoreNode, drained, found, moves, rebalanced, replaced
+from tallymark_runtime.cluster.assignments import Assignment
+from tallymark_runtime.cluster.planner import Move, StoreNode, drained, found, moves, rebalanced, replaced
 
 Wish = Mapping[int, Assignment]
 

@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator, Callable
 import pytest
 
 from tallymark_protocol.messages import PROTOCOL_VERSION, Welcome
-from tallymark_runtime.peer import PeerOptions
-from tallymark_runtime.pool import PeerPool
-from tallymark_runtime.transport import FrameServer, HandlerBase
+from tallymark_runtime.network.peer import PeerOptions
+from tallymark_runtime.network.pool import PeerPool
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase
 
 OPTIONS = PeerOptions(backoff_min_s=0.001, backoff_max_s=0.002)
 

@@ -8,7 +8,7 @@ SCRIPT = """
 import resource
 hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 resource.setrlimit(resource.RLIMIT_NOFILE, (min(256, hard), hard))
-from tallymark_runtime.process import tune
+from tallymark_runtime.system.process import tune
 tune()
 soft, most = resource.getrlimit(resource.RLIMIT_NOFILE)
 assert (soft, most) == (hard, hard), (soft, most, hard)
@@ -17,7 +17,7 @@ assert (soft, most) == (hard, hard), (soft, most, hard)
 KEPT = """
 import sys
 from pathlib import Path
-from tallymark_runtime.process import release_memory, tune
+from tallymark_runtime.system.process import release_memory, tune
 
 def resident():
     return int(Path("/proc/self/statm").read_text().split()[1])
@@ -35,7 +35,7 @@ assert resident() < before + 2_000 or sys.platform != "linux"
 
 CRASH = """
 import ctypes
-from tallymark_runtime.process import tune
+from tallymark_runtime.system.process import tune
 
 def read_nowhere():
     ctypes.string_at(0)

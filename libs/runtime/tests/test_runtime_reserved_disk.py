@@ -8,7 +8,7 @@ import pytest
 
 from tallymark_runtime.disk import DiskError, DiskFullError, MemoryDisk, RealDisk
 from tallymark_runtime.disk.file_systems import file_system_of
-from tallymark_runtime.reserved_disk import NAME, Reserve, ReservedDisk
+from tallymark_runtime.disk.reserved import NAME, Reserve, ReservedDisk
 
 BLOCK = 4096
 FDINFO = "pos:\t0\nflags:\t0100000\nmnt_id:\t{}\nino:\t256\n"

@@ -9,14 +9,13 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tallymark_protocol.errors import ErrorCode, NotFoundError, Reason, UnavailableError
-from tallymark_runtime.clock import ManualClock
 from tallymark_runtime.coordinator.counted import CountedCoordinator
 from tallymark_runtime.coordinator.local import MemoryCoordinator
 from tallymark_runtime.coordinator.port import CompactedError, Put, Snapshot, absent, follow
 from tallymark_runtime.coordinator.telemetry import CoordinatorTelemetry
-from tallymark_runtime.instruments import LATENCY_BOUNDS_NS, Histogram, count_in
-from tallymark_runtime.readiness import Readiness
-from tallymark_runtime.telemetry import (
+from tallymark_runtime.monitoring.instruments import LATENCY_BOUNDS_NS, Histogram, count_in
+from tallymark_runtime.monitoring.readiness import Readiness
+from tallymark_runtime.monitoring.telemetry import (
     NS,
     SERIES_MAX,
     TEXT_AGE_NS_MAX,
@@ -25,6 +24,7 @@ from tallymark_runtime.telemetry import (
     add_codes,
     add_outcomes,
 )
+from tallymark_runtime.system.clock import ManualClock
 
 REQUESTS = Family("tallymark_test_requests_total", "counter", "Requests.", ("kind",))
 DEPTH = Family("tallymark_test_depth", "gauge", "Depth.")

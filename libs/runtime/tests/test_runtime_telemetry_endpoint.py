@@ -9,10 +9,10 @@ import random
 import pytest
 import uvloop
 
-from tallymark_runtime.clock import ManualClock
-from tallymark_runtime.readiness import Readiness
-from tallymark_runtime.telemetry import Family, Telemetry
-from tallymark_runtime.telemetry_endpoint import REQUEST_BYTES_MAX, Endpoint
+from tallymark_runtime.monitoring.endpoint import REQUEST_BYTES_MAX, Endpoint
+from tallymark_runtime.monitoring.readiness import Readiness
+from tallymark_runtime.monitoring.telemetry import Family, Telemetry
+from tallymark_runtime.system.clock import ManualClock
 
 WAIT_S = 20.0  # longest wait for any condition
 DEPTH = Family("tallymark_test_depth", "gauge", "Depth.")

@@ -6,10 +6,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from tallymark_framing.connecting import join_address, split_address
+from tallymark_framing.addresses import join_address, split_address
 from tallymark_protocol import limits
-from tallymark_protocol.codec import decode_error, encode
-from tallymark_protocol.connection import Connection, Role, State
 from tallymark_protocol.errors import (
     BackpressureError,
     ErrorCode,
@@ -32,8 +30,11 @@ from tallymark_protocol.messages import (
     Topology,
     Welcome,
 )
-from tallymark_runtime.peer import PeerClient, PeerOptions
-from tallymark_runtime.transport import FrameServer, HandlerBase, ServerLimits
+from tallymark_protocol.wire.codec import decode_error, encode
+from tallymark_protocol.wire.connection import Connection, Role, State
+from tallymark_runtime.network.peer import PeerClient, PeerOptions
+from tallymark_runtime.server.endpoint import ServerLimits
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase
 
 WAIT_S = 10.0  # only a defect takes this long
 

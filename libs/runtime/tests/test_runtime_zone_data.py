@@ -8,16 +8,16 @@ from typing import Any
 import msgspec
 import pytest
 
+from tallymark_protocol.definitions.metrics import MetricRecord, encode_record
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import MetricSchema, PeriodType
-from tallymark_protocol.periods import period_of, period_starts, to_ns
-from tallymark_protocol.schema import MetricRecord, encode_record
-from tallymark_protocol.zones import ZoneTable
-from tallymark_runtime.clock import ManualClock
-from tallymark_runtime.cluster_records import metric_key
+from tallymark_protocol.periods.boundaries import period_of, period_starts, to_ns
+from tallymark_protocol.periods.zones import ZoneTable
+from tallymark_runtime.catalogs.metrics import MetricCatalog
+from tallymark_runtime.catalogs.zones import ZoneKeeper, keep_sealed, raise_version
+from tallymark_runtime.cluster.records import metric_key
 from tallymark_runtime.coordinator import MemoryCoordinator, TxnResult
-from tallymark_runtime.metric_catalogs import MetricCatalog
-from tallymark_runtime.zone_data import ZoneKeeper, keep_sealed, raise_version
+from tallymark_runtime.system.clock import ManualClock
 
 NOW = to_ns("2026-12-20T12:00:00Z")
 HOURS = {"2026a.1": 6, "2026b.1": 5, "2027a.1": 4}  # hours east of UTC, by the version of the data

@@ -18,17 +18,17 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
-from tallymark_alerts.answer_pacing import Pacer
 from tallymark_alerts.counters import AlertsCounters
-from tallymark_alerts.matching import Filter, Matching
+from tallymark_alerts.filters import Filter, Matching
 from tallymark_alerts.older_alerts import READ_S, Page, Pages
+from tallymark_alerts.response_pacer import Pacer
 from tallymark_alerts.stores import Stores
 from tallymark_alerts.window import Window
-from tallymark_protocol.alert_offsets import offset_ahead
 from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_protocol.messages import AlertRecord, AlertsBatch, Consistency, StoreAlerts
-from tallymark_protocol.partitioning import Move, Partitioning
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.rules.alert_offsets import offset_ahead
+from tallymark_protocol.values.partitions import Move, Partitioning
 
 T = TypeVar("T")
 

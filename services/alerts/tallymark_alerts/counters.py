@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tallymark_runtime.instruments import Histogram
+from tallymark_runtime.monitoring.instruments import Histogram
 
 
 class AlertsCounters:

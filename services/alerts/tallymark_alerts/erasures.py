@@ -19,12 +19,12 @@ from tallymark_alerts.senders.customers import set_customers
 from tallymark_alerts.senders.records import Sender, State, state_in, state_key
 from tallymark_alerts.webhooks.coordinator_records import TOTAL, WEBHOOKS, Total, Webhook
 from tallymark_protocol import limits
-from tallymark_protocol.account_names import numbers_of, plain_number
 from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_protocol.messages import Call, SenderCreate, SenderCustomers, WebhookCreate
-from tallymark_runtime.cluster_records import SENDERS, decode_value
+from tallymark_protocol.values.account_names import numbers_of, plain_number
+from tallymark_runtime.catalogs.erasures import Erasure, ErasureCatalog, advance, erased_error
+from tallymark_runtime.cluster.records import SENDERS, decode_value
 from tallymark_runtime.coordinator import Compare, Coordinator, Put, as_read, unchanged
-from tallymark_runtime.erasures import Erasure, ErasureCatalog, advance, erased_error
 
 _log = logging.getLogger(__name__)
 

@@ -17,12 +17,12 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from tallymark_alerts.counters import AlertsCounters
-from tallymark_alerts.matching import Filter
+from tallymark_alerts.filters import Filter
 from tallymark_alerts.stores import Stores
 from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_protocol.messages import AlertsResult, StoreAlerts
-from tallymark_protocol.partitioning import Partitioning
-from tallymark_runtime.instruments import count_in
+from tallymark_protocol.values.partitions import Partitioning
+from tallymark_runtime.monitoring.instruments import count_in
 
 PAGE_RECORDS: Final = 1_000  # records per read from a store
 # Of one partition at one time; several, so that an unreadable page doesn't hold up the others.

@@ -27,20 +27,15 @@ from tallymark_alerts.window import Window
 from tallymark_protocol import limits
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.messages import PROTOCOL_VERSION, AlertsBatch, AlertsFetch, Call, Message, Welcome
-from tallymark_protocol.partitioning import Move, Partitioning
-from tallymark_runtime.access import OPEN, Guard
-from tallymark_runtime.asking import less_margin
-from tallymark_runtime.audited_changes import AuditedCoordinator
-from tallymark_runtime.clock import Clock
+from tallymark_protocol.values.partitions import Move, Partitioning
+from tallymark_runtime.auth.access import OPEN, Guard
 from tallymark_runtime.coordinator import Coordinator
-from tallymark_runtime.instruments import count_in
-from tallymark_runtime.transport import (
-    FrameServer,
-    HandlerBase,
-    ServerConnection,
-    ServerLimits,
-    call_deadline,
-)
+from tallymark_runtime.monitoring.instruments import count_in
+from tallymark_runtime.server.audited_changes import AuditedCoordinator
+from tallymark_runtime.server.endpoint import ServerLimits
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection, call_deadline
+from tallymark_runtime.stores.requests import less_margin
+from tallymark_runtime.system.clock import Clock
 
 # A subscriber nearly always has a call open, and one process may have many subscribers.
 SERVER_LIMITS: Final = ServerLimits(calls_per_connection_max=4_096, calls_max=16_384)

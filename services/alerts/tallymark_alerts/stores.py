@@ -7,10 +7,10 @@ from collections.abc import Callable
 from typing import Protocol
 
 from tallymark_protocol.messages import AlertsResult, StoreAlerts, StoreTail, TailResult
-from tallymark_protocol.partitioning import Partitioning
-from tallymark_runtime.asking import Asking
+from tallymark_protocol.values.partitions import Partitioning
 from tallymark_runtime.coordinator import Coordinator
-from tallymark_runtime.moved_alerts import read_alerts
+from tallymark_runtime.stores.moved_alerts import read_alerts
+from tallymark_runtime.stores.requests import Asking
 
 
 class Stores(Protocol):

@@ -25,17 +25,10 @@ from tallymark_alerts.stores import Stores
 from tallymark_alerts.window import Window
 from tallymark_protocol import limits
 from tallymark_protocol.errors import ErrorCode, TallymarkError
-from tallymark_protocol.messages import (
-    AlertRecord,
-    Consistency,
-    StoreAlerts,
-    StoreTail,
-    TailPart,
-    TailResult,
-)
-from tallymark_protocol.zones import TIME_END_NS
-from tallymark_runtime.clock import Clock
-from tallymark_runtime.instruments import count_in
+from tallymark_protocol.messages import AlertRecord, Consistency, StoreAlerts, StoreTail, TailPart, TailResult
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_runtime.monitoring.instruments import count_in
+from tallymark_runtime.system.clock import Clock
 
 _log = logging.getLogger(__name__)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tallymark_alerts.service import AlertsService
-from tallymark_runtime.telemetry import NS, Family, Scrape, add_codes
+from tallymark_runtime.monitoring.telemetry import NS, Family, Scrape, add_codes
 
 _CODE = ("code",)
 

@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from tallymark_alerts.matching import Filter
+from tallymark_alerts.filters import Filter
 from tallymark_protocol.messages import AlertRecord
 
 K = TypeVar("K", int, str)

@@ -12,9 +12,9 @@ from aiohttp import web
 from tallymark_alerts.webhooks import Webhooks, WebhooksConfig
 from tallymark_alerts.webhooks.coordinator_records import Webhook
 from tallymark_alerts.webhooks.retry_schedule import Outcome, OutcomeKind
-from tallymark_protocol import int128
+from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.messages import AlertRecord, AlertsBatch
-from tallymark_runtime.clock import RealClock
+from tallymark_runtime.system.clock import RealClock
 
 SECOND = 10**9
 DELIVERED = Outcome(OutcomeKind.DELIVERED)

@@ -12,7 +12,7 @@ from tallymark_alerts.webhooks import Webhooks, coordinator_records, database_si
 from tallymark_alerts.webhooks.coordinator_records import Progress
 from tallymark_alerts.webhooks.retry_schedule import Outcome, outcome_of_status
 from tallymark_protocol.messages import WebhookCreate, WebhookInfo
-from tallymark_runtime.cluster_records import decode_value
+from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import MemoryCoordinator
 from tallymark_runtime.coordinator.counted import CountedCoordinator
 

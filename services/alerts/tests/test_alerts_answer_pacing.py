@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tallymark_alerts.answer_pacing import Pacer
+from tallymark_alerts.response_pacer import Pacer
 
 
 @given(st.lists(st.floats(0, 0.5), max_size=200), st.integers(1, 100), st.integers(1, 20))

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tallymark_alerts.matching import Filter, Matching
+from tallymark_alerts.filters import Filter, Matching
 from tallymark_protocol.errors import BackpressureError
-from tallymark_protocol.identifiers import partition_of
-from tallymark_protocol.partitioning import Partitioning
+from tallymark_protocol.values.identifiers import partition_of
+from tallymark_protocol.values.partitions import Partitioning
 
 from .alerts_fakes import record
 

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from tallymark_alerts.counters import AlertsCounters
-from tallymark_alerts.matching import Filter
+from tallymark_alerts.filters import Filter
 from tallymark_alerts.older_alerts import KEPT_S, LINE_AGAIN_S, READ_AGAIN_S, READS_MAX, RECORD_WEIGHT, Pages
 from tallymark_protocol.errors import ErrorCode, UnavailableError
-from tallymark_protocol.partitioning import Partitioning
+from tallymark_protocol.values.partitions import Partitioning
 
 from .alerts_fakes import FakeStores
 from .alerts_virtual import run_virtual

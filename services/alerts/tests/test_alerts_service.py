@@ -14,7 +14,6 @@ from tallymark_alerts import service as alerts
 from tallymark_alerts.telemetry import AlertsTelemetry
 from tallymark_protocol import limits
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError, UnavailableError
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import (
     PROTOCOL_VERSION,
     AlertsBatch,
@@ -25,12 +24,13 @@ from tallymark_protocol.messages import (
     Topology,
     Welcome,
 )
-from tallymark_runtime.clock import RealClock
-from tallymark_runtime.cluster_records import Leader, leader_key
+from tallymark_protocol.values.identifiers import partition_of
+from tallymark_runtime.cluster.records import Leader, leader_key
 from tallymark_runtime.coordinator import MemoryCoordinator
-from tallymark_runtime.peer import PeerClient
-from tallymark_runtime.telemetry import Scrape
-from tallymark_runtime.transport import FrameServer, HandlerBase
+from tallymark_runtime.monitoring.telemetry import Scrape
+from tallymark_runtime.network.peer import PeerClient
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase
+from tallymark_runtime.system.clock import RealClock
 
 from .alerts_fakes import FakeStores
 

@@ -12,13 +12,12 @@ import pytest
 
 from tallymark_alerts.alert_source import ANSWERS_BURST, ANSWERS_PER_S, AlertSource
 from tallymark_alerts.counters import AlertsCounters
+from tallymark_alerts.filters import Filter
 from tallymark_alerts.lost_leaders import LostLeaders
-from tallymark_alerts.matching import Filter
 from tallymark_alerts.older_alerts import READS_MAX
 from tallymark_alerts.tail import Tail
 from tallymark_alerts.window import Window
 from tallymark_protocol.errors import BackpressureError, ErrorCode, InvalidRequestError, UnavailableError
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import (
     AlertRecord,
     AlertsBatch,
@@ -27,7 +26,8 @@ from tallymark_protocol.messages import (
     TailPart,
     TailResult,
 )
-from tallymark_protocol.partitioning import Partitioning
+from tallymark_protocol.values.identifiers import partition_of
+from tallymark_protocol.values.partitions import Partitioning
 
 from .alerts_fakes import FakeStores, record, until
 from .alerts_virtual import LoopClock, run_virtual

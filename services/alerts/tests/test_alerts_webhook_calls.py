@@ -24,8 +24,8 @@ from tallymark_protocol.messages import (
     WebhookRedeliver,
     WebhooksResult,
 )
-from tallymark_runtime.clock import RealClock
 from tallymark_runtime.coordinator import MemoryCoordinator
+from tallymark_runtime.system.clock import RealClock
 
 from .alerts_webhook_fakes import SECRET, Alerts, make_webhooks
 

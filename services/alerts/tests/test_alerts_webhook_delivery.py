@@ -15,7 +15,7 @@ from tallymark_alerts.webhooks.telemetry import WebhooksTelemetry
 from tallymark_protocol import limits
 from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import WebhookDeadLetters, WebhookRedeliver
-from tallymark_runtime.telemetry import Telemetry
+from tallymark_runtime.monitoring.telemetry import Telemetry
 
 from .alerts_virtual import run_virtual
 from .alerts_webhook_fakes import DELIVERED

@@ -17,8 +17,8 @@ from tallymark_alerts.webhooks import calls, coordinator_records, retry_schedule
 from tallymark_alerts.webhooks.message import AlertData
 from tallymark_protocol import limits
 from tallymark_protocol.messages import WebhookCreate
-from tallymark_runtime.clock import RealClock
 from tallymark_runtime.coordinator import MemoryCoordinator
+from tallymark_runtime.system.clock import RealClock
 
 from .alerts_webhook_fakes import Alerts, Endpoint, make_webhooks, until
 

@@ -17,7 +17,7 @@ from tallymark_alerts.webhooks.owners import BEHIND_S, rank, surplus
 from tallymark_alerts.webhooks.retry_schedule import Outcome, Schedule, outcome_of_status
 from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import WebhookCreate, WebhookRedeliver
-from tallymark_runtime.cluster_records import decode_value
+from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Compare, MemoryCoordinator, Operation, Put, TxnResult
 
 from .alerts_virtual import LoopClock, run_virtual

@@ -30,7 +30,8 @@ from tallymark_alerts.webhooks.retry_schedule import (
     failure,
     outcome_of_status,
 )
-from tallymark_protocol import int128, limits
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import AlertsBatch
 

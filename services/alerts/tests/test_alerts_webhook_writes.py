@@ -21,7 +21,7 @@ from tallymark_alerts.webhooks.write_quota import (
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import WebhookInfo, WebhookRedeliver
 from tallymark_runtime.coordinator import Delete, Put, RangeResult, Size
-from tallymark_runtime.telemetry import Telemetry
+from tallymark_runtime.monitoring.telemetry import Telemetry
 
 from .alerts_webhook_fakes import DELIVERED
 from .alerts_webhook_scene import FAILED, HOUR, Scene, scene

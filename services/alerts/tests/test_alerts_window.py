@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tallymark_alerts.matching import Filter
+from tallymark_alerts.filters import Filter
 from tallymark_alerts.window import Window
 from tallymark_protocol.messages import AlertRecord
-from tallymark_protocol.partitioning import Partitioning
+from tallymark_protocol.values.partitions import Partitioning
 
 from .alerts_fakes import record
 

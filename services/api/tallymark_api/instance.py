@@ -12,33 +12,18 @@ import logging
 import socket
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
+from tallymark_api.config import ApiConfig
 from tallymark_api.counters import ApiCounters
-from tallymark_runtime.access import OPEN, Guard
-from tallymark_runtime.clock import Clock
+from tallymark_runtime.auth.access import OPEN, Guard
+from tallymark_runtime.cluster.move_switch import STAYING, Moving
 from tallymark_runtime.coordinator import Coordinator
-from tallymark_runtime.listening import listen
-from tallymark_runtime.moving import STAYING, Moving
+from tallymark_runtime.network.listeners import listen
+from tallymark_runtime.system.clock import Clock
 
 if TYPE_CHECKING:
     from tallymark_api.service import ApiService
 
 _log = logging.getLogger(__name__)
-
-
-class ApiConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of an instance."""
-
-    listen: str = "127.0.0.1:0"
-    gateways: list[str] = []  # empty: those registered with the coordinator
-    hosts: list[str] = []  # names by which browsers may reach it, besides localhost and IP addresses
-    frames: list[str] = []  # origins of sites that may show a customer's page in a frame
-    origins: list[str] = []  # of sites whose pages may read with customer tokens
-    brand_color: str = ""  # of a customer's page, as CSS has it
-    brand_logo: str = ""  # the path of a picture for that page
-    version: str = ""
-    waits: bool = False  # whether the HTTP server is loaded only when somebody connects
 
 
 class ApiInstance:

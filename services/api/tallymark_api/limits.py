@@ -24,7 +24,6 @@ FILE_WAIT_SECONDS: Final = 60.0  # for a file's turn to come
 FILE_ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024  # of what a process says about a file
 FILE_REFUSED_MAX: Final = 1_000  # refused rows that an answer lists
 EVENTS_MAX: Final = 100_000  # of a request
-EVENT_VALUES_MAX: Final = 500_000  # in the JSON of an event
 BODY_SECONDS: Final = 30.0  # for a request's body to arrive
 PENDING_BYTES_MAX: Final = 64 * 1024 * 1024  # of all bodies under way; more gets the status 429
 LINE_BYTES_MAX: Final = 8 * 1024  # of a request's first line, and of each header
@@ -42,7 +41,6 @@ LONG_BYTES: Final = 64 * 1024  # from which on an answer waits for its reader in
 # Of such answers, half of it for one caller; others wait, or get the status 429.
 UNREAD_BYTES_MAX: Final = 64 * 1024 * 1024
 STALL_SECONDS: Final = 10.0  # a reader that reads nothing for so long is hung up on
-RETRY_SECONDS: Final = 1  # what `Retry-After` says
 PAGE_MAX: Final = 10_000  # rows of a page
 SHORT_PAGE: Final = 1_000  # up to which a page doesn't wait for long answers
 KEY_BYTES_MAX: Final = 255  # of an `Idempotency-Key`

@@ -22,107 +22,40 @@ import msgspec
 from aiohttp import web
 
 from tallymark import AsyncClient
-from tallymark_api import (
-    asking,
-    bill_routes,
-    books_routes,
-    change_routes,
-    cluster_routes,
-    correction_routes,
-    defining,
-    entitling,
-    erasure_routes,
-    export_routes,
-    file_routes,
-    join_routes,
-    key_routes,
-    latest_routes,
-    least_left_routes,
-    level_routes,
-    limits,
-    load_routes,
-    named_correction_routes,
-    operation_routes,
-    pages,
-    reading,
-    screen_files,
-    sender_routes,
-    storing,
-    taking,
-    webhook_routes,
-)
-from tallymark_api.checked_route import CheckedRoute
+from tallymark_api import limits
+from tallymark_api.config import ApiConfig
 from tallymark_api.counters import ApiCounters
-from tallymark_api.executing import Executor
-from tallymark_api.file_messages import Way
-from tallymark_api.file_readers import FileReaders
-from tallymark_api.http_connection import HttpConnection, waits_with_body
-from tallymark_api.instance import ApiConfig
-from tallymark_api.kept_answers import KeptAnswers
-from tallymark_api.key_clients import KeyClients
-from tallymark_api.lago import events as lago_events
-from tallymark_api.lago import metrics as lago_metrics
-from tallymark_api.lago import usage as lago_usage
-from tallymark_api.long_answers import LongAnswers, Pieces
-from tallymark_api.metric_book import MetricBook
-from tallymark_api.openapi import describe
-from tallymark_api.openmeter import events as openmeter_events
-from tallymark_api.openmeter import meters, queries, subjects
-from tallymark_api.origins import Origins
-from tallymark_api.otlp import routes as otlp_routes
-from tallymark_api.otlp.memory import OtlpMemory
 from tallymark_api.otlp.messages import status_of
-from tallymark_api.pages import docs_page
-from tallymark_api.problems import Problem, ProblemError, headers_of, problem, problem_of
-from tallymark_api.refused_requests import RefusedRequests
-from tallymark_api.routes import Answer, Route, Surroundings
+from tallymark_api.otlp.state import OtlpMemory
+from tallymark_api.pages import api_docs, screen_files
+from tallymark_api.pages.api_docs import docs_page
+from tallymark_api.pages.openapi import describe
+from tallymark_api.requests.key_clients import KeyClients
+from tallymark_api.requests.large_responses import LongAnswers, Pieces
+from tallymark_api.requests.metric_cache import MetricCache
+from tallymark_api.requests.rejections import RefusedRequests
+from tallymark_api.requests.route import Answer, ApiContext
+from tallymark_api.route_table import OTHER_ROUTES, ROUTES
+from tallymark_api.routes.otlp import endpoints as otlp_routes
+from tallymark_api.server.connection import HttpConnection, waits_with_body
+from tallymark_api.server.executor import Executor
+from tallymark_api.server.idempotency import KeptAnswers
+from tallymark_api.server.origins import Origins
+from tallymark_api.server.validation import CheckedRoute
+from tallymark_api.uploads.messages import Way
+from tallymark_api.uploads.worker_pool import FileReaders
+from tallymark_documents.problems import Problem, ProblemError, headers_of, problem, problem_of
 from tallymark_framing.identity import identity_of
 from tallymark_protocol.errors import TallymarkError, UnavailableError
-from tallymark_runtime.access import Guard
-from tallymark_runtime.catalog import NodeCatalog
-from tallymark_runtime.clock import Clock
+from tallymark_runtime.auth.access import Guard
+from tallymark_runtime.auth.delegation import CallersRights
+from tallymark_runtime.cluster.catalog import NodeCatalog
+from tallymark_runtime.cluster.move_switch import STAYING, Moving
 from tallymark_runtime.coordinator import Coordinator
-from tallymark_runtime.delegation import CallersRights
-from tallymark_runtime.moving import STAYING, Moving
+from tallymark_runtime.system.clock import Clock
 
 _log = logging.getLogger(__name__)
 
-ROUTES: Final[list[Route]] = [
-    *storing.ROUTES,
-    *level_routes.ROUTES,
-    *file_routes.ROUTES,
-    *asking.ROUTES,
-    *change_routes.ROUTES,
-    *bill_routes.ROUTES,
-    *export_routes.ROUTES,
-    *least_left_routes.ROUTES,
-    *reading.ROUTES,
-    *latest_routes.ROUTES,
-    *defining.ROUTES,
-    *erasure_routes.ROUTES,
-    *load_routes.ROUTES,
-    *correction_routes.ROUTES,
-    *named_correction_routes.ROUTES,
-    *join_routes.ROUTES,
-    *operation_routes.ROUTES,
-    *entitling.ROUTES,
-    *books_routes.ROUTES,
-    *taking.ROUTES,
-    *webhook_routes.ROUTES,
-    *sender_routes.ROUTES,
-    *key_routes.ROUTES,
-    *cluster_routes.ROUTES,
-]
-OTHER_ROUTES: Final = [  # of other products, whose clients know them
-    *openmeter_events.ROUTES,
-    *meters.ROUTES,
-    *queries.ROUTES,
-    *subjects.ROUTES,
-    *lago_events.ROUTES,
-    *lago_metrics.ROUTES,
-    *lago_usage.ROUTES,
-    *otlp_routes.ROUTES,
-]
 _SWEEP_SECONDS: Final = 5.0
 
 
@@ -143,7 +76,7 @@ class ApiService:
         self._guard = guard
         self._clock = clock
         self._origins = Origins(config.hosts, config.origins if guard.access is not None else ())
-        self._metrics = MetricBook(coordinator)
+        self._metrics = MetricCache(coordinator)
         self._connected = asyncio.Event()  # set once there is a gateway
         self._gateways_changed = asyncio.Event()
         self._nodes = NodeCatalog(coordinator, self._gateways_changed.set)
@@ -153,7 +86,7 @@ class ApiService:
         self._executor = Executor(
             self._surroundings, counters, guard, self._metrics, kept, self._long_answers, moving
         )
-        self._around: Surroundings | None = None  # None until a gateway is connected to
+        self._around: ApiContext | None = None  # None until a gateway is connected to
         self._listener: asyncio.Server | None = None
         self._http = web.Server(self._handle)
         self._tasks: list[asyncio.Task[None]] = []
@@ -236,7 +169,7 @@ class ApiService:
         def way() -> Way:
             return Way(addresses, self._nodes.insides(), identity.shown, identity.files)
 
-        self._around = Surroundings(
+        self._around = ApiContext(
             client,
             self._metrics,
             self._clock.now_ns,
@@ -249,7 +182,7 @@ class ApiService:
         )
         self._connected.set()
 
-    async def _surroundings(self) -> Surroundings:
+    async def _surroundings(self) -> ApiContext:
         """Return what the functions that answer work with. Raises UnavailableError."""
         if self._around is None:
             with contextlib.suppress(TimeoutError):
@@ -365,8 +298,8 @@ def _described(version: str) -> dict[str, tuple[str, bytes, str]]:
     """Return the pages that describe the routes, by their paths."""
     document = describe(ROUTES, version)
     return {
-        "/openapi.json": ("application/json", msgspec.json.encode(document), pages.SECURITY),
-        "/docs": ("text/html", docs_page(document).encode(), pages.SECURITY),
+        "/openapi.json": ("application/json", msgspec.json.encode(document), api_docs.SECURITY),
+        "/docs": ("text/html", docs_page(document).encode(), api_docs.SECURITY),
     }
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tallymark_api.instance import ApiInstance
-from tallymark_runtime.telemetry import NS, Family, Scrape
+from tallymark_runtime.monitoring.telemetry import NS, Family, Scrape
 
 SECONDS = Family(
     "tallymark_api_seconds", "histogram", "Time from HTTP request to answer.", ("route",), scale=NS

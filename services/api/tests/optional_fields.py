@@ -2,7 +2,7 @@
 
 import msgspec
 
-from tallymark_api.service import OTHER_ROUTES, ROUTES
+from tallymark_api.route_table import OTHER_ROUTES, ROUTES
 
 ALL_ROUTES = {f"{route.method} {route.path}": route for route in ROUTES + OTHER_ROUTES}
 PAST, FUTURE = "2026-11-01T00:00:00Z", "2126-11-01T00:00:00Z"

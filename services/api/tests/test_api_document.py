@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tallymark_api.openapi import describe
-from tallymark_api.service import ROUTES
+from tallymark_api.pages.openapi import describe
+from tallymark_api.route_table import ROUTES
 
 
 @pytest.mark.long

@@ -23,7 +23,7 @@ WIDE = json.dumps({"customer": "acme", "gb": [[]] * 4_000_000}).encode()
 def readers():
     """Return the processes that read files now."""
     programs = [
-        child for child in psutil.Process().children() if "tallymark_api.file_reader" in child.cmdline()
+        child for child in psutil.Process().children() if "tallymark_api.uploads.worker" in child.cmdline()
     ]
     return [process for program in programs for process in program.children()]
 

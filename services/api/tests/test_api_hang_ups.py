@@ -8,9 +8,9 @@ import threading
 
 import pytest
 
-from tallymark_api.http_connection import HttpConnection
-from tallymark_api.routes import Reading
-from tallymark_api.storing import SentEvents
+from tallymark_api.requests.route import Reading
+from tallymark_api.routes.events import SentEvents
+from tallymark_api.server.connection import HttpConnection
 
 pytestmark = pytest.mark.ci
 
@@ -68,9 +68,9 @@ def send(api, path, body, length=None):
 @pytest.mark.parametrize(
     ("path", "step", "outcome"),
     [
-        ("/v1/files", "tallymark_api.file_readers.FileReader.ask", "cancelled"),
+        ("/v1/files", "tallymark_api.uploads.worker_pool.FileReader.ask", "cancelled"),
         ("/v1/metrics/x/loads/y/apply", "tallymark.loads.AsyncLoads.get", "cancelled"),
-        ("/v1/events", "tallymark_api.storing._read", "finished"),
+        ("/v1/events", "tallymark_api.routes.events._read", "finished"),
     ],
 )
 def test_a_request_ends_with_its_client_unless_its_events_would_be_lost(
@@ -105,7 +105,7 @@ def test_an_abandoned_file_takes_no_load_over(api, lost, monkeypatch):
     path = "/v1/files?metric=bill&value=cost&load=aws&replace=true"
     held = Held()
     with monkeypatch.context() as patched:
-        patched.setattr("tallymark_files.load_codes.LoadCodes.complete", held)
+        patched.setattr("tallymark_files.ingestion.load_codes.LoadCodes.complete", held)
         connection = send(api, path, b"customer,at,cost\nacme,2026-11-01,5\n")
         assert held.began.wait(SECONDS)
         connection.close()

@@ -6,12 +6,12 @@ import random
 import pytest
 
 from tallymark_api import limits
-from tallymark_api.kept_answers import ANSWERS, KeptAnswers
-from tallymark_api.problems import problem
-from tallymark_api.routes import Answer
+from tallymark_api.requests.route import Answer
+from tallymark_api.server.idempotency import ANSWERS, KeptAnswers
+from tallymark_documents.problems import problem
 from tallymark_protocol.errors import UnavailableError
-from tallymark_runtime.clock import ManualClock
 from tallymark_runtime.coordinator import MemoryCoordinator
+from tallymark_runtime.system.clock import ManualClock
 
 
 class World:

@@ -4,7 +4,7 @@ import zlib
 
 import pytest
 
-from tallymark_runtime.clock import RealClock
+from tallymark_runtime.system.clock import RealClock
 
 LAST_YEAR = RealClock().now_ns() // 10**9 - 366 * 86_400
 METRIC = {"name": "Storage", "aggregation_type": "sum_agg", "field_name": "gb"}

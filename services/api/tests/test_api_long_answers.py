@@ -7,9 +7,9 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 
 from tallymark_api import limits
-from tallymark_api.documents import Usage, UsageRow
-from tallymark_api.long_answers import LongAnswers, Pieces, with_rows
-from tallymark_api.problems import ProblemError
+from tallymark_api.requests.large_responses import LongAnswers, Pieces, with_rows
+from tallymark_documents.problems import ProblemError
+from tallymark_documents.usage import Usage, UsageRow
 from tallymark_protocol.errors import BackpressureError
 
 SECONDS = 30  # the longest wait for the server

@@ -10,8 +10,9 @@ import pytest
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
 from tallymark_api import limits
-from tallymark_api.body_values import json_values, protobuf_messages
-from tallymark_api.otlp.twins import EXPORTER, Twins
+from tallymark_api.otlp.duplicates import EXPORTER, Twins
+from tallymark_api.otlp.protobuf_size import protobuf_messages
+from tallymark_documents.json_size import json_values
 
 pytestmark = pytest.mark.ci
 
@@ -288,7 +289,7 @@ def test_a_repeat_without_an_instance_gets_a_warning(meter, resource, has_warnin
 
 
 def test_equal_exports_of_two_node_processes_count_each(meter, node, monkeypatch):
-    monkeypatch.setattr("tallymark_api.otlp.twins._TOGETHER_NS", 600 * SECOND)
+    monkeypatch.setattr("tallymark_api.otlp.duplicates._TOGETHER_NS", 600 * SECOND)
     meter.create()
     body = json.dumps(meter.export("sum", (NOW, 1, {}), aggregationTemporality=1))
     with (

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tallymark_api import json_pieces
-from tallymark_api.problems import ProblemError
+from tallymark_api.requests import json_arrays
+from tallymark_documents.problems import ProblemError
 
 pytestmark = pytest.mark.ci
 
@@ -21,7 +21,7 @@ VALUES = st.recursive(
 
 def pieces_of(body):
     """Return the pieces of a body."""
-    steps = json_pieces.json_pieces(body)
+    steps = json_arrays.json_pieces(body)
     while True:
         try:
             next(steps)
@@ -42,8 +42,8 @@ def decoded(pieces):
 def test_the_pieces_of_an_array_have_its_entries(events, indent, is_ascii):
     """Also where texts have brackets, commas and quotation marks; and what is no JSON is none in pieces."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(json_pieces, "PIECE_BYTES", 30)
-        patch.setattr(json_pieces, "_WINDOW_BYTES", 40)
+        patch.setattr(json_arrays, "PIECE_BYTES", 30)
+        patch.setattr(json_arrays, "_WINDOW_BYTES", 40)
         body = json.dumps(events, indent=indent, ensure_ascii=is_ascii).encode()
         assert decoded(pieces_of(body)) == events
         for wrong in (body[:-1], body[:-1] + b",]", body + b"x", body.replace(b",", b",,", 1)):
@@ -68,11 +68,11 @@ def test_a_body_with_too_many_values_is_refused_before_it_is_decoded(body):
 def test_lines_stay_whole():
     """A piece ends with a line, but for the last one."""
     lines = [b"x" * 1_000 + b"\n"] * 500
-    pieces = json_pieces.line_pieces(b"".join(lines) + b"end")
+    pieces = json_arrays.line_pieces(b"".join(lines) + b"end")
     assert b"".join(pieces) == b"".join(lines) + b"end"
     assert len(pieces) > 2
     assert all(piece.endswith(b"\n") for piece in pieces[:-1])
-    assert json_pieces.line_pieces(b"") == [b""]
+    assert json_arrays.line_pieces(b"") == [b""]
 
 
 @pytest.mark.parametrize("form", ["array", "lines"])

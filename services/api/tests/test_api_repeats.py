@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from tallymark_api.routes import Repeats
-from tallymark_api.service import OTHER_ROUTES, ROUTES
+from tallymark_api.requests.route import Repeats
+from tallymark_api.route_table import OTHER_ROUTES, ROUTES
 
 pytestmark = pytest.mark.ci
 

@@ -24,13 +24,13 @@ from tallymark import (
     TallymarkError,
     last_billing_period,
 )
-from tallymark_api.service import OTHER_ROUTES, ROUTES
+from tallymark_api.route_table import OTHER_ROUTES, ROUTES
 from tallymark_node import dev
 from tallymark_node.config import Settings
-from tallymark_protocol.access import Right
-from tallymark_protocol.features import grants_metric
+from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.messages import ClusterInfo, ClusterStatus, CorrectionApply, CorrectionEffect
-from tallymark_protocol.periods import Period
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.rules.access import Right
 
 from .optional_fields import optional_fields
 
@@ -496,7 +496,7 @@ async def test_a_route_that_forgets_a_check_does_no_more_than_its_caller_may(nod
     async def unchecked(*_):
         pass
 
-    monkeypatch.setattr("tallymark_api.permits.check", unchecked)
+    monkeypatch.setattr("tallymark_api.server.permissions.check", unchecked)
     with contextlib.closing(http.client.HTTPConnection(node.api_address, timeout=30)) as connection:
         for name in ("for rival", "for secrets"):
             for route in (

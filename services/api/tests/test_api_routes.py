@@ -8,11 +8,11 @@ import pytest
 
 from tallymark import Client, Event, InvalidRequestError, MetricSchema, Receipt
 from tallymark.answers.failures import ingest_error
-from tallymark_api.otlp.memory import OtlpMemory
-from tallymark_api.problems import ProblemError
-from tallymark_api.routes import Call, Surroundings
-from tallymark_api.storing import read, store
-from tallymark_runtime.clock import RealClock
+from tallymark_api.otlp.state import OtlpMemory
+from tallymark_api.requests.route import ApiContext, Call
+from tallymark_api.routes.events import read, store
+from tallymark_documents.problems import ProblemError
+from tallymark_runtime.system.clock import RealClock
 
 
 @pytest.fixture(scope="module")
@@ -482,7 +482,7 @@ class Failing:
 async def problem_of(client, book, document, **headers):
     """Store a document; return the problem."""
     call = Call({}, None, {}, json.dumps(document).encode(), None, headers)
-    around = Surroundings(client, book, RealClock().now_ns, OtlpMemory())
+    around = ApiContext(client, book, RealClock().now_ns, OtlpMemory())
     with pytest.raises(ProblemError) as caught:
         await store(around, call._replace(document=(await read(around, call)).document))
     return caught.value.problem

@@ -3,7 +3,7 @@
 `serve` starts one. `gateway` is its pure core, `split` the core's face, `metrics_admin` the metric calls.
 """
 
-from tallymark_ingest.gateway import GatewayConfig
-from tallymark_ingest.server import GatewayServer, ServerConfig, serve
+from tallymark_ingest.config import GatewayConfig, ServerConfig
+from tallymark_ingest.server import GatewayServer, serve
 
 __all__ = ["GatewayConfig", "GatewayServer", "ServerConfig", "serve"]

@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
 from tallymark_protocol import limits
-from tallymark_protocol.account_names import NAMED_MIN, encode_name, home_of, partition_of_text
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -21,7 +20,6 @@ from tallymark_protocol.errors import (
     sentence,
     to_wire,
 )
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import (
     AccountForget,
     AccountInfo,
@@ -36,6 +34,8 @@ from tallymark_protocol.messages import (
     StoreNames,
     UnansweredNames,
 )
+from tallymark_protocol.values.account_names import NAMED_MIN, encode_name, home_of, partition_of_text
+from tallymark_protocol.values.identifiers import partition_of
 
 AccountCall = AccountNumbers | AccountList | AccountForget
 ACCOUNT_CALLS: Final = (AccountNumbers, AccountList, AccountForget)

@@ -32,14 +32,16 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_ingest.counters import IngestCounters
-from tallymark_ingest.split import Parts, event_indexes
-from tallymark_protocol.codec import encode
+from tallymark_ingest.requests import AppendBatch
+from tallymark_ingest.split import event_indexes
 from tallymark_protocol.errors import ErrorCode, WireError
 from tallymark_protocol.messages import AppendHeader
-from tallymark_runtime.instruments import count_in
+from tallymark_protocol.wire.codec import encode
+from tallymark_runtime.monitoring.instruments import count_in
 
 if TYPE_CHECKING:
-    from tallymark_ingest.gateway import GatewayConfig, Request
+    from tallymark_ingest.config import GatewayConfig
+    from tallymark_ingest.requests import Request
 
 REQUEST_OVERHEAD_BYTES: Final = 1_024  # what a request costs beside its body, roughly
 HEADER_BYTES: Final = 64  # of an append's frame, roughly
@@ -71,16 +73,6 @@ class AppendState(enum.Enum):
 QUEUED, SENT, WAITING, DONE = AppendState
 
 
-class Round(msgspec.Struct, eq=False):
-    """The appends of one split."""
-
-    part: Parts  # see `split.Split`
-    firsts: list[int]  # see `split.Split`
-    left: int = 0  # appends that requests to come should wait for
-    requests: int = 0  # of the round, once it counts among the rounds that requests wait for
-    linger_ns: int = 0  # how long the next round waits for the callers of this round
-
-
 class Append(msgspec.Struct, eq=False):
     """One partition's payload under way to its leader."""
 
@@ -92,7 +84,7 @@ class Append(msgspec.Struct, eq=False):
     counts: list[int]  # of their events
     requests: list[Request]  # the requests of these chunks, in the same order
     kind: int  # as of all requests
-    round: Round
+    round: AppendBatch
     state: AppendState = QUEUED
     attempts: int = 0
     failures: int = 0  # of attempts since its partition's leader changed

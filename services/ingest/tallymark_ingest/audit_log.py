@@ -16,8 +16,8 @@ from typing import Final
 import msgspec
 
 from tallymark_ingest.account_names import AccountNames
-from tallymark_protocol import audit, limits
-from tallymark_protocol.access import Right, hide_others
+from tallymark_protocol import limits
+from tallymark_protocol.definitions.metrics import encode_record, make_record
 from tallymark_protocol.errors import (
     InvalidRequestError,
     TallymarkError,
@@ -25,18 +25,19 @@ from tallymark_protocol.errors import (
     error_from_wire,
     to_wire,
 )
-from tallymark_protocol.identifiers import check_account_id, partition_of
 from tallymark_protocol.messages import AuditEntry, AuditList, AuditPage, EventsResult, StoreEvents
 from tallymark_protocol.model import Event
-from tallymark_protocol.schema import encode_record, make_record
-from tallymark_runtime.audited_changes import Actor
-from tallymark_runtime.clock import Clock
-from tallymark_runtime.cluster_records import metric_key
+from tallymark_protocol.rules import audit
+from tallymark_protocol.rules.access import Right, hide_others
+from tallymark_protocol.values.identifiers import check_account_id, partition_of
+from tallymark_runtime.catalogs.erasures import erasure_key
+from tallymark_runtime.catalogs.operations import ALL_FEATURES, KEPT_RECORDS, OperationCatalog, record_key
+from tallymark_runtime.cluster.epochs import read_base
+from tallymark_runtime.cluster.records import metric_key
 from tallymark_runtime.coordinator import Coordinator, Delete, Put, absent
-from tallymark_runtime.epochs import read_base
-from tallymark_runtime.erasures import erasure_key
-from tallymark_runtime.operation_records import ALL_FEATURES, KEPT_RECORDS, OperationCatalog, record_key
-from tallymark_runtime.transport import call_deadline
+from tallymark_runtime.server.audited_changes import Actor
+from tallymark_runtime.server.frame_server import call_deadline
+from tallymark_runtime.system.clock import Clock
 
 _log = logging.getLogger(__name__)
 

@@ -14,25 +14,27 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from tallymark_ingest.audit_log import AuditLog
-from tallymark_protocol import layout, limits
-from tallymark_protocol.codec import decode
+from tallymark_protocol import limits
+from tallymark_protocol.chunks import layout
+from tallymark_protocol.chunks.payload import COLUMNS, OK, metric_codes, parse_properties, validate_chunk
+from tallymark_protocol.chunks.single_events import positions_of, read_event
+from tallymark_protocol.definitions.features import UNLIMITED, Terms, terms_of
+from tallymark_protocol.definitions.loads import is_part, part_prefix
+from tallymark_protocol.definitions.voids import AMENDED, PLACE, REASON
 from tallymark_protocol.errors import RemoteProtocolError, TallymarkError, UnavailableError
-from tallymark_protocol.features import GRANTS_PREFIX, UNLIMITED, Terms, terms_of
-from tallymark_protocol.identifiers import OWN_PREFIX, decode_event_id, partition_of, text_of_event_id
-from tallymark_protocol.instants import rfc3339
-from tallymark_protocol.loads import is_part, part_prefix
 from tallymark_protocol.messages import AuditEntry, FrameType, Receipt
-from tallymark_protocol.payload import COLUMNS, OK, metric_codes, parse_properties, validate_chunk
-from tallymark_protocol.scale import in_units
-from tallymark_protocol.single_events import positions_of, read_event
-from tallymark_protocol.voids import AMENDED, PLACE, REASON
-from tallymark_runtime.audited_changes import Actor
-from tallymark_runtime.clock import Clock
-from tallymark_runtime.cluster_records import METRICS, decimals_of, metric_key, units_key
+from tallymark_protocol.metric_kinds import INTERNAL_PREFIX, MetricKind, kind_of
+from tallymark_protocol.periods.instants import rfc3339
+from tallymark_protocol.values.identifiers import decode_event_id, partition_of, text_of_event_id
+from tallymark_protocol.values.scale import in_units
+from tallymark_protocol.wire.codec import decode
+from tallymark_runtime.cluster.records import METRICS, decimals_of, metric_key, units_key
 from tallymark_runtime.coordinator import Coordinator, Get
-from tallymark_runtime.transport import ServerConnection
+from tallymark_runtime.server.audited_changes import Actor
+from tallymark_runtime.server.frame_server import ServerConnection
+from tallymark_runtime.system.clock import Clock
 
-OWN_CODE: Final = OWN_PREFIX.encode()
+OWN_CODE: Final = INTERNAL_PREFIX.encode()
 # A chunk without `OWN_CODE` below this position has no such change.
 CODES_END: Final = layout.CHUNK_HEADER_BYTES + limits.CHUNK_METRICS_MAX * (4 + limits.METRIC_CODE_BYTES_MAX)
 _AT_ONCE: Final = 500  # entries; the gateway's other callers wait while Python makes them
@@ -55,7 +57,7 @@ def _changes_in(body: bytes) -> Iterator[_Change]:
     if validate_chunk(data, 0, len(data), columns) != OK:
         return
     for place, code in enumerate(metric_codes(data, columns)):
-        is_grant = code.startswith(GRANTS_PREFIX)
+        is_grant = kind_of(code) is MetricKind.GRANTS
         if is_grant or (is_part(code) and _PLACE in body):
             for position in positions_of(data, columns, place, None):
                 event = read_event(data, columns, position)

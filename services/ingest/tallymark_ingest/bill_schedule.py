@@ -12,11 +12,11 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from tallymark import AsyncClient
-from tallymark_protocol.bill_periods import month_number
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.messages import BillsPage, BillsReview, CloseRequest
-from tallymark_protocol.periods import DAY_NS
-from tallymark_runtime.clock import Clock
+from tallymark_protocol.periods.bill_periods import month_number
+from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_runtime.system.clock import Clock
 
 _log = logging.getLogger(__name__)
 

@@ -17,11 +17,11 @@ from tallymark import AsyncClient
 from tallymark_framing.identity import identity_of
 from tallymark_ingest.account_names import ACCOUNT_CALLS, AccountNames
 from tallymark_ingest.audit_log import AuditLog
-from tallymark_ingest.books_calls import BooksCalls
 from tallymark_ingest.cluster_admin import ClusterAdmin
 from tallymark_ingest.correction_calls import pass_on
 from tallymark_ingest.erasure_admin import ErasureAdmin
 from tallymark_ingest.feature_admin import FEATURE_CALLS, FeatureAdmin
+from tallymark_ingest.feature_usage_calls import FeatureUsageCalls
 from tallymark_ingest.file_values import check_decimals, may_change_units
 from tallymark_ingest.gateway import Gateway
 from tallymark_ingest.join_admin import JoinAdmin
@@ -34,17 +34,8 @@ from tallymark_ingest.operations.early_backfills import answer_early, is_of_earl
 from tallymark_ingest.operations.runner import Runner
 from tallymark_ingest.passed_changes import entry_for
 from tallymark_ingest.single_changes import SingleChanges
-from tallymark_ingest.withdrawing import withdraw
-from tallymark_protocol.access import EVERYTHING, Grants, covers_feature, hide_others
-from tallymark_protocol.audit import check_unnamed
-from tallymark_protocol.codec import encode
-from tallymark_protocol.errors import (
-    ErrorCode,
-    TallymarkError,
-    UnavailableError,
-)
-from tallymark_protocol.identifiers import check_account_id, partition_of
-from tallymark_protocol.joins import Joins
+from tallymark_ingest.withdrawals import withdraw
+from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableError
 from tallymark_protocol.messages import (
     AdjustmentList,
     AdjustmentsPage,
@@ -54,7 +45,6 @@ from tallymark_protocol.messages import (
     BillsCall,
     BillsPage,
     BillsReview,
-    BooksCall,
     Call,
     ClusterDrain,
     ClusterEndRestore,
@@ -74,6 +64,7 @@ from tallymark_protocol.messages import (
     EventVoid,
     FeatureDelete,
     FeaturesResult,
+    FeatureUsageCall,
     FrameType,
     JoinCall,
     KeyToken,
@@ -116,21 +107,23 @@ from tallymark_protocol.messages import (
     VoidsOpen,
 )
 from tallymark_protocol.model import Event, MetricSchema
-from tallymark_protocol.partitioning import Partitioning
-from tallymark_runtime.access import ANYBODY, Guard
-from tallymark_runtime.asking import DirectQuestion, less_margin
-from tallymark_runtime.audited_changes import Actor, AuditedCoordinator, actor_of, new_name
-from tallymark_runtime.clock import Clock
+from tallymark_protocol.rules.access import EVERYTHING, Grants, covers_feature, hide_others
+from tallymark_protocol.rules.audit import check_unnamed
+from tallymark_protocol.rules.joins import Joins
+from tallymark_protocol.values.identifiers import check_account_id, partition_of
+from tallymark_protocol.values.partitions import Partitioning
+from tallymark_protocol.wire.codec import encode
+from tallymark_runtime.auth.access import ANYBODY, Guard
+from tallymark_runtime.auth.delegation import on_behalf_of
 from tallymark_runtime.coordinator.port import Coordinator, Put
-from tallymark_runtime.delegation import on_behalf_of
-from tallymark_runtime.store_connections import CATCH_UP_S, StoreConnections
-from tallymark_runtime.transport import (
-    ServerConnection,
-    call_deadline,
-)
+from tallymark_runtime.server.audited_changes import Actor, AuditedCoordinator, actor_of, new_name
+from tallymark_runtime.server.frame_server import ServerConnection, call_deadline
+from tallymark_runtime.stores.connections import CATCH_UP_S, StoreConnections
+from tallymark_runtime.stores.requests import DirectQuestion, less_margin
+from tallymark_runtime.system.clock import Clock
 
 if TYPE_CHECKING:
-    from tallymark_ingest.server import ServerConfig
+    from tallymark_ingest.config import ServerConfig
 
 T = TypeVar("T")
 
@@ -172,7 +165,7 @@ class GatewayCalls:
         self._features = FeatureAdmin(coordinator)
         self._loads = LoadAdmin(coordinator, clock, rng)
         self._accounts = AccountNames(config.partition_count, self._ask_leader)
-        self._books = BooksCalls(coordinator, clock, config.partition_count, self._ask_leader)
+        self._books = FeatureUsageCalls(coordinator, clock, config.partition_count, self._ask_leader)
         self._joins = JoinAdmin(
             coordinator,
             clock,
@@ -298,7 +291,7 @@ class GatewayCalls:
             partition = partition_of(call.account_id, self._partition_count)
             question = StoreEntitlement(partition, call.account_id, call.feature)
             return await self._ask_leader(partition, question, EntitlementResult)
-        if isinstance(call, BooksCall):
+        if isinstance(call, FeatureUsageCall):
             found = await self._books.answer(call)
             if isinstance(call, BillingSet):
                 await self._audit(connection, call, found)

@@ -1,6 +1,6 @@
 """Administration of the cluster's stores: the copies that they have, and where copies should lie.
 
-This module answers the Cluster calls. It plans a change (`tallymark_runtime.planner`) and writes it as a wish to
+This module answers the Cluster calls. It plans a change (`tallymark_runtime.cluster.planner`) and writes it as a wish to
 `assignments/<partition>`. The partitions' leaders carry it out, one copy at a time, and `status` shows their
 progress. So if a gateway or its caller dies in the middle, at most the writing of the wish is incomplete, and the
 same call again completes it.
@@ -23,12 +23,7 @@ from typing import Final
 import msgspec
 
 from tallymark_protocol import limits
-from tallymark_protocol.errors import (
-    InvalidRequestError,
-    NotFoundError,
-    TallymarkError,
-    UnavailableError,
-)
+from tallymark_protocol.errors import InvalidRequestError, NotFoundError, TallymarkError, UnavailableError
 from tallymark_protocol.messages import (
     ClusterChange,
     ClusterDrain,
@@ -45,7 +40,7 @@ from tallymark_protocol.messages import (
     StoreInfo,
     StoreStatus,
 )
-from tallymark_runtime.assignments import (
+from tallymark_runtime.cluster.assignments import (
     ASSIGNMENTS,
     NO_LEADER,
     Assignment,
@@ -53,14 +48,14 @@ from tallymark_runtime.assignments import (
     assignment_key,
     draining_key,
 )
-from tallymark_runtime.clock import Clock
-from tallymark_runtime.cluster_records import Node, decode_value
+from tallymark_runtime.cluster.epochs import raise_base, read_base
+from tallymark_runtime.cluster.placement import PLACEMENT, Placement, store_nodes
+from tallymark_runtime.cluster.planner import StoreNode, drained, moves, rebalanced, replaced
+from tallymark_runtime.cluster.records import Node, decode_value
 from tallymark_runtime.coordinator.port import Coordinator, Delete, KeyValue, Operation, Put, unchanged
-from tallymark_runtime.epochs import raise_base, read_base
-from tallymark_runtime.peer import PeerClient
-from tallymark_runtime.placement import PLACEMENT, Placement, store_nodes
-from tallymark_runtime.planner import StoreNode, drained, moves, rebalanced, replaced
-from tallymark_runtime.transport import call_deadline
+from tallymark_runtime.network.peer import PeerClient
+from tallymark_runtime.server.frame_server import call_deadline
+from tallymark_runtime.system.clock import Clock
 
 _log = logging.getLogger(__name__)
 

@@ -12,9 +12,7 @@ import msgspec
 
 from tallymark_ingest.account_names import Ask
 from tallymark_ingest.load_admin import LoadAdmin
-from tallymark_protocol.correction_terms import check_terms, subject_of
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.joins import Joins
 from tallymark_protocol.messages import (
     AdjustmentLine,
     AdjustmentList,
@@ -28,7 +26,9 @@ from tallymark_protocol.messages import (
     Message,
     StoreCorrections,
 )
-from tallymark_protocol.partitioning import Partitioning
+from tallymark_protocol.rules.corrections import check_terms, subject_of
+from tallymark_protocol.rules.joins import Joins
+from tallymark_protocol.values.partitions import Partitioning
 
 
 async def pass_on(

@@ -6,7 +6,7 @@ tell how many events the log has.
 
 from __future__ import annotations
 
-from tallymark_runtime.instruments import Histogram
+from tallymark_runtime.monitoring.instruments import Histogram
 
 
 class IngestCounters:

@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from tallymark_protocol.errors import Reason
 from tallymark_protocol.messages import ChunkOutcome, EventOutcome, PartitionFailure, PartitionRun, Receipt
-from tallymark_protocol.partitioning import Partitioning
+from tallymark_protocol.values.partitions import Partitioning
 
 Ints = npt.NDArray[np.int64]
 

@@ -1,7 +1,7 @@
 """Erasures at a gateway: it writes the request down, clears the keys, and asks every store what is left.
 
 The request's record is the point of no return: stores and alerts instances finish the erasure without the gateway
-(`tallymark_runtime.erasures`), and an operation waits for them. An erasure counts as finished only when every store that is up, or has a copy, has said so.
+(`tallymark_runtime.catalogs.erasures`), and an operation waits for them. An erasure counts as finished only when every store that is up, or has a copy, has said so.
 """
 
 from __future__ import annotations
@@ -15,8 +15,6 @@ import msgspec
 from tallymark_ingest.account_names import Ask
 from tallymark_ingest.node_releases import ALL_ROLES, check_nodes
 from tallymark_protocol import limits
-from tallymark_protocol.account_names import account_of, partition_of_text, plain_number
-from tallymark_protocol.audit import NO_ACCOUNT
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -38,12 +36,10 @@ from tallymark_protocol.messages import (
     StoreErase,
     StoreLeft,
 )
-from tallymark_runtime.access import KEYS, KeyRecord
-from tallymark_runtime.assignments import COPIES
-from tallymark_runtime.clock import Clock
-from tallymark_runtime.cluster_records import Node, decode_value, node_key
-from tallymark_runtime.coordinator import Coordinator, Delete, KeyValue, Put, absent, unchanged
-from tallymark_runtime.erasures import (
+from tallymark_protocol.rules.audit import NO_ACCOUNT
+from tallymark_protocol.values.account_names import account_of, partition_of_text, plain_number
+from tallymark_runtime.auth.access import KEYS, KeyRecord
+from tallymark_runtime.catalogs.erasures import (
     ATTEMPTS_MAX,
     ERASURES,
     OF_ALERTS,
@@ -55,9 +51,14 @@ from tallymark_runtime.erasures import (
     erasure_key,
     key_without,
 )
-from tallymark_runtime.join_records import JOINS, join_records
-from tallymark_runtime.objects import open_target, without_secrets
-from tallymark_runtime.operation_records import RECORDS, OperationRecord, put_record, without_erased
+from tallymark_runtime.catalogs.joins import JOINS, join_records
+from tallymark_runtime.catalogs.operations import RECORDS, OperationRecord, put_record, without_erased
+from tallymark_runtime.cluster.assignments import COPIES
+from tallymark_runtime.cluster.records import Node, decode_value, node_key
+from tallymark_runtime.coordinator import Coordinator, Delete, KeyValue, Put, absent, unchanged
+from tallymark_runtime.object_stores.targets import without_secrets
+from tallymark_runtime.object_stores.urls import open_target
+from tallymark_runtime.system.clock import Clock
 
 AskStore = Callable[[str, StoreLeft], Awaitable[LeftResult]]  # asks the store at an address once
 # Waits for an account's operations, and returns the changes that submit the operation of its erasure.

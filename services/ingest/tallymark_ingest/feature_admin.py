@@ -13,24 +13,25 @@ import msgspec
 
 from tallymark_ingest.node_releases import ALL_ROLES, OlderReleaseError, check_nodes
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.features import (
+    FeatureRecord,
+    check_draws,
+    check_feature,
+    encode_feature,
+    grants_metric,
+    grants_schema,
+    overage_and_alert_schemas,
+    own_metrics,
+    without_books,
+    without_prices,
+)
+from tallymark_protocol.definitions.metrics import encode_record, make_record
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     ErrorCode,
     InvalidRequestError,
     NotFoundError,
     UnavailableError,
-)
-from tallymark_protocol.features import (
-    FeatureRecord,
-    books_schemas,
-    check_draws,
-    check_feature,
-    encode_feature,
-    grants_metric,
-    grants_schema,
-    own_metrics,
-    without_books,
-    without_prices,
 )
 from tallymark_protocol.messages import (
     FeatureCreate,
@@ -41,9 +42,10 @@ from tallymark_protocol.messages import (
     Found,
 )
 from tallymark_protocol.model import Feature, MetricSchema
-from tallymark_protocol.schema import encode_record, make_record
-from tallymark_protocol.zones import transitions
-from tallymark_runtime.cluster_records import (
+from tallymark_protocol.periods.zones import transitions
+from tallymark_runtime.cluster.epochs import read_base
+from tallymark_runtime.cluster.late_changes import check_found, created_anew
+from tallymark_runtime.cluster.records import (
     FEATURES,
     Units,
     decimals_of,
@@ -66,8 +68,6 @@ from tallymark_runtime.coordinator.port import (
     absent,
     unchanged,
 )
-from tallymark_runtime.epochs import read_base
-from tallymark_runtime.late_changes import check_found, created_anew
 
 FeatureCall = FeatureCreate | FeatureUpdate | FeatureDelete | FeatureList
 FEATURE_CALLS: Final = (FeatureCreate, FeatureUpdate, FeatureDelete, FeatureList)
@@ -251,7 +251,7 @@ class FeatureAdmin:
         if not await self._can_have_books(feature):
             return ()
         found = []
-        for schema in books_schemas(feature, decimals):
+        for schema in overage_and_alert_schemas(feature, decimals):
             key, units = metric_key(schema.code), units_key(schema.code)
             left = await self._coordinator.get(key)
             if left is not None and metric_of(left).schema.time_zone != schema.time_zone:

@@ -9,9 +9,9 @@ from tallymark import AsyncClient, StoredEvent
 from tallymark.cluster.erasures import unless_erased
 from tallymark_protocol.errors import InvalidRequestError, NotAllowedError, NotFoundError
 from tallymark_protocol.model import MetricSchema
-from tallymark_protocol.periods import ALL_TIME
-from tallymark_protocol.scale import in_units
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.boundaries import ALL_TIME
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.values.scale import in_units
 
 _ACCOUNTS: Final = 3  # that are sampled
 _EVENTS: Final = 100  # of each

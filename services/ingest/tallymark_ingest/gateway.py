@@ -28,7 +28,6 @@ from operator import attrgetter
 from typing import Any, Final
 
 import google_crc32c
-import msgspec
 
 from tallymark_ingest.append_sender import (
     DONE,
@@ -38,9 +37,10 @@ from tallymark_ingest.append_sender import (
     REQUEST_OVERHEAD_BYTES,
     Append,
     AppendSender,
-    Round,
 )
+from tallymark_ingest.config import GatewayConfig
 from tallymark_ingest.earlier_receipts import exception_of, receipt_as_before
+from tallymark_ingest.requests import Answer, AppendBatch, Repeatable, Request
 from tallymark_ingest.split import (
     ROUND_BYTES_MAX,
     ROUND_EVENTS_MAX,
@@ -50,9 +50,9 @@ from tallymark_ingest.split import (
     partitions_of,
     sizes_of,
 )
-from tallymark_protocol import layout as lay
 from tallymark_protocol import limits
-from tallymark_protocol.codec import encode
+from tallymark_protocol.chunks import layout as lay
+from tallymark_protocol.chunks.payload import OK, explain
 from tallymark_protocol.errors import ErrorCode, Reason, RemoteProtocolError, WireError, to_wire
 from tallymark_protocol.messages import (
     Appended,
@@ -65,9 +65,9 @@ from tallymark_protocol.messages import (
     Receipt,
     Room,
 )
-from tallymark_protocol.partitioning import Move, Partitioning
-from tallymark_protocol.payload import OK, explain
-from tallymark_runtime.instruments import count_in
+from tallymark_protocol.values.partitions import Move, Partitioning
+from tallymark_protocol.wire.codec import encode
+from tallymark_runtime.monitoring.instruments import count_in
 
 # The place of requests among those that wait: SYNC, ASYNC, those that do not plainly store, and those whose events stand together.
 _PLACES: Final = {int(FrameType.TAKE): 2, int(FrameType.LOOK_UP): 3}
@@ -80,75 +80,6 @@ _TOGETHER_REQUESTS_MAX: Final = 64
 _TOGETHER_EVENTS_MAX: Final = 8_192
 _ROUNDS_PER_TICK: Final = 3  # of each kind; a tick must not hold the loop for long
 _DEADLINES_MIN: Final = 1_024  # entries below which the heap of deadlines is left alone
-
-
-class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The core's bounds. Times in nanoseconds."""
-
-    appends_in_flight_max: int = 3  # per partition; and rounds under way before requests wait for each other
-    # Rounds under way before requests wait that would make no full round together. A limit of one gives 5 % more calls on two
-    # busy cores, and longer waits where processors are idle.
-    small_rounds_max: int = 2
-    # A round with so many events, or bytes, is full: its requests wait for no others. It may have more. Waiting for 32,768
-    # events gained nothing, and cutting rounds at 8,192 halved the throughput of 64 callers with 1,000 events each.
-    full_round_events: int = 8_192
-    full_round_bytes: int = 256 * 1024
-    # Both bounds hold for each so many partitions of a round, because each partition costs a record.
-    full_round_partitions: int = 16
-    # After a round over so many partitions the gateway lingers, so long for each partition. With 16 lingering gained nothing.
-    linger_partitions_min: int = 32
-    linger_ns_per_partition: int = 150_000
-    # How long a request waits for others at most, and a quarter of its timeout.
-    coalesce_ns_max: int = 20_000_000
-    pending_bytes_max: int = 64 * 1024 * 1024  # of requests and appends together; more is refused
-    append_timeout_ns: int = 10_000_000_000  # for one attempt
-    retry_ns_min: int = 20_000_000  # before the second attempt; doubles from there
-    retry_ns_max: int = 500_000_000
-    recall_ns: int = 100_000_000  # how long a leader that was replaced has to answer what it was sent
-    patience_ns: int = 250_000_000  # how long an append may be out before requests stop waiting for it
-    stall_ns: int = 1_000_000_000  # how long it may be out before its partition counts as failing
-    request_timeout_ns: int = 30_000_000_000  # of requests that name none
-    request_timeout_ns_max: int = 120_000_000_000
-    # A receipt is sent this long (or a tenth) before its caller gives up.
-    answer_margin_ns_max: int = 250_000_000
-    retry_after_ms: int = 50  # advice to callers that are refused for load
-
-
-class Answer(msgspec.Struct, frozen=True):
-    """A frame to send to a caller."""
-
-    connection: Any
-    request_id: int
-    kind: int
-    body: bytes
-
-
-class _Repeatable(msgspec.Struct):
-    """A chunk at a cluster that has come from a move: the old cluster may have seen it (`earlier_receipts`)."""
-
-    first_sent_ns: int
-    round: Round
-    chunk: int  # its number in the round
-    inherited: dict[int, ChunkOutcome] = {}  # by partition, the outcome from before a move
-
-
-class Request(msgspec.Struct, eq=False):
-    """One caller's chunk under way."""
-
-    connection: Any
-    request_id: int
-    kind: int  # of its frame: what shall become of its events
-    body: bytes | None  # None once it is split
-    events: int
-    metrics: int
-    deadline_ns: int
-    arrived_ns: int
-    left: dict[int, int] = {}  # once split: partition -> events, of the partitions without an answer
-    runs: list[PartitionRun] = []
-    outcomes: list[EventOutcome] = []
-    failures: list[PartitionFailure] = []
-    rooms: list[Room] = []
-    repeatable: _Repeatable | None = None  # once split, at a cluster that has come from a move
 
 
 class Gateway(AppendSender):
@@ -394,10 +325,10 @@ class Gateway(AppendSender):
             else:
                 request.body = None
                 self.pending_bytes -= len(body) + 8 * request.events
-        round_ = Round(result.part, result.firsts)
+        round_ = AppendBatch(result.part, result.firsts)
         if self._partitioning.moves:
             for chunk, (request, body) in enumerate(zip(requests, bodies, strict=True)):
-                request.repeatable = _Repeatable(first_sent_ns(body), round_, chunk)
+                request.repeatable = Repeatable(first_sent_ns(body), round_, chunk)
         appends = []
         for payload in result.payloads:
             partition, data, chunks, counts = payload.partition, payload.data, payload.chunks, payload.counts
@@ -507,7 +438,7 @@ class Gateway(AppendSender):
             if outcomes or failures:
                 self._count_refused(request)
 
-    def _as_first_sent(self, chunk: _Repeatable, receipt: Receipt) -> Receipt:
+    def _as_first_sent(self, chunk: Repeatable, receipt: Receipt) -> Receipt:
         """Return a receipt by the number of partitions that the cluster had at the chunk's first sending."""
         if not chunk.inherited and chunk.first_sent_ns >= self._partitioning.moves[-1].moved_ns:
             return receipt

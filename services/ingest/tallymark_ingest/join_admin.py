@@ -17,9 +17,7 @@ import msgspec
 
 from tallymark_ingest.account_names import AccountNames, Ask
 from tallymark_ingest.node_releases import ALL_ROLES, check_nodes
-from tallymark_protocol import joins
-from tallymark_protocol.access import EVERYTHING, Grants, covers_feature
-from tallymark_protocol.account_months import base_of
+from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -27,8 +25,6 @@ from tallymark_protocol.errors import (
     TallymarkError,
     UnavailableError,
 )
-from tallymark_protocol.identifiers import check_account_id, partition_of
-from tallymark_protocol.joins import Bounds, JoinRecord, Joins
 from tallymark_protocol.messages import (
     AccountJoin,
     AccountSeparate,
@@ -46,18 +42,22 @@ from tallymark_protocol.messages import (
     OpenSinceResult,
     QueryJoins,
     StoreBills,
-    StoreBooks,
+    StoreFeatureUsage,
 )
-from tallymark_protocol.periods import month_of
-from tallymark_protocol.schema import MetricRecord
-from tallymark_runtime.clock import Clock
-from tallymark_runtime.cluster_records import METRICS, metric_key, metric_of
+from tallymark_protocol.periods.account_months import base_of
+from tallymark_protocol.periods.boundaries import month_of
+from tallymark_protocol.rules import joins
+from tallymark_protocol.rules.access import EVERYTHING, Grants, covers_feature
+from tallymark_protocol.rules.joins import Bounds, JoinRecord, Joins
+from tallymark_protocol.values.identifiers import check_account_id, partition_of
+from tallymark_runtime.catalogs.erasures import erased_error, erasure_key
+from tallymark_runtime.catalogs.joins import JOINING, JOINS, JOINS_VERSION, join_key, join_records
+from tallymark_runtime.cluster.late_changes import changed
+from tallymark_runtime.cluster.records import METRICS, metric_key, metric_of
 from tallymark_runtime.coordinator.port import Compare, Coordinator, Delete, Put, Target, absent, unchanged
-from tallymark_runtime.erasures import erased_error, erasure_key
-from tallymark_runtime.join_records import JOINING, JOINS, JOINS_VERSION, join_key, join_records
-from tallymark_runtime.late_changes import changed
-from tallymark_runtime.peer import PeerClient
-from tallymark_runtime.transport import call_deadline
+from tallymark_runtime.network.peer import PeerClient
+from tallymark_runtime.server.frame_server import call_deadline
+from tallymark_runtime.system.clock import Clock
 
 _TURN_S: Final = 5.0  # after which the key `joining` of a gateway that has died is gone
 _PAUSE_S: Final = 0.02  # between attempts to take that key, or to reach a query node
@@ -214,7 +214,7 @@ class JoinAdmin:
     async def _billing(self, account: int) -> BillingResult:
         partition = partition_of(account, self._partition_count)
         found: BillingResult = await self._ask_leader(
-            partition, StoreBooks(partition, BillingGet(account)), BillingResult
+            partition, StoreFeatureUsage(partition, BillingGet(account)), BillingResult
         )
         return found
 

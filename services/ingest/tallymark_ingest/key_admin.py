@@ -11,8 +11,7 @@ from typing import Final
 import msgspec
 
 from tallymark_protocol import limits
-from tallymark_protocol.access import Grants, Right
-from tallymark_protocol.account_names import account_of
+from tallymark_protocol.definitions.metrics import check_metric_code
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     ErrorCode,
@@ -21,7 +20,6 @@ from tallymark_protocol.errors import (
     NotFoundError,
     UnavailableError,
 )
-from tallymark_protocol.keys import SECRET_BYTES, TokenClaims, sign
 from tallymark_protocol.messages import (
     KeyCreate,
     KeyInfo,
@@ -33,10 +31,12 @@ from tallymark_protocol.messages import (
     KeyToken,
     TokenResult,
 )
-from tallymark_protocol.schema import check_metric_code
-from tallymark_runtime.access import KEYS, REQUIRED, SECRETS, KeyRecord, Required, TokenSecrets
-from tallymark_runtime.clock import Clock
-from tallymark_runtime.cluster_records import NODES, Node, decode_value
+from tallymark_protocol.rules.access import Grants, Right
+from tallymark_protocol.values.account_names import account_of
+from tallymark_protocol.values.keys import SECRET_BYTES, TokenClaims, sign
+from tallymark_runtime.auth.access import KEYS, REQUIRED, SECRETS, KeyRecord, Required, TokenSecrets
+from tallymark_runtime.cluster.late_changes import check_same, check_unchanged
+from tallymark_runtime.cluster.records import NODES, Node, decode_value
 from tallymark_runtime.coordinator import (
     Compare,
     Coordinator,
@@ -48,8 +48,8 @@ from tallymark_runtime.coordinator import (
     as_read,
     unchanged,
 )
-from tallymark_runtime.late_changes import check_same, check_unchanged
-from tallymark_runtime.randomness import secret_bytes
+from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.randomness import secret_bytes
 
 KeyCall = KeyCreate | KeyList | KeyRevoke | KeyRequire | KeyToken | KeyRenewTokens
 KEY_CALLS: Final = (KeyCreate, KeyList, KeyRevoke, KeyRequire, KeyToken, KeyRenewTokens)

@@ -17,15 +17,7 @@ from tallymark_ingest import load_versions
 from tallymark_ingest.load_versions import Step
 from tallymark_ingest.node_releases import ALL_ROLES, check_nodes
 from tallymark_protocol import limits
-from tallymark_protocol.errors import (
-    AlreadyExistsError,
-    ErrorCode,
-    InvalidRequestError,
-    NotFoundError,
-    UnavailableError,
-)
-from tallymark_protocol.identifiers import OWN_PREFIX
-from tallymark_protocol.loads import (
+from tallymark_protocol.definitions.loads import (
     MARK_DIGITS,
     LoadState,
     check_load_name,
@@ -35,6 +27,20 @@ from tallymark_protocol.loads import (
     part_record,
     version_code,
     with_parts,
+)
+from tallymark_protocol.definitions.metrics import (
+    MetricRecord,
+    Part,
+    check_metric_code,
+    encode_record,
+    update_record,
+)
+from tallymark_protocol.errors import (
+    AlreadyExistsError,
+    ErrorCode,
+    InvalidRequestError,
+    NotFoundError,
+    UnavailableError,
 )
 from tallymark_protocol.messages import (
     LoadApply,
@@ -47,10 +53,11 @@ from tallymark_protocol.messages import (
     LoadVersion,
     VoidsOpen,
 )
+from tallymark_protocol.metric_kinds import is_internal
 from tallymark_protocol.model import EventSource, MetricSchema
-from tallymark_protocol.schema import MetricRecord, Part, check_metric_code, encode_record, update_record
-from tallymark_runtime.clock import Clock
-from tallymark_runtime.cluster_records import (
+from tallymark_runtime.cluster.epochs import read_base
+from tallymark_runtime.cluster.late_changes import changed
+from tallymark_runtime.cluster.records import (
     SOURCES,
     Load,
     StagedVersion,
@@ -73,8 +80,7 @@ from tallymark_runtime.coordinator.port import (
     as_read,
     unchanged,
 )
-from tallymark_runtime.epochs import read_base
-from tallymark_runtime.late_changes import changed
+from tallymark_runtime.system.clock import Clock
 
 LoadCall = LoadCreate | LoadApply | LoadRevert | LoadDiscard | LoadList | VoidsOpen
 LOAD_CALLS: Final = (LoadCreate, LoadApply, LoadRevert, LoadDiscard, LoadList, VoidsOpen)
@@ -101,7 +107,7 @@ class LoadAdmin:
         check_metric_code(call.metric_code)
         if isinstance(call, LoadList):
             return LoadsResult(await self.loads_of(call.metric_code))
-        if call.metric_code.startswith(OWN_PREFIX):
+        if is_internal(call.metric_code):
             raise InvalidRequestError(
                 f"{call.metric_code!r} is a record that Tallymark keeps itself: it has no loads, and its events stay"
             )

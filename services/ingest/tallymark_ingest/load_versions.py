@@ -13,7 +13,7 @@ import msgspec
 
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
-from tallymark_runtime.cluster_records import Load, StagedVersion
+from tallymark_runtime.cluster.records import Load, StagedVersion
 
 
 class Step(NamedTuple):

@@ -22,9 +22,10 @@ import msgspec
 from tallymark_ingest import metric_sources
 from tallymark_ingest.feature_admin import check_not_drawn
 from tallymark_ingest.node_releases import ALL_ROLES, check_nodes
-from tallymark_protocol import schema as rules
-from tallymark_protocol.access import check_source, check_types, near_hint
-from tallymark_protocol.aggregations import FIRST_AGGREGATIONS
+from tallymark_protocol.arithmetic.aggregations import FIRST_AGGREGATIONS
+from tallymark_protocol.definitions import metrics as rules
+from tallymark_protocol.definitions.features import check_not_overage_or_alerts
+from tallymark_protocol.definitions.loads import is_part
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     ErrorCode,
@@ -32,8 +33,6 @@ from tallymark_protocol.errors import (
     NotFoundError,
     UnavailableError,
 )
-from tallymark_protocol.features import OVERAGE_PREFIX, check_not_of_books
-from tallymark_protocol.loads import is_part
 from tallymark_protocol.messages import (
     Found,
     MetricCreate,
@@ -43,9 +42,14 @@ from tallymark_protocol.messages import (
     MetricsResult,
     MetricUpdate,
 )
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.model import EventSource, MetricSchema
-from tallymark_protocol.zones import data_version
-from tallymark_runtime.cluster_records import (
+from tallymark_protocol.periods.zones import data_version
+from tallymark_protocol.rules.access import check_source, check_types, near_hint
+from tallymark_runtime.catalogs.zones import raise_version
+from tallymark_runtime.cluster.epochs import read_base
+from tallymark_runtime.cluster.late_changes import check_found, created_anew
+from tallymark_runtime.cluster.records import (
     METRICS,
     SOURCES,
     UNITS,
@@ -72,9 +76,6 @@ from tallymark_runtime.coordinator.port import (
     absent,
     unchanged,
 )
-from tallymark_runtime.epochs import read_base
-from tallymark_runtime.late_changes import check_found, created_anew
-from tallymark_runtime.zone_data import raise_version
 
 _ATTEMPTS_MAX: Final = 8  # attempts at a change with which other changes interfere
 _SEALED_MAX: Final = 100  # loads whose records one transaction changes
@@ -123,9 +124,11 @@ def _whole(item: KeyValue, extras: Mapping[bytes, KeyValue]) -> rules.MetricReco
 
 def _check_update_of_books(old: MetricSchema, new: MetricSchema) -> None:
     """Refuse to change a metric of a feature's books, but for its description and the thresholds of overage."""
-    thresholds = new.thresholds if new.code.startswith(OVERAGE_PREFIX) else old.thresholds
+    thresholds = new.thresholds if kind_of(new.code) is MetricKind.OVERAGE else old.thresholds
     if msgspec.structs.replace(old, description=new.description, thresholds=thresholds) != new:
-        check_not_of_books(new.code, "can't change, but for the description and for thresholds of overage")
+        check_not_overage_or_alerts(
+            new.code, "can't change, but for the description and for thresholds of overage"
+        )
 
 
 def _is_same(one: MetricSchema, other: MetricSchema) -> bool:
@@ -188,7 +191,7 @@ class MetricsAdmin:
         """
         schema = _without_empty_source(schema)
         record = rules.make_record(0, schema)
-        check_not_of_books(schema.code, "are created with the feature")
+        check_not_overage_or_alerts(schema.code, "are created with the feature")
         await self._check_retiring(schema)
         if schema.agg_type >= FIRST_AGGREGATIONS:
             lacks = f"has no {schema.agg_type.name} metrics"
@@ -400,7 +403,7 @@ class MetricsAdmin:
         if schema.source is None or not schema.source.metric:
             return ()
         code = schema.source.metric
-        check_not_of_books(code, "count for no other metric")
+        check_not_overage_or_alerts(code, "count for no other metric")
         item = await self._find(code)
         beside = await self._coordinator.txn([], [Get(units_key(code)), Get(sources_key(code))])
         counted = _whole(item, _by_key(*beside.results)).schema

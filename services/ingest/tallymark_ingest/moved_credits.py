@@ -16,7 +16,7 @@ from tallymark import AsyncClient
 from tallymark_ingest.join_admin import JoinAdmin
 from tallymark_ingest.operations import join_credits
 from tallymark_protocol.errors import TallymarkError
-from tallymark_protocol.joins import JoinRecord
+from tallymark_protocol.rules.joins import JoinRecord
 
 _log = logging.getLogger(__name__)
 

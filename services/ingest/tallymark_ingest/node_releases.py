@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from tallymark_protocol.errors import UnavailableError
-from tallymark_runtime.cluster_records import Node, decode_value, node_key
+from tallymark_runtime.cluster.records import Node, decode_value, node_key
 from tallymark_runtime.coordinator.port import Coordinator
 
 ALL_ROLES: Final = ("ingest", "store", "query", "alerts")

@@ -8,11 +8,11 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from tallymark_protocol.chunk import encode_events
-from tallymark_protocol.codec import decode
+from tallymark_protocol.chunks.events import encode_events
 from tallymark_protocol.errors import Reason, WireError, error_from_wire, outcome_text
 from tallymark_protocol.messages import FrameType, Receipt
 from tallymark_protocol.model import Event
+from tallymark_protocol.wire.codec import decode
 
 _log = logging.getLogger(__name__)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 
-from tallymark_protocol.codec import encode
 from tallymark_protocol.messages import (
     AdjustmentSettle,
     AuditEntry,
@@ -16,7 +15,8 @@ from tallymark_protocol.messages import (
     CorrectionRevert,
     Message,
 )
-from tallymark_runtime.audited_changes import Actor
+from tallymark_protocol.wire.codec import encode
+from tallymark_runtime.server.audited_changes import Actor
 
 
 def entry_for(call: Call, answer: Message, actor: Actor, now_ns: int) -> AuditEntry | None:

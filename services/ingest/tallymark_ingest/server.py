@@ -14,8 +14,6 @@ import contextlib
 import random
 from typing import Final
 
-import msgspec
-
 from tallymark import AsyncClient
 from tallymark_framing.identity import identity_of
 from tallymark_framing.link import Link
@@ -24,14 +22,13 @@ from tallymark_ingest.append_sender import NEVER, Append
 from tallymark_ingest.audited_chunks import CODES_END, OWN_CODE, AuditedChunks
 from tallymark_ingest.bill_schedule import BillSchedule
 from tallymark_ingest.calls import GatewayCalls
-from tallymark_ingest.gateway import Gateway, GatewayConfig
+from tallymark_ingest.config import ServerConfig
+from tallymark_ingest.gateway import Gateway
 from tallymark_ingest.operations.run import STEP_S
 from tallymark_ingest.own_chunks import Answer, OwnChunks
-from tallymark_ingest.unimeter.calls import UnimeterCalls, UnimeterConfig
+from tallymark_ingest.unimeter.calls import UnimeterCalls
 from tallymark_ingest.unimeter.layout import FIRST_BYTES as UNIMETER
 from tallymark_protocol import limits
-from tallymark_protocol.audit import OPERATION
-from tallymark_protocol.codec import decode_appended
 from tallymark_protocol.errors import (
     BackpressureError,
     ErrorCode,
@@ -44,7 +41,6 @@ from tallymark_protocol.errors import (
     error_from_wire,
     to_wire,
 )
-from tallymark_protocol.frames import Frame
 from tallymark_protocol.messages import (
     PROTOCOL_VERSION,
     Appended,
@@ -56,23 +52,18 @@ from tallymark_protocol.messages import (
     Topology,
     Welcome,
 )
-from tallymark_protocol.partitioning import Move
-from tallymark_runtime import http_guide
-from tallymark_runtime.access import OPEN, Guard
-from tallymark_runtime.clock import Clock
+from tallymark_protocol.rules.audit import OPERATION
+from tallymark_protocol.wire.codec import decode_appended
+from tallymark_protocol.wire.frames import Frame
+from tallymark_runtime.auth.access import OPEN, Guard
+from tallymark_runtime.auth.delegation import CallersRights
+from tallymark_runtime.cluster.move_switch import STAYING, Moving
 from tallymark_runtime.coordinator.port import Coordinator
-from tallymark_runtime.delegation import CallersRights
-from tallymark_runtime.http_guide import HttpGuide
-from tallymark_runtime.moving import STAYING, Moving
-from tallymark_runtime.peer import PeerOptions
-from tallymark_runtime.pool import POOL_OPTIONS
-from tallymark_runtime.store_connections import StoreConnections
-from tallymark_runtime.transport import (
-    FrameServer,
-    HandlerBase,
-    ServerConnection,
-    ServerLimits,
-)
+from tallymark_runtime.server import http_hint
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection
+from tallymark_runtime.server.http_hint import HttpGuide
+from tallymark_runtime.stores.connections import StoreConnections
+from tallymark_runtime.system.clock import Clock
 
 # By the type of a caller's frame that of its appends.
 _APPENDS: Final = {
@@ -80,26 +71,6 @@ _APPENDS: Final = {
     int(FrameType.TAKE): int(FrameType.APPEND_TAKES),
     int(FrameType.LOOK_UP): int(FrameType.APPEND_LOOK_UPS),
 }
-
-
-class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of a gateway process."""
-
-    node_id: str
-    partition_count: int  # of the cluster; fixed when it was created
-    moves: tuple[Move, ...] = ()  # that the cluster has come from
-    listen: str = "127.0.0.1:0"
-    advertise: str = ""  # the address by which clients reach this gateway, if not the one it listens on
-    gateways: list[str] = []  # further addresses for clients, beside those registered with the coordinator
-    query: list[str] = []
-    alerts: list[str] = []
-    topology_refresh_s: int = 30
-    erasure_list: str = ""  # the folder or bucket that gets the numbers of erased accounts; empty: none
-    close_after_days: int = 0  # after which bills are closed; 0: never
-    core: GatewayConfig = GatewayConfig()
-    server: ServerLimits = ServerLimits()
-    unimeter: UnimeterConfig = UnimeterConfig()
-    peer: PeerOptions = POOL_OPTIONS
 
 
 class GatewayServer(HandlerBase):
@@ -151,7 +122,7 @@ class GatewayServer(HandlerBase):
             self._welcome,
             limits=config.server,
             guard=guard,
-            others={UNIMETER: self._unimeter.accept, **dict.fromkeys(http_guide.FIRST_BYTES, HttpGuide)},
+            others={UNIMETER: self._unimeter.accept, **dict.fromkeys(http_hint.FIRST_BYTES, HttpGuide)},
         )
         self._leader_links: dict[int, Link] = {}  # by partition, the link to its leader while that stands
         self._stores_ahead_ns: dict[str, int] = {}  # by address, a store's time minus our monotonic clock

@@ -12,10 +12,8 @@ from tallymark_ingest.account_names import Ask
 from tallymark_ingest.audit_log import AuditLog
 from tallymark_ingest.load_admin import LoadAdmin
 from tallymark_ingest.node_releases import OlderReleaseError
-from tallymark_protocol.audit import AUDIT_CODE
-from tallymark_protocol.correction_terms import check_reason
+from tallymark_protocol.definitions.metrics import check_metric_code
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
-from tallymark_protocol.identifiers import OWN_PREFIX, check_account_id, partition_of
 from tallymark_protocol.messages import (
     EventFind,
     EventVoid,
@@ -26,9 +24,12 @@ from tallymark_protocol.messages import (
     VoidResult,
     VoidsOpen,
 )
-from tallymark_protocol.schema import check_metric_code
-from tallymark_runtime.audited_changes import Actor, new_name
-from tallymark_runtime.clock import Clock
+from tallymark_protocol.metric_kinds import is_internal
+from tallymark_protocol.rules.audit import AUDIT_CODE
+from tallymark_protocol.rules.corrections import check_reason
+from tallymark_protocol.values.identifiers import check_account_id, partition_of
+from tallymark_runtime.server.audited_changes import Actor, new_name
+from tallymark_runtime.system.clock import Clock
 
 _ATTEMPTS_MAX: Final = 4  # at an event whose metrics can't take copies yet
 
@@ -90,7 +91,7 @@ class SingleChanges:
     async def _prepared(self, asked: StoreVoid, call: EventVoid, actor: Actor) -> StoreVoid:
         account, code = call.event.account_id, call.event.metric_code
         check_reason(call.reason)
-        if code.startswith(OWN_PREFIX):
+        if is_internal(code):
             raise InvalidRequestError(
                 f"{code!r} is a record that Tallymark keeps itself: it has no loads, and its events stay"
             )

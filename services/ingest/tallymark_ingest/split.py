@@ -21,9 +21,9 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.library import NO_MEMORY, core
-from tallymark_protocol import layout as lay
 from tallymark_protocol import limits
-from tallymark_protocol.chunk_sections import packed
+from tallymark_protocol.chunks import layout as lay
+from tallymark_protocol.chunks.sections import packed
 from tallymark_protocol.errors import ErrorCode, RemoteProtocolError
 
 PARTITIONS_MAX: Final = limits.PARTITIONS_MAX

@@ -6,7 +6,7 @@ The counters follow the answers to callers, so a chunk that a caller sends again
 from __future__ import annotations
 
 from tallymark_ingest.server import GatewayServer
-from tallymark_runtime.telemetry import NS, Family, Scrape, add_codes, add_outcomes
+from tallymark_runtime.monitoring.telemetry import NS, Family, Scrape, add_codes, add_outcomes
 
 CHUNKS = Family("tallymark_ingest_chunks_total", "counter", "Chunks received.")
 EVENTS = Family("tallymark_ingest_events_total", "counter", "Events received.")

@@ -8,15 +8,15 @@ import random
 import msgspec
 
 from tallymark_ingest import GatewayConfig, ServerConfig, serve
-from tallymark_protocol.codec import decode, decode_receipt, encode
 from tallymark_protocol.errors import ErrorCode, WireError
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import PROTOCOL_VERSION, AppendHeader, FrameType, Welcome
-from tallymark_runtime.clock import RealClock
-from tallymark_runtime.cluster_records import Leader, Node, leader_key, node_key
+from tallymark_protocol.values.identifiers import partition_of
+from tallymark_protocol.wire.codec import decode, decode_receipt, encode
+from tallymark_runtime.cluster.records import Leader, Node, leader_key, node_key
 from tallymark_runtime.coordinator import MemoryCoordinator
-from tallymark_runtime.peer import PeerClient
-from tallymark_runtime.transport import FrameServer, HandlerBase
+from tallymark_runtime.network.peer import PeerClient
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase
+from tallymark_runtime.system.clock import RealClock
 
 from .ingest_helpers import encode_chunk
 from .ingest_leader import Leader as Log

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import google_crc32c
 
-from tallymark_protocol import layout as lay
+from tallymark_protocol.chunks import layout as lay
 
 
 class Ev(NamedTuple):

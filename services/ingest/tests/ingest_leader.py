@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import google_crc32c
 
-from tallymark_protocol.codec import decode
 from tallymark_protocol.errors import ErrorCode, Reason, WireError
 from tallymark_protocol.messages import Appended, AppendHeader, ChunkOutcome
+from tallymark_protocol.wire.codec import decode
 
 from .ingest_helpers import Decoded, Ev, decode_payload
 

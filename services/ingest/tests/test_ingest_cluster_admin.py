@@ -32,19 +32,15 @@ from tallymark_protocol.messages import (
     StoreStatus,
     Welcome,
 )
-from tallymark_runtime.assignments import ASSIGNMENTS, DRAINING, Assignment, assignment_key
-from tallymark_runtime.clock import RealClock
-from tallymark_runtime.cluster_records import EPOCH_BASE, Node, decode_value, node_key
+from tallymark_runtime.cluster.assignments import ASSIGNMENTS, DRAINING, Assignment, assignment_key
+from tallymark_runtime.cluster.placement import PLACEMENT, Placement, establish_assignments
+from tallymark_runtime.cluster.records import EPOCH_BASE, Node, decode_value, node_key
 from tallymark_runtime.coordinator import MemoryCoordinator
 from tallymark_runtime.generated.tallymark.cluster import v1 as grpc
 from tallymark_runtime.generated.tallymark.cluster.v1 import ClusterStub
-from tallymark_runtime.peer import PeerClient
-from tallymark_runtime.placement import (
-    PLACEMENT,
-    Placement,
-    establish_assignments,
-)
-from tallymark_runtime.transport import FrameServer, HandlerBase
+from tallymark_runtime.network.peer import PeerClient
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase
+from tallymark_runtime.system.clock import RealClock
 
 encode = msgspec.msgpack.encode
 

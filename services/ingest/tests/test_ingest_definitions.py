@@ -8,8 +8,6 @@ import pytest
 from tallymark_ingest.feature_admin import FeatureAdmin
 from tallymark_ingest.key_admin import KeyAdmin
 from tallymark_ingest.metrics_admin import MetricsAdmin
-from tallymark_protocol.access import EVERYTHING
-from tallymark_protocol.codec import decode_call
 from tallymark_protocol.errors import ErrorCode, NotFoundError, UnavailableError
 from tallymark_protocol.messages import (
     FeatureCreate,
@@ -27,8 +25,10 @@ from tallymark_protocol.messages import (
     MetricUpdate,
 )
 from tallymark_protocol.model import Feature, MetricSchema
-from tallymark_runtime.clock import ManualClock
+from tallymark_protocol.rules.access import EVERYTHING
+from tallymark_protocol.wire.codec import decode_call
 from tallymark_runtime.coordinator import MemoryCoordinator
+from tallymark_runtime.system.clock import ManualClock
 
 
 class Metrics:

@@ -7,14 +7,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tallymark import Event
-from tallymark.answers.receipt import ChunkState, Part, Receipt
+from tallymark.answers.receipt import ChunkPositions, ChunkState, Receipt
 from tallymark_ingest.earlier_receipts import receipt_as_before
 from tallymark_protocol import messages
-from tallymark_protocol.chunk import encode_events
+from tallymark_protocol.chunks.events import encode_events
 from tallymark_protocol.errors import ErrorCode, Reason, WireError
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import ChunkOutcome, EventOutcome, PartitionFailure, PartitionRun
-from tallymark_protocol.partitioning import Move, Partitioning
+from tallymark_protocol.values.identifiers import partition_of
+from tallymark_protocol.values.partitions import Move, Partitioning
 
 MOVED = Partitioning(8, (Move((100, 200), 1_000),))
 AWAY = WireError(int(ErrorCode.NOT_LEADER), True, "away")
@@ -49,7 +49,7 @@ def test_the_sdk_learns_the_place_of_each_event(accounts, stored_before, conflic
         answer = receipt_as_before(MOVED, 0, homes, messages.Receipt(8, runs, outcomes, failures), inherited)
         assert answer.partition_count == 2
         state.take(answer)
-        receipt = Receipt(len(accounts), [Part(state, range(len(accounts)))], [], None)
+        receipt = Receipt(len(accounts), [ChunkPositions(state, range(len(accounts)))], [], None)
         unanswered = {home % 2 for home in away.intersection(homes.tolist())}
         assert receipt.unknown == [event for event, home in enumerate(homes) if home % 2 in unanswered]
     events = range(len(accounts))

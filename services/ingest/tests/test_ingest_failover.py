@@ -8,7 +8,7 @@ import pytest
 
 from tallymark_protocol.errors import BackpressureError, ErrorCode, UnavailableError
 from tallymark_protocol.messages import FrameType
-from tallymark_runtime import store_connections
+from tallymark_runtime.stores import connections
 
 from .ingest_cluster import P, account, ingest, new_cluster
 from .ingest_helpers import Ev, encode_chunk
@@ -141,7 +141,7 @@ async def test_events_that_find_no_leader_in_time_are_in_the_receipt(cluster):
 
 async def test_a_gateway_with_outdated_leaders_asks_the_coordinator(cluster, monkeypatch):
     """Its watch is silent, and a store answers that it leads no more."""
-    monkeypatch.setattr(store_connections, "CATCH_UP_S", 0.001)
+    monkeypatch.setattr(connections, "CATCH_UP_S", 0.001)
 
     class Deaf:
         def __getattr__(self, name):

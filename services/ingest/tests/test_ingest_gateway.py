@@ -6,12 +6,13 @@ import random
 
 import pytest
 
-from tallymark_ingest.gateway import Gateway, GatewayConfig
-from tallymark_protocol.codec import decode, decode_receipt
+from tallymark_ingest.config import GatewayConfig
+from tallymark_ingest.gateway import Gateway
+from tallymark_protocol.chunks.layout import FLAG_TOGETHER
 from tallymark_protocol.errors import ErrorCode, Reason, WireError
-from tallymark_protocol.identifiers import partition_of
-from tallymark_protocol.layout import FLAG_TOGETHER
 from tallymark_protocol.messages import Appended, ChunkOutcome, FrameType
+from tallymark_protocol.values.identifiers import partition_of
+from tallymark_protocol.wire.codec import decode, decode_receipt
 
 from .ingest_helpers import Ev, encode_chunk
 from .ingest_leader import Leader

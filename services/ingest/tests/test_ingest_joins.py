@@ -7,7 +7,6 @@ import pytest
 
 from tallymark_ingest.account_names import AccountNames
 from tallymark_ingest.join_admin import JoinAdmin
-from tallymark_protocol.access import Grants, Right
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import (
     AccountJoin,
@@ -18,10 +17,11 @@ from tallymark_protocol.messages import (
     JoinSettle,
     OpenSinceResult,
 )
-from tallymark_runtime.clock import ManualClock
-from tallymark_runtime.cluster_records import Node, node_key
+from tallymark_protocol.rules.access import Grants, Right
+from tallymark_runtime.catalogs.joins import JOINING
+from tallymark_runtime.cluster.records import Node, node_key
 from tallymark_runtime.coordinator import MemoryCoordinator
-from tallymark_runtime.join_records import JOINING
+from tallymark_runtime.system.clock import ManualClock
 
 
 def admin_of(coordinator, ask=None):

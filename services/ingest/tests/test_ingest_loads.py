@@ -9,7 +9,7 @@ import pytest
 
 from tallymark_ingest.load_admin import LoadAdmin
 from tallymark_ingest.metrics_admin import MetricsAdmin
-from tallymark_protocol.codec import decode_call
+from tallymark_protocol.definitions.loads import is_part, version_code
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     ErrorCode,
@@ -19,12 +19,12 @@ from tallymark_protocol.errors import (
     UnavailableError,
 )
 from tallymark_protocol.limits import LOAD_VERSIONS_MAX
-from tallymark_protocol.loads import is_part, version_code
 from tallymark_protocol.messages import LoadApply, LoadCreate, LoadDiscard, LoadList, LoadRevert
 from tallymark_protocol.model import AggType, MetricSchema
-from tallymark_runtime.clock import ManualClock
-from tallymark_runtime.cluster_records import Load, load_key, metric_key, metric_of
+from tallymark_protocol.wire.codec import decode_call
+from tallymark_runtime.cluster.records import Load, load_key, metric_key, metric_of
 from tallymark_runtime.coordinator import MemoryCoordinator
+from tallymark_runtime.system.clock import ManualClock
 
 CALLS = ("begin", "complete", "apply", "revert", "discard")
 KINDS = {NotFoundError: "gone", InvalidRequestError: "refused"}

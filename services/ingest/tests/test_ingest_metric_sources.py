@@ -10,9 +10,9 @@ from tallymark_ingest.metrics_admin import MetricsAdmin
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError, UnavailableError
 from tallymark_protocol.limits import SOURCE_METRICS_MAX
 from tallymark_protocol.model import AggType, EventSource, MetricSchema, PeriodType, UniqueType
-from tallymark_runtime.clock import ManualClock
-from tallymark_runtime.cluster_records import Node, node_key
+from tallymark_runtime.cluster.records import Node, node_key
 from tallymark_runtime.coordinator import MemoryCoordinator
+from tallymark_runtime.system.clock import ManualClock
 
 TOKENS = MetricSchema(code="tokens", agg_type=AggType.SUM)
 OF_TOKENS = EventSource(metric="tokens")

@@ -11,7 +11,6 @@ import pytest
 
 from tallymark_ingest import GatewayConfig, ServerConfig, serve
 from tallymark_ingest.metrics_admin import MetricsAdmin
-from tallymark_protocol.codec import decode, decode_receipt, encode
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     BackpressureError,
@@ -21,7 +20,6 @@ from tallymark_protocol.errors import (
     UnavailableError,
     WireError,
 )
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import (
     PROTOCOL_VERSION,
     AppendHeader,
@@ -37,13 +35,15 @@ from tallymark_protocol.messages import (
     Welcome,
 )
 from tallymark_protocol.model import AggType, AlertThreshold, MetricSchema
-from tallymark_protocol.zones import UTC
-from tallymark_runtime.clock import RealClock
-from tallymark_runtime.cluster_records import Leader, Node, leader_key, metric_of, node_key
+from tallymark_protocol.periods.zones import UTC
+from tallymark_protocol.values.identifiers import partition_of
+from tallymark_protocol.wire.codec import decode, decode_receipt, encode
+from tallymark_runtime.cluster.records import Leader, Node, leader_key, metric_of, node_key
 from tallymark_runtime.coordinator import MemoryCoordinator
-from tallymark_runtime.peer import PeerClient
-from tallymark_runtime.pool import POOL_OPTIONS
-from tallymark_runtime.transport import FrameServer, HandlerBase
+from tallymark_runtime.network.peer import PeerClient
+from tallymark_runtime.network.pool import POOL_OPTIONS
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase
+from tallymark_runtime.system.clock import RealClock
 
 from .ingest_helpers import Ev, encode_chunk
 from .ingest_leader import Leader as FakeLeader

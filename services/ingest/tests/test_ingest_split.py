@@ -13,10 +13,11 @@ from msgspec.structs import replace
 
 from tallymark_ingest import split as split_module
 from tallymark_ingest.split import ROUND_BYTES_MAX, ROUND_EVENTS_MAX, Splitter, sizes_of, split
-from tallymark_protocol import layout as lay
-from tallymark_protocol import limits, payload
+from tallymark_protocol import limits
+from tallymark_protocol.chunks import layout as lay
+from tallymark_protocol.chunks import payload
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.identifiers import partition_of
+from tallymark_protocol.values.identifiers import partition_of
 
 from .ingest_helpers import Ev, decode_payload, encode_chunk, property_set
 

@@ -6,10 +6,11 @@ import random
 
 import pytest
 
-from tallymark_ingest.gateway import Gateway, GatewayConfig
+from tallymark_ingest.config import GatewayConfig
+from tallymark_ingest.gateway import Gateway
 from tallymark_protocol.errors import ErrorCode, Reason, WireError
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import Appended, ChunkOutcome
+from tallymark_protocol.values.identifiers import partition_of
 
 from .ingest_helpers import Ev, encode_chunk
 from .ingest_leader import Leader

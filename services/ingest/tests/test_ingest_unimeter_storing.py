@@ -8,9 +8,9 @@ import struct
 
 import pytest
 
-from tallymark_ingest.unimeter import calls, storing
+from tallymark_ingest.unimeter import calls, ingestion
 from tallymark_ingest.unimeter.connection import REQUESTS_MAX
-from tallymark_runtime.served_endpoint import PauseReason
+from tallymark_runtime.server.endpoint import PauseReason
 
 from .ingest_cluster import P, account, new_cluster
 from .unimeter_client import UnimeterClient, event, events
@@ -56,8 +56,8 @@ async def test_events_that_may_be_stored_are_settled_before_the_answer(cluster, 
     """The client can't repeat them safely, so the gateway goes on beyond a try's time, until another store leads."""
     old, new = cluster.stores
     tries = []
-    again = storing._again
-    monkeypatch.setattr(storing, "_again", lambda sent: tries.append(sent) or again(sent))
+    again = ingestion._again
+    monkeypatch.setattr(ingestion, "_again", lambda sent: tries.append(sent) or again(sent))
     async with connected(cluster) as (client, gateway):
         rows = [event("m", account(partition), 5) for partition in range(P)]
         assert await asyncio.to_thread(client.ingest, rows) == (OK, P, 0)

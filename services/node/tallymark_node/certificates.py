@@ -1,4 +1,4 @@
-"""A private authority, and certificates for the nodes of a first cluster: for `tallymark tls init`."""
+"""A private authority, and certificates for the nodes of a first cluster: for `tallymark cluster certificates`."""
 
 from __future__ import annotations
 

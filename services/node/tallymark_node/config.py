@@ -16,10 +16,10 @@ from typing import Any
 
 import msgspec
 
-from tallymark_framing.connecting import split_address
+from tallymark_framing.addresses import split_address
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_runtime.coordinator import Coordinator, opening
+from tallymark_runtime.coordinator import Coordinator, factory
 
 ENV_PREFIX = "TALLYMARK_"
 ROLES = ("ingest", "store", "query", "alerts", "api")
@@ -50,7 +50,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     # The cluster's coordinator: "embedded" in the store's data directory; "tcp://host:port", the address of the store that
     # embeds it; or "etcd://host:port,host:port,...", members of an etcd cluster.
     coordinator: str = "embedded"
-    coordinator_prefix: str = opening.DEFAULT_PREFIX  # of the cluster's keys in etcd: one for each cluster
+    coordinator_prefix: str = factory.DEFAULT_PREFIX  # of the cluster's keys in etcd: one for each cluster
     etcd_ca: str = ""  # the authority of etcd's certificates; empty: connections to etcd aren't encrypted
     etcd_cert: str = ""  # shown to etcd
     etcd_key: str = ""
@@ -93,7 +93,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     # While a store is busy, archiving waits until so much log has gathered, or a quarter of log_bytes_max; 0: archiving never
     # waits.
     archive_lag_bytes_max: int = 2 * 1024**3
-    # Where gateways list the numbers of erased accounts, which `tallymark restore` erases again: a folder, or a URL such as
+    # Where gateways list the numbers of erased accounts, which `tallymark cluster restore` erases again: a folder, or a URL such as
     # "s3://bucket/folder". Empty: no list is kept.
     erasure_list: str = ""
     # Memory for data that can also lie on disk: cells and sets, remembered event ids, alert records. 0: half of the memory of
@@ -139,14 +139,14 @@ SETTINGS = {field.name: field for field in msgspec.structs.fields(Settings) if f
 
 def open_coordinator_of(settings: Settings, rng: random.Random) -> Coordinator:
     """Return the coordinator of another process that settings name. Raises InvalidRequestError."""
-    access = opening.EtcdFiles(
+    access = factory.EtcdFiles(
         authority=settings.etcd_ca,
         certificate=settings.etcd_cert,
         key=settings.etcd_key,
         user=settings.etcd_user,
         password=settings.etcd_password,
     )
-    return opening.open_remote(settings.coordinator, rng, prefix=settings.coordinator_prefix, access=access)
+    return factory.open_remote(settings.coordinator, rng, prefix=settings.coordinator_prefix, access=access)
 
 
 CLUSTER_REPLICATION_FACTOR = 3  # the default where etcd coordinates
@@ -234,7 +234,7 @@ def _given_values(
 
 def _with_defaults(values: Mapping[str, Any]) -> Settings:
     """Return the settings for the given values. Raises InvalidRequestError for a value of the wrong kind or out of bounds."""
-    if opening.is_etcd(str(values.get("coordinator"))):
+    if factory.is_etcd(str(values.get("coordinator"))):
         values = {"replication_factor": CLUSTER_REPLICATION_FACTOR, **values}
     try:
         settings = msgspec.convert(values, Settings)
@@ -299,7 +299,7 @@ def _check_texts(settings: Settings) -> None:
         raise InvalidRequestError(
             f"api_brand_color is a colour such as #0b57d0, not {settings.api_brand_color!r:.40}"
         )
-    opening.addresses_of(settings.coordinator)
+    factory.addresses_of(settings.coordinator)
     prefix = settings.coordinator_prefix
     # Without the slash, a cluster's prefix could be the beginning of another cluster's.
     if not prefix.endswith("/") or len(prefix.encode()) > _NAME_BYTES_MAX:

@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 
 from tallymark_api import instance as api
-from tallymark_framing.connecting import join_address
+from tallymark_framing.addresses import join_address
 from tallymark_framing.local_connections import reachable_locally
 from tallymark_ingest import server as ingest
 from tallymark_node.config import ROLES, Settings
@@ -36,13 +36,13 @@ from tallymark_node.roles import (
 )
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_query import service as query
-from tallymark_runtime.clock import RealClock, SteadyClock
+from tallymark_runtime.cluster.move_switch import FencedCoordinator, MoveCatalog
 from tallymark_runtime.coordinator import CoordinatorService, FileCoordinator
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.disk import RealDisk
-from tallymark_runtime.loops import polling
-from tallymark_runtime.moving import FencedCoordinator, MoveCatalog
-from tallymark_runtime.randomness import new_random
+from tallymark_runtime.system.clock import RealClock, SteadyClock
+from tallymark_runtime.system.loops import polling
+from tallymark_runtime.system.randomness import new_random
 from tallymark_store import service as store
 
 

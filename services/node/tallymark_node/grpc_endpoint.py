@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Final
 from tallymark_node.config import Settings
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import ClusterStatus
-from tallymark_runtime.access import OPEN, Guard
-from tallymark_runtime.readiness import Readiness
+from tallymark_runtime.auth.access import OPEN, Guard
+from tallymark_runtime.monitoring.readiness import Readiness
 
 if TYPE_CHECKING:
     from tallymark_ingest.server import GatewayServer
-    from tallymark_runtime.health import HealthServer, Service
+    from tallymark_runtime.monitoring.grpc_health import HealthServer, Service
 
 _LOOK_S: Final = 0.25  # between two looks at the readiness
 
@@ -37,7 +37,7 @@ async def grpc_served(
         yield ""
         return
     # Late: a process without the setting needs none of it.
-    from tallymark_runtime.health import HealthServer
+    from tallymark_runtime.monitoring.grpc_health import HealthServer
 
     handlers: Sequence[Service] = ()
     if gateway is not None:

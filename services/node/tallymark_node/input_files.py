@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, Final, cast
 
-from tallymark_files.unpacking import HEAD_BYTES, SourceFile, opened
+from tallymark_files.streams.compression import HEAD_BYTES, SourceFile, opened
 from tallymark_protocol.errors import InvalidRequestError
 
 PAUSE_SECONDS: Final = 0.2  # after so long without input, the rows so far are sent

@@ -22,16 +22,16 @@ from typing import TYPE_CHECKING
 
 from tallymark_node.config import Settings
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_runtime.clock import Clock
 from tallymark_runtime.coordinator import Coordinator, FileCoordinator
-from tallymark_runtime.readiness import Check, Readiness
+from tallymark_runtime.monitoring.readiness import Check, Readiness
+from tallymark_runtime.system.clock import Clock
 
 if TYPE_CHECKING:
     from tallymark_alerts.service import AlertsService
     from tallymark_api.instance import ApiInstance
     from tallymark_ingest.server import GatewayServer
     from tallymark_query.service import QueryService
-    from tallymark_runtime.telemetry import Telemetry
+    from tallymark_runtime.monitoring.telemetry import Telemetry
     from tallymark_store.service import StoreService
 
 
@@ -151,8 +151,8 @@ async def monitored(
         yield Monitor(settings, clock, None, Readiness())
         return
     # Late: a process without telemetry needs none of it.
-    from tallymark_runtime.telemetry import Telemetry
-    from tallymark_runtime.telemetry_endpoint import Endpoint
+    from tallymark_runtime.monitoring.endpoint import Endpoint
+    from tallymark_runtime.monitoring.telemetry import Telemetry
 
     telemetry = Telemetry(clock, node_id=settings.node_id, version=software_version())
     readiness = Readiness()

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from tallymark_node.data_folder import is_put_back
 from tallymark_protocol.errors import UnavailableError
+from tallymark_runtime.cluster.move_switch import MOVE, MoveCatalog, Stage, Switch
 from tallymark_runtime.coordinator import Coordinator
-from tallymark_runtime.moving import MOVE, MoveCatalog, Stage, Switch
 
 
 @contextlib.asynccontextmanager

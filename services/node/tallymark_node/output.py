@@ -14,12 +14,12 @@ import sys
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, TextIO
 
-from tallymark_protocol.aggregations import Aggregation
+from tallymark_protocol.arithmetic.aggregations import Aggregation
 
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from tallymark_protocol.zones import ZoneTable
+    from tallymark_protocol.periods.zones import ZoneTable
 
 NOTHING = "–"
 _PLAIN_WIDTH = 200  # columns, if the output is not a terminal
@@ -179,7 +179,7 @@ def printable(text: str) -> str:
 
 def decimal(value: int, decimals: int) -> str:
     """Return a value in units, without trailing zeros."""
-    from tallymark_protocol.scale import in_units
+    from tallymark_protocol.values.scale import in_units
 
     return f"{in_units(value, decimals):f}"
 
@@ -261,7 +261,7 @@ def iso(time_ns: int | None) -> str | None:
 
 def span(start_ns: int, end_ns: int, zone: ZoneTable | None = None) -> str:
     """Return a half-open interval for people: only dates if both ends are midnights."""
-    from tallymark_protocol.zones import TIME_END_NS
+    from tallymark_protocol.periods.zones import TIME_END_NS
 
     if start_ns <= 0 and end_ns >= TIME_END_NS:
         return "all time"
@@ -283,7 +283,7 @@ def zone_name(zone: ZoneTable | None) -> str:
 
 def period_json(start_ns: int, end_ns: int) -> dict[str, Any]:
     """Return an interval for JSON. The end is null if the interval never ends."""
-    from tallymark_protocol.zones import TIME_END_NS
+    from tallymark_protocol.periods.zones import TIME_END_NS
 
     return {"start": iso(start_ns), "end": None if end_ns >= TIME_END_NS else iso(end_ns)}
 

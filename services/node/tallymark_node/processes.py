@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from tallymark_framing.connecting import join_address, split_address
+from tallymark_framing.addresses import join_address, split_address
 from tallymark_node.config import Settings
 from tallymark_node.data_folder import (
     is_put_back,
@@ -30,8 +30,7 @@ from tallymark_node.dev import Place, api_listen
 from tallymark_node.moved_away import following_move
 from tallymark_node.protection import follow_keys, new_secret, protected
 from tallymark_node.roles import LEASE_TTL_S, open_coordinator
-from tallymark_node.supervising import Worker
-from tallymark_node.worker import Plan
+from tallymark_node.supervisor import Worker, WorkerSpec
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
     PROTOCOL_VERSION,
@@ -42,14 +41,14 @@ from tallymark_protocol.messages import (
     Message,
     Welcome,
 )
-from tallymark_runtime.clock import RealClock
-from tallymark_runtime.cluster_records import CLUSTER, read_cluster
+from tallymark_runtime.cluster.move_switch import MoveCatalog
+from tallymark_runtime.cluster.records import CLUSTER, read_cluster
 from tallymark_runtime.coordinator import Coordinator, CoordinatorService
-from tallymark_runtime.listening import inherited_address, listen
-from tallymark_runtime.moving import MoveCatalog
-from tallymark_runtime.peer import PeerClient
-from tallymark_runtime.randomness import new_random
-from tallymark_runtime.transport import FrameServer, HandlerBase, ServerConnection
+from tallymark_runtime.network.listeners import inherited_address, listen
+from tallymark_runtime.network.peer import PeerClient
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection
+from tallymark_runtime.system.clock import RealClock
+from tallymark_runtime.system.randomness import new_random
 from tallymark_store import memory_budget
 from tallymark_store.engine import histories
 
@@ -133,7 +132,7 @@ async def running(settings: Settings, count: int, report: Callable[[str], None])
             lifeline, held = os.pipe()
             stack.callback(os.close, lifeline)
             stack.callback(os.close, held)
-            plan = Plan(_settings_of(shared, number), Place(number, secret, *listens), lifeline)
+            plan = WorkerSpec(_settings_of(shared, number), Place(number, secret, *listens), lifeline)
             workers.append(Worker(plan, (gateway.fileno(), api.fileno(), lifeline), report))
         stack.push_async_callback(_stop, workers)
         addresses, *_ = await asyncio.gather(*(worker.ready for worker in workers))
@@ -162,7 +161,7 @@ async def _partition_count(
     partitions = wanted if is_new else (await read_cluster(coordinator)).partition_count
     if partitions < count:
         report(
-            f"only {partitions} of the {count} processes can store usage: `tallymark move` makes more partitions"
+            f"only {partitions} of the {count} processes can store usage: `tallymark cluster move` makes more partitions"
         )
     return wanted
 

@@ -13,17 +13,17 @@ import ssl
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
-from tallymark_framing.connecting import split_address
+from tallymark_framing.addresses import split_address
 from tallymark_framing.identity import Identity, introduce, is_loopback
 from tallymark_node.config import Settings
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.keys import SECRET_BYTES, key_of
-from tallymark_runtime.access import Access, Guard, KeyCatalog, check_cluster_secret
-from tallymark_runtime.clock import Clock
+from tallymark_protocol.values.keys import SECRET_BYTES, key_of
+from tallymark_runtime.auth.access import Access, Guard, KeyCatalog, check_cluster_secret
 from tallymark_runtime.coordinator import Coordinator
-from tallymark_runtime.randomness import secret_bytes
-from tallymark_runtime.secret_files import SecretFile
-from tallymark_runtime.tls import LOOK_S, CertificateFiles, node_context, server_context
+from tallymark_runtime.network.tls import LOOK_S, CertificateFiles, node_context, server_context
+from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.randomness import secret_bytes
+from tallymark_runtime.system.secret_files import SecretFile
 
 _HOSTS_EVERYWHERE = {"", "0.0.0.0", "::"}  # noqa: S104
 

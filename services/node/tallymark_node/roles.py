@@ -9,21 +9,22 @@ from pathlib import Path
 
 from tallymark_alerts import service as alerts
 from tallymark_api import instance as api
+from tallymark_api.config import ApiConfig
 from tallymark_framing.identity import Identity, introduce
 from tallymark_ingest import server as ingest
-from tallymark_ingest.gateway import GatewayConfig
+from tallymark_ingest.config import GatewayConfig, ServerConfig
 from tallymark_ingest.unimeter.calls import UnimeterConfig
 from tallymark_node.config import Settings, open_coordinator_of, sites_of, unimeter_address_of
 from tallymark_node.monitor import Monitor, software_version
 from tallymark_protocol.errors import UnavailableError
 from tallymark_query import service as query
-from tallymark_runtime.access import OPEN, Guard
-from tallymark_runtime.catalog import register
-from tallymark_runtime.clock import Clock, RealClock
-from tallymark_runtime.cluster_records import Cluster, read_cluster
+from tallymark_runtime.auth.access import OPEN, Guard
+from tallymark_runtime.cluster.catalog import register
+from tallymark_runtime.cluster.move_switch import STAYING, Moving
+from tallymark_runtime.cluster.records import Cluster, read_cluster
 from tallymark_runtime.coordinator import Coordinator, FileCoordinator
-from tallymark_runtime.moving import STAYING, Moving
-from tallymark_runtime.randomness import new_random
+from tallymark_runtime.system.clock import Clock, RealClock
+from tallymark_runtime.system.randomness import new_random
 from tallymark_store import service as store
 from tallymark_store.wal import WalConfig
 
@@ -66,9 +67,9 @@ def store_config(settings: Settings, listen: str) -> store.StoreConfig:
     )
 
 
-def gateway_config(settings: Settings, cluster: Cluster, listen: str) -> ingest.ServerConfig:
+def gateway_config(settings: Settings, cluster: Cluster, listen: str) -> ServerConfig:
     """Return the settings of a gateway."""
-    return ingest.ServerConfig(
+    return ServerConfig(
         node_id=settings.node_id,
         partition_count=cluster.partition_count,
         moves=cluster.moves,
@@ -178,7 +179,7 @@ async def start_api(
     waits: bool = False,
 ) -> tuple[api.ApiInstance, asyncio.Task[None]]:
     """Start an instance of the HTTP API and register it; `waits` as in `ApiConfig`."""
-    config = api.ApiConfig(
+    config = ApiConfig(
         listen=listen,
         gateways=list(gateways),
         hosts=[name.strip().lower() for name in settings.api_hosts.split(",") if name.strip()],

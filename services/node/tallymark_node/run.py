@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
-from tallymark_framing.connecting import join_address
+from tallymark_framing.addresses import join_address
 from tallymark_node.config import ROLES, Settings, open_coordinator_of
 from tallymark_node.grpc_endpoint import grpc_served
 from tallymark_node.monitor import Monitor, monitored
@@ -25,15 +25,15 @@ from tallymark_node.roles import (
     store_config,
 )
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
-from tallymark_runtime.clock import RealClock, SteadyClock
-from tallymark_runtime.cluster_records import CLUSTER
+from tallymark_runtime.cluster.move_switch import FencedCoordinator, MoveCatalog
+from tallymark_runtime.cluster.records import CLUSTER
 from tallymark_runtime.coordinator import Coordinator, CoordinatorService
 from tallymark_runtime.coordinator.etcd_versions import warning_of
-from tallymark_runtime.coordinator.opening import is_etcd
+from tallymark_runtime.coordinator.factory import is_etcd
 from tallymark_runtime.disk import RealDisk
-from tallymark_runtime.loops import polling
-from tallymark_runtime.moving import FencedCoordinator, MoveCatalog
-from tallymark_runtime.randomness import new_random
+from tallymark_runtime.system.clock import RealClock, SteadyClock
+from tallymark_runtime.system.loops import polling
+from tallymark_runtime.system.randomness import new_random
 from tallymark_store import service as store
 
 START_WAIT_S = 60.0  # how long a role waits for the store that embeds the coordinator

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from tallymark_runtime.telemetry import Family
+from tallymark_runtime.monitoring.telemetry import Family
 
 _HEAD: Final = """\
 # Telemetry

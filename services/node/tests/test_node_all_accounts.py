@@ -5,7 +5,8 @@ import itertools
 import pytest
 
 from tallymark import AggType, Allowance, Client, Draw, Event, Feature, MetricSchema, PeriodType, local_period
-from tallymark_api import change_routes, limits
+from tallymark_api import limits
+from tallymark_api.routes import changes
 
 NOVEMBER = "2025-11-15T00:00:00Z"
 
@@ -76,7 +77,7 @@ def test_the_accounts_with_the_least_left_come_first(client, api, monkeypatch):
         assert row | {"as_of": ""} == alone | {"as_of": ""}
     assert [row["left"] for row in asked("&search=M%C3%9CLLER")["rows"]] == ["10"]
     assert len(asked("&limit=1")["rows"]) == 1
-    monkeypatch.setattr(change_routes, "ACCOUNTS_MAX", 4)
+    monkeypatch.setattr(changes, "ACCOUNTS_MAX", 4)
     assert "too many" in asked()["detail"]
 
 

@@ -26,8 +26,8 @@ from tallymark import (
     PeriodType,
     Reason,
 )
-from tallymark_node.archived_usage import differences_from_archive
-from tallymark_protocol.instants import rfc3339
+from tallymark_node.cli.archived_usage import differences_from_archive
+from tallymark_protocol.periods.instants import rfc3339
 from tallymark_store.calls.partition_reads import PartitionReads
 
 pytestmark = pytest.mark.ci

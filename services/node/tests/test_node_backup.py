@@ -29,23 +29,25 @@ from tallymark import (
     last_month,
 )
 from tallymark_node import dev
-from tallymark_node.backup import cuts, layout, taking
-from tallymark_node.backup.restoring import Restorer
-from tallymark_node.backup.taking import Taker
+from tallymark_node.backup import cuts, layout
+from tallymark_node.backup import writer as taking
+from tallymark_node.backup.restore import Restorer
+from tallymark_node.backup.writer import Taker
 from tallymark_node.cli.common import failure
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError, ServerError, UnavailableError
 from tallymark_protocol.messages import BackupFile, BackupPiece, BackupPlan, StoreBackup, StoreBackupRead
-from tallymark_runtime.clock import RealClock
-from tallymark_runtime.cluster_records import CLUSTER, Cluster
+from tallymark_runtime.cluster.records import CLUSTER, Cluster
 from tallymark_runtime.coordinator import MemoryCoordinator
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.disk import Disk, DiskError
-from tallymark_runtime.objects import FolderTarget, MemoryTarget, Writer, open_target
+from tallymark_runtime.object_stores.targets import FolderTarget, MemoryTarget, Writer
+from tallymark_runtime.object_stores.urls import open_target
+from tallymark_runtime.system.clock import RealClock
 from tallymark_store.checkpoints.checkpoint import Manifest
-from tallymark_store.copies import backups, loans
-from tallymark_store.copies.loans import Terms
+from tallymark_store.replicas import backups, loans
+from tallymark_store.replicas.loans import Terms
 from tallymark_store.wal import DamagedError
 
 pytestmark = pytest.mark.ci
@@ -720,7 +722,7 @@ def test_sigterm_stops_a_backup_in_order(tally, tmp_path: Path, monkeypatch: pyt
 
 def test_an_object_of_a_backup_appears_once_it_is_committed(tmp_path: Path) -> None:
     """The target is a local folder, or a file system of pyarrow."""
-    from tallymark_runtime.objects import ArrowTarget
+    from tallymark_runtime.object_stores.targets import ArrowTarget
 
     for target in (open_target(str(tmp_path / "a")), ArrowTarget(f"file://{tmp_path / 'b'}")):
         assert target.names("objects") == []

@@ -14,9 +14,9 @@ from click.testing import CliRunner
 
 from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, MetricSchema, Period, PeriodType
 from tallymark_node import dev
-from tallymark_node.backup import cuts, layout, taking
-from tallymark_node.backup.restoring import Restorer
-from tallymark_node.backup.taking import Summary, Taker
+from tallymark_node.backup import cuts, layout, writer
+from tallymark_node.backup.restore import Restorer
+from tallymark_node.backup.writer import Summary, Taker
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
 from tallymark_protocol.errors import ServerError, UnavailableError
@@ -24,10 +24,10 @@ from tallymark_protocol.messages import BackupPiece, BackupPlan, StoreBackup, St
 from tallymark_runtime.coordinator import KeyValue
 from tallymark_runtime.coordinator.port import RangeResult
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
-from tallymark_runtime.objects import FolderTarget, Writer
-from tallymark_runtime.randomness import new_random
-from tallymark_store.copies import backups
-from tallymark_store.copies.loans import Terms
+from tallymark_runtime.object_stores.targets import FolderTarget, Writer
+from tallymark_runtime.system.randomness import new_random
+from tallymark_store.replicas import backups
+from tallymark_store.replicas.loans import Terms
 from tallymark_store.replication import waiting_times
 
 pytestmark = pytest.mark.ci
@@ -238,7 +238,7 @@ async def test_metrics_that_never_stop_changing_fail_the_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The error names what has changed. No store keeps anything for the backup."""
-    monkeypatch.setattr(taking, "RETRY_S", 0)
+    monkeypatch.setattr(writer, "RETRY_S", 0)
     target = tmp_path / "target"
     async with dev.running(settings_of(tmp_path / "first")) as node, AsyncClient([node.address]) as client:
 
@@ -249,7 +249,7 @@ async def test_metrics_that_never_stop_changing_fail_the_backup(
             return change
 
         # The keys are read twice for each cut. Only what changes between the two matters.
-        changes = [create(number) for number in range(2 * taking.CUTS_MAX)]
+        changes = [create(number) for number in range(2 * writer.CUTS_MAX)]
         with pytest.raises(ServerError, match="the key 'metrics/metric-14', so no backup was made"):
             await take(node, target, changes=changes)
         assert layout.numbers(FolderTarget(target)) == []
@@ -261,7 +261,7 @@ async def test_a_partition_that_gets_another_leader_is_lent_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The store that has lent the partition might lack events that another one has acknowledged."""
-    monkeypatch.setattr(taking, "RETRY_S", 0.05)
+    monkeypatch.setattr(writer, "RETRY_S", 0.05)
     target = tmp_path / "target"
     monkeypatch.setattr(waiting_times, "resigned_ns", lambda _: 0)
     async with dev.running(settings_of(tmp_path / "first")) as node, AsyncClient([node.address]) as client:
@@ -294,7 +294,7 @@ async def test_a_store_that_is_lost_on_the_way(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, before: str
 ) -> None:
     """All partitions are lent again, as they are by then. Objects that the target has are not written again."""
-    monkeypatch.setattr(taking, "RETRY_S", 0)
+    monkeypatch.setattr(writer, "RETRY_S", 0)
     target = Counting(tmp_path / "target")
     async with dev.running(settings_of(tmp_path / "first")) as node, AsyncClient([node.address]) as client:
         await client.metrics.create(MetricSchema(code="calls"))

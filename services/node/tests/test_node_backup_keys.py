@@ -6,12 +6,11 @@ import msgspec
 import pytest
 
 from tallymark_node.backup.keys import write_keys
+from tallymark_protocol.definitions.features import Feature, FeatureRecord, encode_feature
+from tallymark_protocol.definitions.metrics import encode_record, make_record
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
-from tallymark_protocol.features import Feature, FeatureRecord, encode_feature
 from tallymark_protocol.model import AggType, MetricSchema
-from tallymark_protocol.schema import encode_record, make_record
-from tallymark_runtime.clock import RealClock
-from tallymark_runtime.cluster_records import (
+from tallymark_runtime.cluster.records import (
     CLUSTER,
     EPOCH_BASE,
     FEATURES,
@@ -23,6 +22,7 @@ from tallymark_runtime.cluster_records import (
     metric_of,
 )
 from tallymark_runtime.coordinator import KeyValue, MemoryCoordinator, Put
+from tallymark_runtime.system.clock import RealClock
 
 
 async def test_metrics_keep_their_uids_from_one_restore_to_the_next() -> None:

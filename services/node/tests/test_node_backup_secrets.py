@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from tallymark import AsyncClient, MetricSchema
 from tallymark_node import dev
-from tallymark_node.backup import sealing
+from tallymark_node.backup import encryption
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
 from tallymark_protocol.errors import InvalidRequestError
@@ -33,16 +33,19 @@ ITEMS = [KeyValue(key, b"\x81" + key, 1, 1, 1) for key in PLACES]
 
 def test_only_records_with_secrets_are_encrypted() -> None:
     """Equal ones each time the same, so that a further backup copies nothing anew."""
-    sealed = sealing.seal(ITEMS, SECRET, "c")
+    sealed = encryption.seal(ITEMS, SECRET, "c")
     assert [one.value == other.value for one, other in zip(ITEMS, sealed, strict=True)] == [False] * 3 + [
         True
     ] * 3
-    assert sealed == sealing.seal(ITEMS, SECRET, "c")
-    assert (sealing.unseal(sealed, ["new", SECRET], "c"), sealing.unseal(ITEMS, [], "c")) == (ITEMS, ITEMS)
+    assert sealed == encryption.seal(ITEMS, SECRET, "c")
+    assert (encryption.unseal(sealed, ["new", SECRET], "c"), encryption.unseal(ITEMS, [], "c")) == (
+        ITEMS,
+        ITEMS,
+    )
     for secret, cluster_id in (("", "c"), ("another", "c"), (SECRET, "d")):
         with pytest.raises(InvalidRequestError, match="TALLYMARK_CLUSTER_SECRET_FILE"):
-            sealing.unseal(sealed, [secret], cluster_id)
-    assert [item.key for item in sealing.without(sealed)] == [b"metrics/c", b"sender_customers/1"]
+            encryption.unseal(sealed, [secret], cluster_id)
+    assert [item.key for item in encryption.without(sealed)] == [b"metrics/c", b"sender_customers/1"]
 
 
 @pytest.mark.parametrize("has_secret", [True, False])

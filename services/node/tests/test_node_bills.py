@@ -101,7 +101,7 @@ def test_a_month_is_the_same_period_by_every_way_out(client, name, tally, api):
     assert json.loads(tally("bill", name, OLD, "--json").stdout) == document
     plain = tally("usage", name, name, "--period", OLD)
     assert "23" in plain.stdout
-    assert f"`tallymark bill {name} MONTH`" in plain.stderr
+    assert f"`tallymark bills show {name} MONTH`" in plain.stderr
 
 
 def test_a_line_keeps_the_periods_of_its_metric_without_a_billing_day(client, name):

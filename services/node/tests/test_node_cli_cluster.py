@@ -26,7 +26,7 @@ from tallymark_protocol.messages import (
     StoreInfo,
     Welcome,
 )
-from tallymark_runtime.transport import FrameServer, HandlerBase
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase
 
 
 def store(name, **more):

@@ -8,10 +8,10 @@ from tallymark import AggType, AlertThreshold, DimensionFilter, Held, InvalidReq
 from tallymark_node import output
 from tallymark_node.cli import parse
 from tallymark_node.cli.usage import choose_period, heard_text
-from tallymark_protocol.aggregations import aggregation_of
+from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.model import PeriodType
-from tallymark_protocol.periods import resolve
-from tallymark_protocol.zones import TIME_END_NS, transitions
+from tallymark_protocol.periods.boundaries import resolve
+from tallymark_protocol.periods.zones import TIME_END_NS, transitions
 
 DAY_NS = 86_400 * 10**9
 

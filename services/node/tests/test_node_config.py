@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from tallymark_node import roles, run
-from tallymark_node.cli import serve
+from tallymark_node.cli import launcher, serve
 from tallymark_node.config import Settings, load, unknown_variables
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
-from tallymark_runtime.cluster_records import Cluster
+from tallymark_runtime.cluster.records import Cluster
 
 
 @pytest.fixture
@@ -216,8 +216,8 @@ def test_a_mistyped_variable_is_a_warning_at_the_start(
 def test_the_error_of_a_port_in_use_says_how_to_choose_another() -> None:
     """The error names the option of `dev`, and the variable of `run`."""
     error = OSError(errno.EADDRINUSE, "in use")
-    assert "choose another with --port" in serve._start_problem(error, Settings(), None)
-    shown = serve._start_problem(error, Settings(), "query")
+    assert "choose another with --port" in launcher._start_problem(error, Settings(), None)
+    shown = launcher._start_problem(error, Settings(), "query")
     assert "--port" not in shown
     assert "choose another by TALLYMARK_PORT" in shown
 
@@ -303,6 +303,6 @@ def test_a_data_directory_that_cannot_be_made_is_named(tmp_path: Path) -> None:
     settings = Settings(data_dir=str(tmp_path / "file"))
     with pytest.raises(NotADirectoryError) as raised:
         roles.open_coordinator(settings)
-    shown = serve._start_problem(raised.value, settings, None)
+    shown = launcher._start_problem(raised.value, settings, None)
     assert shown.startswith(f"can't keep data in {tmp_path / 'file'}: ")
     assert shown.endswith("Not a directory; choose another folder with --data-dir")

@@ -6,20 +6,12 @@ import json
 import msgspec
 import pytest
 
-from tallymark import (
-    AggType,
-    AsyncClient,
-    Event,
-    InvalidRequestError,
-    MetricSchema,
-    PeriodType,
-    last_month,
-)
+from tallymark import AggType, AsyncClient, Event, InvalidRequestError, MetricSchema, PeriodType, last_month
 from tallymark_node import dev
-from tallymark_node.archived_usage import differences_from_archive
+from tallymark_node.cli.archived_usage import differences_from_archive
 from tallymark_node.config import Settings
 from tallymark_protocol.errors import ErrorCode
-from tallymark_protocol.periods import ALL_TIME
+from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_store.archive import retention
 
 

@@ -15,14 +15,15 @@ import pytest
 from click.testing import CliRunner
 
 from tallymark import AsyncClient, InvalidRequestError, MetricSchema
-from tallymark_node import demo, demo_service, dev
+from tallymark_node import dev
 from tallymark_node.cli import serve
+from tallymark_node.cli.demo import git_history, service
+from tallymark_node.cli.demo.made_up_usage import ACCOUNTS, CALLS, DAY_NS, TOKENS
+from tallymark_node.cli.demo.service import FEATURE, FREE, PAID
 from tallymark_node.config import Settings
-from tallymark_node.demo_service import FEATURE, FREE, PAID
-from tallymark_node.made_up_usage import ACCOUNTS, CALLS, DAY_NS, TOKENS
 from tallymark_node.main import cli
-from tallymark_protocol.periods import ALL_TIME, month_of
-from tallymark_protocol.zones import UTC
+from tallymark_protocol.periods.boundaries import ALL_TIME, month_of
+from tallymark_protocol.periods.zones import UTC
 
 pytestmark = pytest.mark.ci
 
@@ -75,7 +76,7 @@ def test_the_demo_needs_no_git_and_its_suggested_commands_run(tmp_path):
 async def test_the_last_month_has_overage_refusals_and_alerts(client, is_first_instant):
     """The running month may have just begun. Usage from before the plans is no overage, and a free account has none."""
     month = month_of(time.time_ns(), UTC)
-    await demo_service.fill(client, month.start_ns if is_first_instant else time.time_ns())
+    await service.fill(client, month.start_ns if is_first_instant else time.time_ns())
     last = month_of(month.start_ns - 1, UTC)
     overage = 0
     for account in ACCOUNTS:
@@ -96,20 +97,20 @@ async def test_a_later_run_on_the_same_data_adds_only_the_new_days(client):
     now_ns = time.time_ns()
     counts = []
     for at in (now_ns - 2 * DAY_NS, now_ns, now_ns):
-        await demo_service.fill(client, at)
+        await service.fill(client, at)
         counts.append((await client.query(None, CALLS, ALL_TIME)).count)
     assert counts[1:] == [counts[0] + 2 * len(ACCOUNTS)] * 2
 
 
 async def test_made_up_usage_is_not_mixed_with_real_usage(client):
     """The data of `demo --git` is no real usage."""
-    for code in (demo.COUNT, TOKENS):
+    for code in (git_history.COUNT, TOKENS):
         await client.metrics.create(MetricSchema(code=code))
     with pytest.raises(InvalidRequestError, match="metrics of its own, such as tokens"):
-        await demo_service.fill(client, time.time_ns())
+        await service.fill(client, time.time_ns())
     assert len(await client.metrics.list()) == 2
     await client.metrics.delete(TOKENS)
-    await demo_service.fill(client, time.time_ns())
+    await service.fill(client, time.time_ns())
 
 
 @pytest.mark.parametrize(
@@ -125,7 +126,7 @@ async def test_made_up_usage_is_not_mixed_with_real_usage(client):
 def test_options_of_a_history_choose_a_repository(monkeypatch, arguments, paths):
     """None stands for Tallymark's own repository."""
     asked = []
-    monkeypatch.setattr(demo, "repository", asked.append)
+    monkeypatch.setattr(git_history, "repository", asked.append)
     monkeypatch.setattr(serve, "run_server", lambda *_: None)
     assert CliRunner().invoke(cli, ["demo", *arguments]).exit_code == 0
     assert asked == paths

@@ -38,12 +38,12 @@ from tallymark_alerts import webhooks
 from tallymark_alerts.senders.spans import DELAY_NS
 from tallymark_node import dev
 from tallymark_node.main import cli
-from tallymark_protocol.account_names import home_of
 from tallymark_protocol.errors import ErrorCode
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import StoreBackup
+from tallymark_protocol.values.account_names import home_of
+from tallymark_protocol.values.identifiers import partition_of
 from tallymark_store.archive import home_keeper, merge_policy, retention
-from tallymark_store.checkpoints import purging
+from tallymark_store.checkpoints import erasure_purge
 from tallymark_store.fold.erased import erased_string
 
 from .test_node_backup import settings_of, take, wait_spilled
@@ -84,9 +84,9 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(merge_policy, "BASE_ROWS", 20)
     monkeypatch.setattr(merge_policy, "ROWS_MAX", 180)
     monkeypatch.setattr(home_keeper, "POLL_S", 0.01)
-    monkeypatch.setattr(purging, "POLL_S", 0.02)
-    monkeypatch.setattr(purging, "REST_FIRST_S", 0.1)
-    monkeypatch.setattr(purging, "REST_MAX_S", 0.2)
+    monkeypatch.setattr(erasure_purge, "POLL_S", 0.02)
+    monkeypatch.setattr(erasure_purge, "REST_FIRST_S", 0.1)
+    monkeypatch.setattr(erasure_purge, "REST_MAX_S", 0.2)
 
 
 def found_in(folder: Path, word: bytes = WORD) -> set[str]:

@@ -16,8 +16,8 @@ from tallymark_node.certificates import make
 from tallymark_node.config import Settings, open_coordinator_of
 from tallymark_node.run import _check_etcd
 from tallymark_protocol.errors import TallymarkError, UnavailableError
-from tallymark_runtime.clock import RealClock
 from tallymark_runtime.coordinator.etcd import EtcdCoordinator
+from tallymark_runtime.system.clock import RealClock
 
 sys.path.append(str(Path(__file__).resolve().parents[3] / "libs" / "runtime" / "tests"))
 pytest.register_assert_rewrite("etcd_process")

@@ -16,7 +16,7 @@ from tallymark import (
     PeriodType,
     last_month,
 )
-from tallymark_protocol.aggregations import aggregation_of
+from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_query.service import QueryService
 
 ALL_TIME = Period(0, 2**63 - 1)

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tallymark_runtime.clock import RealClock
+from tallymark_runtime.system.clock import RealClock
 
 pytestmark = pytest.mark.ci
 

@@ -9,7 +9,7 @@ import pytest
 from grpclib.client import Channel
 from grpclib.exceptions import GRPCError
 
-from tallymark_framing.connecting import split_address
+from tallymark_framing.addresses import split_address
 from tallymark_node.config import Settings
 from tallymark_node.grpc_endpoint import grpc_served
 from tallymark_protocol.errors import InvalidRequestError
@@ -19,7 +19,7 @@ from tallymark_runtime.generated.grpc.health.v1 import (
     HealthStub,
 )
 from tallymark_runtime.generated.tallymark.cluster.v1 import ClusterStub, StatusRequest, StatusResponse
-from tallymark_runtime.readiness import Readiness
+from tallymark_runtime.monitoring.readiness import Readiness
 
 SERVING = HealthCheckResponseServingStatus.SERVING
 NOT_SERVING = HealthCheckResponseServingStatus.NOT_SERVING

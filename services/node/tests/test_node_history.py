@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tallymark_node.history import Change, read
-from tallymark_protocol.account_names import account_of
+from tallymark_node.cli.demo.git_log import Change, read
 from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.values.account_names import account_of
 
 WHO = {
     "GIT_AUTHOR_NAME": "Ada Lovelace",

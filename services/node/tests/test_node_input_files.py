@@ -7,8 +7,8 @@ import threading
 
 import pytest
 
-from tallymark_files.opening import Form, can_stream, open_table
-from tallymark_files.unpacking import SourceFile
+from tallymark_files.formats.detection import Form, can_stream, open_table
+from tallymark_files.streams.compression import SourceFile
 from tallymark_node.input_files import Pipe, input_file
 from tallymark_protocol.errors import InvalidRequestError
 

@@ -37,12 +37,12 @@ from tallymark import (
 )
 from tallymark_ingest.join_admin import JoinAdmin
 from tallymark_node import dev
-from tallymark_node.archived_usage import differences_from_archive
+from tallymark_node.cli.archived_usage import differences_from_archive
 from tallymark_node.config import Settings
-from tallymark_protocol.aggregations import aggregation_of
+from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.messages import AccountJoin, JoinsResult, QueryAccounts, QueryResult, QueryTotals
-from tallymark_protocol.periods import Period
+from tallymark_protocol.periods.boundaries import Period
 
 pytestmark = pytest.mark.ci
 

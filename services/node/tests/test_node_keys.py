@@ -26,18 +26,18 @@ from tallymark_framing.identity import Identity, introduce
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_node.grpc_endpoint import _check
-from tallymark_protocol.access import _RIGHTS, Right
-from tallymark_protocol.account_names import first_number
-from tallymark_protocol.codec import encode
 from tallymark_protocol.errors import ErrorCode, TallymarkError
-from tallymark_protocol.keys import TokenClaims, digest_of
 from tallymark_protocol.messages import Call, FrameType, GetTopology, KeyToken, QueryJoins
-from tallymark_protocol.periods import current_month
-from tallymark_runtime.access import Access, Caller, Guard, KeyCatalog, KeyRecord
-from tallymark_runtime.clock import ManualClock
+from tallymark_protocol.periods.boundaries import current_month
+from tallymark_protocol.rules.access import _RIGHTS, Right
+from tallymark_protocol.values.account_names import first_number
+from tallymark_protocol.values.keys import TokenClaims, digest_of
+from tallymark_protocol.wire.codec import encode
+from tallymark_runtime.auth.access import Access, Caller, Guard, KeyCatalog, KeyRecord
 from tallymark_runtime.coordinator import MemoryCoordinator
-from tallymark_runtime.peer import PeerClient
-from tallymark_runtime.randomness import new_random
+from tallymark_runtime.network.peer import PeerClient
+from tallymark_runtime.system.clock import ManualClock
+from tallymark_runtime.system.randomness import new_random
 
 ADMIN = "an administrator's key for tests"
 

@@ -10,7 +10,7 @@ from tallymark import AggType, AsyncClient, EventSource, MetricSchema
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
-from tallymark_protocol.periods import Period
+from tallymark_protocol.periods.boundaries import Period
 
 from ...conftest import Http
 

@@ -9,7 +9,7 @@ from tallymark import AggType, AsyncClient, Event, MetricSchema, NotAllowedError
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
-from tallymark_protocol.periods import Period
+from tallymark_protocol.periods.boundaries import Period
 
 ADMIN = "an administrator's key for tests"
 ALL = Period(0, 2**62)

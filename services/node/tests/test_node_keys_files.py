@@ -3,7 +3,7 @@
 import json
 
 from tallymark import AggType, Client, MetricSchema
-from tallymark_protocol.periods import ALL_TIME
+from tallymark_protocol.periods.boundaries import ALL_TIME
 
 SETTINGS = {"admin_key": "an administrator's key for tests"}
 

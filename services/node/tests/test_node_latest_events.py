@@ -18,7 +18,7 @@ from tallymark import (
     NotAllowedError,
     Reason,
 )
-from tallymark_api import change_routes
+from tallymark_api.routes import changes
 from tallymark_protocol import limits
 
 ADMIN = "an administrator's key for tests"
@@ -158,7 +158,7 @@ def test_accounts_are_compared_in_two_ranges(client, api, monkeypatch):
         ("search=rIS", "Rising"),
     ):
         assert [row["account"] for row in asked(more)["rows"]] == names.split()
-    monkeypatch.setattr(change_routes, "ACCOUNTS_MAX", 2)
+    monkeypatch.setattr(changes, "ACCOUNTS_MAX", 2)
     assert "too many to compare" in asked("limit=1")["detail"]
 
 

@@ -42,20 +42,21 @@ from tallymark_ingest.operations import loads
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
-from tallymark_node.move import moving, switching
-from tallymark_node.move.following import Follower
-from tallymark_node.move.moving import Mover, Plan
+from tallymark_node.move import steps
+from tallymark_node.move import switch as switching
+from tallymark_node.move.follower import Follower
 from tallymark_node.move.old_cluster import OldCluster
-from tallymark_protocol import account_names
-from tallymark_protocol.chunk import encode_events
-from tallymark_protocol.codec import decode_receipt
+from tallymark_node.move.steps import Mover, MoveTarget
+from tallymark_protocol.chunks.events import encode_events
 from tallymark_protocol.errors import Reason
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import CorrectionApply, CorrectionEffect, FrameType
-from tallymark_runtime.clock import RealClock
+from tallymark_protocol.values import account_names
+from tallymark_protocol.values.identifiers import partition_of
+from tallymark_protocol.wire.codec import decode_receipt
+from tallymark_runtime.cluster.move_switch import Stage, Switch
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
-from tallymark_runtime.moving import Stage, Switch
-from tallymark_runtime.peer import PeerClient
+from tallymark_runtime.network.peer import PeerClient
+from tallymark_runtime.system.clock import RealClock
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.fold.schemas import ROLE_OVERAGE
 
@@ -112,8 +113,8 @@ class Site:
     async def coordinator(self) -> RemoteCoordinator:
         return RemoteCoordinator(self.node.store_address, rng=random.Random(1))
 
-    async def run_mover(self, count: int) -> moving.Outcome:
-        plan = Plan(self.data.with_name(str(count)), count, "node-1", 1024 * 1024)
+    async def run_mover(self, count: int) -> steps.Outcome:
+        plan = MoveTarget(self.data.with_name(str(count)), count, "node-1", 1024 * 1024)
         old = OldCluster(self.coordinator, random.Random(), timeout_s=30, progress=lambda _: None)
         try:
             return await Mover(old, plan, RealClock(), random.Random(), lambda _: None).move()

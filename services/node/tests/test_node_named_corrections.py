@@ -34,8 +34,8 @@ from tallymark import (
 )
 from tallymark.history.corrections import copy_of
 from tallymark_protocol.messages import Amendment, LoadsResult, VoidsOpen
-from tallymark_protocol.periods import ALL_TIME, DAY_NS
-from tallymark_store.correcting import work
+from tallymark_protocol.periods.boundaries import ALL_TIME, DAY_NS
+from tallymark_store.corrections import work
 
 HOUR_NS = DAY_NS // 24
 

@@ -26,13 +26,13 @@ from tallymark_api import limits
 from tallymark_ingest import audit_log
 from tallymark_ingest.operations import calls, loads
 from tallymark_protocol import messages
-from tallymark_protocol.audit import AUDIT_CODE, AUDIT_SCHEMA, NO_ACCOUNT
 from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.messages import BackfillRequest, OperationStatus, OperationSubmit
-from tallymark_protocol.periods import ALL_TIME
-from tallymark_runtime import operation_records
+from tallymark_protocol.periods.boundaries import ALL_TIME
+from tallymark_protocol.rules.audit import AUDIT_CODE, AUDIT_SCHEMA, NO_ACCOUNT
+from tallymark_runtime.catalogs import operations
+from tallymark_runtime.catalogs.operations import RECORDS
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
-from tallymark_runtime.operation_records import RECORDS
 
 
 @pytest.fixture
@@ -109,7 +109,7 @@ def test_a_list_for_invoices_fails_if_an_operation_came_in_between(client, code)
 
 def test_changes_that_are_no_operations_disturb_no_reader(node, client, code, monkeypatch):
     """However many there were since the last operation: a sender would never report again."""
-    monkeypatch.setattr(operation_records, "KEPT_RECORDS", 1)
+    monkeypatch.setattr(operations, "KEPT_RECORDS", 1)
     monkeypatch.setattr(audit_log, "KEPT_RECORDS", 0)
     monkeypatch.setattr(audit_log, "_MOVED_AT_ONCE", 1)
     client.metrics.create(MetricSchema(code="unrelated"))

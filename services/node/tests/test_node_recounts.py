@@ -16,7 +16,7 @@ from tallymark import (
     MetricSchema,
     PeriodType,
 )
-from tallymark_protocol.periods import ALL_TIME
+from tallymark_protocol.periods.boundaries import ALL_TIME
 
 
 @pytest.fixture(scope="module")

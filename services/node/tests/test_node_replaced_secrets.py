@@ -10,10 +10,10 @@ from tallymark_framing.identity import identity_of
 from tallymark_node import dev, protection
 from tallymark_node.config import Settings
 from tallymark_node.protection import protected
-from tallymark_protocol.periods import current_month
-from tallymark_runtime.access import KeyCatalog
-from tallymark_runtime.clock import ManualClock
+from tallymark_protocol.periods.boundaries import current_month
+from tallymark_runtime.auth.access import KeyCatalog
 from tallymark_runtime.coordinator import MemoryCoordinator
+from tallymark_runtime.system.clock import ManualClock
 
 OLD, NEW = "the old secret of this cluster", "the new secret of this cluster"
 

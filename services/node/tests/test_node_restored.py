@@ -17,14 +17,14 @@ from tallymark import AggType, AlertThreshold, AsyncClient, Event, MetricSchema,
 from tallymark.answers.results import Alert
 from tallymark_node import dev
 from tallymark_node.backup import layout
-from tallymark_node.backup.restoring import Restorer
-from tallymark_node.backup.taking import Taker
+from tallymark_node.backup.restore import Restorer
+from tallymark_node.backup.writer import Taker
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_runtime.clock import RealClock
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
-from tallymark_runtime.objects import FolderTarget
+from tallymark_runtime.object_stores.targets import FolderTarget
+from tallymark_runtime.system.clock import RealClock
 
 pytestmark = pytest.mark.ci
 

@@ -21,8 +21,8 @@ from tallymark import (
 )
 from tallymark_node import dev
 from tallymark_node.config import Settings
-from tallymark_protocol.instants import rfc3339
 from tallymark_protocol.messages import FrameType
+from tallymark_protocol.periods.instants import rfc3339
 
 MOMENT = 1_790_000_000_000_000_000
 

@@ -28,7 +28,7 @@ from tallymark_alerts.senders import spans
 from tallymark_alerts.senders.spans import DELAY_NS
 from tallymark_protocol import limits
 from tallymark_protocol.messages import Amendment
-from tallymark_protocol.periods import ALL_TIME
+from tallymark_protocol.periods.boundaries import ALL_TIME
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "alerts" / "tests" / "senders"))
 from stripe_account import HOUR, KEY, METER, StripeAccount, StripeServer

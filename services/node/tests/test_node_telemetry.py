@@ -23,20 +23,20 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tallymark import AggType, AsyncClient, Event, MetricSchema, NotFoundError, current_month
 from tallymark_node import dev, run, telemetry_page
-from tallymark_node.cli.serve import until
+from tallymark_node.cli.launcher import until
 from tallymark_node.config import Settings
 from tallymark_node.health import READY, check
 from tallymark_node.monitor import Monitor
-from tallymark_protocol.chunk import encode_events
+from tallymark_protocol.chunks.events import encode_events
 from tallymark_protocol.errors import InvalidRequestError, ServerError
 from tallymark_protocol.messages import FrameType
-from tallymark_runtime.clock import ManualClock
 from tallymark_runtime.coordinator import RemoteCoordinator, state_file
-from tallymark_runtime.instruments import Histogram
-from tallymark_runtime.peer import PeerClient
-from tallymark_runtime.randomness import new_random
-from tallymark_runtime.readiness import Readiness
-from tallymark_runtime.telemetry import Scrape
+from tallymark_runtime.monitoring.instruments import Histogram
+from tallymark_runtime.monitoring.readiness import Readiness
+from tallymark_runtime.monitoring.telemetry import Scrape
+from tallymark_runtime.network.peer import PeerClient
+from tallymark_runtime.system.clock import ManualClock
+from tallymark_runtime.system.randomness import new_random
 
 pytestmark = pytest.mark.ci
 

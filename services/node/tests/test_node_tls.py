@@ -14,8 +14,8 @@ from tallymark import AsyncClient, Event, InvalidRequestError, MetricSchema, Una
 from tallymark_node import dev, run
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
-from tallymark_protocol.periods import current_month
-from tallymark_runtime.tls import CertificateFiles, server_context
+from tallymark_protocol.periods.boundaries import current_month
+from tallymark_runtime.network.tls import CertificateFiles, server_context
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,7 @@ from tallymark_protocol.messages import (
     QueryTop,
     QueryTotals,
 )
-from tallymark_runtime.instruments import Histogram, count_in
+from tallymark_runtime.monitoring.instruments import Histogram, count_in
 
 CANCELLED = 0  # stands in place of an error code if the caller or its connection has gone
 

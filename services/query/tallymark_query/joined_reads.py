@@ -15,9 +15,8 @@ import msgspec
 
 from tallymark_framing.turns import in_steps
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
-from tallymark_protocol.identifiers import partition_of
-from tallymark_protocol.joins import Joins, Share
 from tallymark_protocol.messages import (
     Consistency,
     EventsResult,
@@ -28,10 +27,11 @@ from tallymark_protocol.messages import (
     StoreTotals,
     TotalsResult,
 )
-from tallymark_protocol.schema import MetricRecord
+from tallymark_protocol.rules.joins import Joins, Share
+from tallymark_protocol.values.identifiers import partition_of
 from tallymark_query import plan
 from tallymark_query.joined_rows import Grouping, GroupKey, Members, Piece, added, as_sum, no_events
-from tallymark_runtime.asking import Asking
+from tallymark_runtime.stores.requests import Asking
 
 OPERATIONS_MAX: Final = 1_000_000  # of sets, that are netted again for one account and question
 _AT_ONCE: Final = 32  # questions to stores

@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from tallymark_protocol import int128
-from tallymark_protocol.aggregations import Aggregation
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.arithmetic.aggregations import Aggregation
 from tallymark_protocol.messages import EventRecord, Row, Stats, StoreTotals, TotalsResult
 from tallymark_protocol.model import MetricSchema, OperationType
-from tallymark_protocol.part_sums import sum_of_parts
+from tallymark_protocol.totals.part_sums import sum_of_parts
 
 GroupKey = tuple[tuple[int, str], ...]
 _VALUE, _MISSING, _OTHER = range(3)  # the kinds of `GroupValue`

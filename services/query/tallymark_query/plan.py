@@ -15,9 +15,8 @@ import msgspec
 
 from tallymark_framing.turns import ordered
 from tallymark_protocol import limits
-from tallymark_protocol.account_sums import add_rows
+from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import (
     AlertRecord,
     AlertsPage,
@@ -43,11 +42,12 @@ from tallymark_protocol.messages import (
     StoreTotals,
     TotalsResult,
 )
-from tallymark_protocol.partitioning import Partitioning
-from tallymark_protocol.period_names import OWN_KINDS
-from tallymark_protocol.periods import Period, PeriodSpec, bucket_bounds, resolve
-from tallymark_protocol.schema import MetricRecord
-from tallymark_protocol.zones import TIME_END_NS, transitions
+from tallymark_protocol.periods.boundaries import Period, PeriodSpec, bucket_bounds, resolve
+from tallymark_protocol.periods.names import OWN_KINDS
+from tallymark_protocol.periods.zones import TIME_END_NS, transitions
+from tallymark_protocol.totals.account_sums import add_rows
+from tallymark_protocol.values.identifiers import partition_of
+from tallymark_protocol.values.partitions import Partitioning
 
 TOP_LIMIT_MAX = 10_000
 _CURSOR_VERSION = 1

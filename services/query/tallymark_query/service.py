@@ -14,9 +14,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from tallymark_framing.turns import in_steps
-from tallymark_protocol.access import EVERYTHING
-from tallymark_protocol.alert_offsets import offset_ahead
-from tallymark_protocol.codec import decode, encode
+from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -24,7 +22,6 @@ from tallymark_protocol.errors import (
     TallymarkError,
     UnavailableError,
 )
-from tallymark_protocol.joins import Joins, is_joinable
 from tallymark_protocol.messages import (
     PROTOCOL_VERSION,
     AlertsResult,
@@ -56,21 +53,24 @@ from tallymark_protocol.messages import (
     TotalsResult,
     Welcome,
 )
-from tallymark_protocol.partitioning import Move, Partitioning
-from tallymark_protocol.schema import MetricRecord
+from tallymark_protocol.rules.access import EVERYTHING
+from tallymark_protocol.rules.alert_offsets import offset_ahead
+from tallymark_protocol.rules.joins import Joins, is_joinable
+from tallymark_protocol.values.partitions import Move, Partitioning
+from tallymark_protocol.wire.codec import decode, encode
 from tallymark_query import plan, statements
 from tallymark_query.bills.calls import BillCalls
-from tallymark_query.bills.surroundings import Surroundings
+from tallymark_query.bills.dependencies import Surroundings
 from tallymark_query.counters import QueryCounters
 from tallymark_query.joined_reads import JoinedReads
-from tallymark_runtime.access import OPEN, Guard
-from tallymark_runtime.asking import Asking
-from tallymark_runtime.clock import Clock
+from tallymark_runtime.auth.access import OPEN, Guard
+from tallymark_runtime.catalogs.joins import JoinCatalog
+from tallymark_runtime.catalogs.metrics import MetricCatalog, UnitsCatalog
 from tallymark_runtime.coordinator import Coordinator
-from tallymark_runtime.join_records import JoinCatalog
-from tallymark_runtime.metric_catalogs import MetricCatalog, UnitsCatalog
-from tallymark_runtime.moved_alerts import read_alerts
-from tallymark_runtime.transport import FrameServer, HandlerBase, ServerConnection, call_deadline
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection, call_deadline
+from tallymark_runtime.stores.moved_alerts import read_alerts
+from tallymark_runtime.stores.requests import Asking
+from tallymark_runtime.system.clock import Clock
 
 PASSED_ON_MAX = 4_096  # questions under way without a task
 _RESULT = int(FrameType.RESULT)

@@ -10,13 +10,13 @@ import msgspec
 from tallymark.answers.results import totals_of
 from tallymark.history.explanations import kind_of, total_of
 from tallymark.history.statements import FORMAT, canonical
+from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
-from tallymark_protocol.instants import from_ns, rfc3339
 from tallymark_protocol.messages import Consistency, QueryResult, QueryTotals, Row, Stats, UsageLine
 from tallymark_protocol.model import MetricSchema
-from tallymark_protocol.periods import Period, PeriodSpec, period_of
-from tallymark_protocol.scale import whole_number
-from tallymark_protocol.schema import MetricRecord
+from tallymark_protocol.periods.boundaries import Period, PeriodSpec, period_of
+from tallymark_protocol.periods.instants import from_ns, rfc3339
+from tallymark_protocol.values.scale import whole_number
 
 _NAMES: Final = {0: "value", 1: "missing", 2: "other"}
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tallymark_query.counters import CANCELLED
 from tallymark_query.service import QueryService
-from tallymark_runtime.telemetry import NS, Family, Scrape, add_codes
+from tallymark_runtime.monitoring.telemetry import NS, Family, Scrape, add_codes
 
 SECONDS = Family(
     "tallymark_query_seconds",

@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 import pytest
 
+from tallymark_protocol.definitions.metrics import encode_record, make_record
 from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableError
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import (
     PROTOCOL_VERSION,
     AlertsPage,
@@ -36,16 +36,16 @@ from tallymark_protocol.messages import (
     Welcome,
 )
 from tallymark_protocol.model import MetricSchema
-from tallymark_protocol.periods import Period
-from tallymark_protocol.schema import encode_record, make_record
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.values.identifiers import partition_of
 from tallymark_query import service as query
-from tallymark_runtime import asking as asking_module
-from tallymark_runtime.assignments import Assignment, assignment_key
-from tallymark_runtime.clock import ManualClock
-from tallymark_runtime.cluster_records import Leader, Node, leader_key, metric_key, node_key
+from tallymark_runtime.cluster.assignments import Assignment, assignment_key
+from tallymark_runtime.cluster.records import Leader, Node, leader_key, metric_key, node_key
 from tallymark_runtime.coordinator import MemoryCoordinator
-from tallymark_runtime.peer import PeerClient
-from tallymark_runtime.transport import FrameServer, HandlerBase
+from tallymark_runtime.network.peer import PeerClient
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase
+from tallymark_runtime.stores import requests as asking_module
+from tallymark_runtime.system.clock import ManualClock
 
 COUNT = 2
 ACCOUNT = 42

@@ -8,9 +8,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from tallymark_protocol import int128, limits
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.metrics import MetricRecord, make_record
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import (
     AlertRecord,
     AlertsResult,
@@ -27,10 +28,16 @@ from tallymark_protocol.messages import (
     TotalsResult,
 )
 from tallymark_protocol.model import AggType, DimensionFilter, MetricSchema, PeriodType
-from tallymark_protocol.partitioning import Partitioning
-from tallymark_protocol.periods import Period, current_billing_period, current_month, local_period, to_ns
-from tallymark_protocol.schema import MetricRecord, make_record
-from tallymark_protocol.zones import ZoneTable
+from tallymark_protocol.periods.boundaries import (
+    Period,
+    current_billing_period,
+    current_month,
+    local_period,
+    to_ns,
+)
+from tallymark_protocol.periods.zones import ZoneTable
+from tallymark_protocol.values.identifiers import partition_of
+from tallymark_protocol.values.partitions import Partitioning
 from tallymark_query import plan
 
 NOW = to_ns("2024-03-20T12:00:00Z")

@@ -6,7 +6,7 @@ Uids of metrics and epochs are revisions of one coordinator. Under another coord
 from __future__ import annotations
 
 from tallymark_protocol.errors import UnavailableError
-from tallymark_runtime.cluster_records import Cluster
+from tallymark_runtime.cluster.records import Cluster
 from tallymark_runtime.disk import Disk
 
 _CLUSTER_FILE = "CLUSTER"

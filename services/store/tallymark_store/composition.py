@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from tallymark_runtime import reserved_disk
-from tallymark_runtime.cluster_records import Node
-from tallymark_runtime.erasures import ErasureCatalog
-from tallymark_runtime.lease import LeaseKeeper, LeaseThread
-from tallymark_runtime.zone_data import ZoneKeeper
+from tallymark_runtime.catalogs.erasures import ErasureCatalog
+from tallymark_runtime.catalogs.zones import ZoneKeeper
+from tallymark_runtime.cluster.lease import LeaseKeeper, LeaseThread
+from tallymark_runtime.cluster.records import Node
+from tallymark_runtime.disk import reserved
 from tallymark_store import memory_budget
-from tallymark_store.archive.archiving import Archiving
+from tallymark_store.archive.switch import Archiving
 from tallymark_store.calls.bills.calls import BillCalls
 from tallymark_store.calls.dispatch import Calls
 from tallymark_store.calls.entitlements import EntitlementCalls
@@ -29,30 +29,30 @@ from tallymark_store.calls.status import StatusCalls
 from tallymark_store.calls.threshold_watch import ThresholdWatch
 from tallymark_store.calls.withdrawals import WithdrawalCalls
 from tallymark_store.checkpoints.checkpointer import Checkpointer
+from tallymark_store.checkpoints.erasure_purge import Purger
 from tallymark_store.checkpoints.id_budget import IdBudget
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.pins import Pins
-from tallymark_store.checkpoints.purging import Purger
-from tallymark_store.checkpoints.spilling import Spilling
+from tallymark_store.checkpoints.spiller import Spilling
 from tallymark_store.config import StoreConfig, replica_config
-from tallymark_store.copies.backups import Backups
-from tallymark_store.copies.hosting import Copies
-from tallymark_store.copies.loans import Loans
-from tallymark_store.copies.placement import Placement
-from tallymark_store.copies.snapshots import Snapshots
-from tallymark_store.correcting.calls import CorrectionCalls
-from tallymark_store.correcting.ledger_recounts import LedgerRecounts
-from tallymark_store.correcting.work import Tools
-from tallymark_store.engine.pacing import Pace, steps_of
+from tallymark_store.corrections.calls import CorrectionCalls
+from tallymark_store.corrections.ledger_recounts import LedgerRecounts
+from tallymark_store.corrections.work import Tools
+from tallymark_store.engine.poll_interval import Pace, steps_of
 from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.store import Definitions, Store, StoreData
 from tallymark_store.fold.rules import NEVER
-from tallymark_store.opening import Opened
-from tallymark_store.partition.freezing import OwnThreads
+from tallymark_store.partition.freeze import OwnThreads
 from tallymark_store.partition_news import PartitionNews
+from tallymark_store.replicas.backups import Backups
+from tallymark_store.replicas.hosted import HostedReplicas
+from tallymark_store.replicas.loans import Loans
+from tallymark_store.replicas.placement import Placement
+from tallymark_store.replicas.snapshots import Snapshots
 from tallymark_store.replication.coordination import Coordination
 from tallymark_store.replication.key_requests import KeyRequests
 from tallymark_store.replication.leased_keys import LeasedKeys
+from tallymark_store.startup import Opened
 
 if TYPE_CHECKING:
     from tallymark_store.archive.archiver import Archiver
@@ -75,7 +75,7 @@ class StoreParts(NamedTuple):
     )  # wait for the archive's home; None: there is no home, or a port has its threads
     read_threads: OwnThreads | None  # make long answers; None: a port has its threads
     manifests: Manifests
-    copies: Copies
+    copies: HostedReplicas
     placement: Placement
     snapshots: Snapshots
     backups: Backups
@@ -206,7 +206,7 @@ def compose(
         id_bytes=None if id_bytes is None else id_bytes // partition_count,
         offload=offload,
     )
-    copies = Copies(
+    copies = HostedReplicas(
         store,
         coordination,
         manifests,
@@ -367,7 +367,7 @@ def running_work(
         ZoneKeeper(ports.coordinator, store.catalog, may_change_clocks, ports.clock.now_ns).run(),
     ]
     if opened.reserve is not None:
-        work.append(reserved_disk.keep(opened.reserve, ports.offload))
+        work.append(reserved.keep(opened.reserve, ports.offload))
     if memory_budget.cells_of(config.memory_bytes) is not None:
         work.append(parts.spilling.run(Pace(store)))
     if opened.histories.waiting:

@@ -10,12 +10,12 @@ import asyncio
 from collections.abc import Hashable
 from typing import Final
 
+from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import UnavailableError
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import Call, Message
-from tallymark_protocol.schema import MetricRecord
-from tallymark_runtime.erasures import Erasure, ErasureCatalog
-from tallymark_runtime.metric_catalogs import FeatureCatalog, MetricCatalog, SourceCatalog
+from tallymark_protocol.values.identifiers import partition_of
+from tallymark_runtime.catalogs.erasures import Erasure, ErasureCatalog
+from tallymark_runtime.catalogs.metrics import FeatureCatalog, MetricCatalog, SourceCatalog
 from tallymark_store import memory_budget
 from tallymark_store.calls.threshold_watch import is_watched
 from tallymark_store.composition import Erasures, StoreParts, compose, running_work
@@ -24,8 +24,8 @@ from tallymark_store.engine.ports import Ports
 from tallymark_store.engine.second_metrics import SecondMetrics
 from tallymark_store.engine.store import Definitions, Store
 from tallymark_store.hand_over import hand_over
-from tallymark_store.opening import Opened, check_revision, open_data
 from tallymark_store.replication.background import Background
+from tallymark_store.startup import Opened, check_revision, open_data
 
 _START_S: Final = 30.0  # a store that has the only copies leads them by then, or does not start
 

@@ -17,7 +17,6 @@ from typing import Final
 
 from tallymark_framing.identity import identity_of
 from tallymark_protocol.errors import RemoteProtocolError, UnavailableError
-from tallymark_protocol.frames import Frame
 from tallymark_protocol.messages import (
     PROTOCOL_VERSION,
     Call,
@@ -27,18 +26,19 @@ from tallymark_protocol.messages import (
     StoreRealtime,
     Welcome,
 )
-from tallymark_runtime.access import OPEN, Guard
-from tallymark_runtime.catalog import NodeCatalog
-from tallymark_runtime.clock import Clock
+from tallymark_protocol.wire.frames import Frame
+from tallymark_runtime.auth.access import OPEN, Guard
+from tallymark_runtime.cluster.catalog import NodeCatalog
+from tallymark_runtime.cluster.move_switch import STAYING, Moving
 from tallymark_runtime.coordinator import Coordinator, CoordinatorService
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.disk import Disk
-from tallymark_runtime.moving import STAYING, Moving
-from tallymark_runtime.transport import FrameServer, HandlerBase, ServerConnection
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection
+from tallymark_runtime.system.clock import Clock
 from tallymark_store.config import StoreConfig
 from tallymark_store.engine.ports import Ports
 from tallymark_store.node import StoreNode
-from tallymark_store.partition.freezing import OwnThreads
+from tallymark_store.partition.freeze import OwnThreads
 from tallymark_store.replication.links import Peers
 from tallymark_store.wal import WalThreads
 

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from tallymark_runtime.clock import Clock
-from tallymark_runtime.logs import LeadershipChange
-from tallymark_runtime.telemetry import NS, Family, Scrape, add_outcomes
+from tallymark_runtime.monitoring.telemetry import NS, Family, Scrape, add_outcomes
+from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.logs import LeadershipChange
 from tallymark_store import memory_budget
 from tallymark_store.engine.store_counters import StoreCounters
 from tallymark_store.node import StoreNode

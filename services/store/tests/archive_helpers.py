@@ -10,9 +10,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from tallymark_protocol.identifiers import encode_event_id
+from tallymark_protocol.definitions.metrics import make_record, update_record
 from tallymark_protocol.model import AggType, DimensionFilter, MetricSchema, UniqueType
-from tallymark_protocol.schema import make_record, update_record
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.archive.event_columns import file_schema
 from tallymark_store.archive.metric_names import MetricNames

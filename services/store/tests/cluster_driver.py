@@ -10,9 +10,8 @@ from typing import Any
 import google_crc32c
 import msgspec
 
-from tallymark_protocol.codec import decode, encode
+from tallymark_protocol.definitions.metrics import encode_record, make_record
 from tallymark_protocol.errors import to_wire
-from tallymark_protocol.frames import Frame
 from tallymark_protocol.messages import (
     Appended,
     AppendHeader,
@@ -25,12 +24,13 @@ from tallymark_protocol.messages import (
     StoreStatus,
 )
 from tallymark_protocol.model import AggType, MetricSchema
-from tallymark_protocol.schema import encode_record, make_record
-from tallymark_runtime.assignments import COPIES, Assignment, assignment_key
-from tallymark_runtime.clock import Clock
-from tallymark_runtime.cluster_records import metric_key
+from tallymark_protocol.wire.codec import decode, encode
+from tallymark_protocol.wire.frames import Frame
+from tallymark_runtime.cluster.assignments import COPIES, Assignment, assignment_key
+from tallymark_runtime.cluster.records import metric_key
 from tallymark_runtime.coordinator import MemoryCoordinator
 from tallymark_runtime.disk import BytesLike, Disk, MemoryDisk
+from tallymark_runtime.system.clock import Clock
 from tallymark_store.config import StoreConfig
 from tallymark_store.engine.ports import Ports
 from tallymark_store.node import StoreNode

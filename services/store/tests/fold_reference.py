@@ -6,11 +6,12 @@ import hashlib
 from dataclasses import dataclass, field
 from typing import Any
 
-from tallymark_protocol import int128, limits
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.messages import AlertRecord, GroupValue, Stats
 from tallymark_protocol.model import AggType, OperationType
-from tallymark_protocol.periods import day_of, period_of
-from tallymark_protocol.schema import MetricRecord
+from tallymark_protocol.periods.boundaries import day_of, period_of
 from tallymark_store.fold import Fold
 
 MISSING = GroupValue(1)

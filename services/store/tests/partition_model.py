@@ -6,10 +6,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import ErrorCode, Reason
 from tallymark_protocol.model import AggType, UniqueType
-from tallymark_protocol.periods import period_of
-from tallymark_protocol.schema import MetricRecord
+from tallymark_protocol.periods.boundaries import period_of
 from tallymark_store.partition.dedup import STEPS
 
 from .store_driver import Chunk

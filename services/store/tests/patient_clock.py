@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from tallymark_runtime.clock import RealClock
+from tallymark_runtime.system.clock import RealClock
 
 BEAT_S = 0.02
 LATE_NS = 100_000_000  # so much of a hold-up counts

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from tallymark_protocol import layout, payload
+from tallymark_protocol.chunks import layout, payload
 
 Event = dict[str, Any]
 

@@ -9,8 +9,8 @@ from collections import defaultdict
 from typing import NamedTuple
 
 from tallymark_protocol.model import Feature
-from tallymark_protocol.periods import Period, month_of, window_of
-from tallymark_protocol.zones import TIME_END_NS, UTC
+from tallymark_protocol.periods.boundaries import Period, month_of, window_of
+from tallymark_protocol.periods.zones import TIME_END_NS, UTC
 
 ENDLESS = 10**30  # no limit
 

@@ -10,7 +10,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from tallymark_protocol.identifiers import encode_text
+from tallymark_protocol.definitions.metrics import MetricRecord, make_record, update_record
 from tallymark_protocol.messages import Filter, GroupValue, Stats, StoreTotals
 from tallymark_protocol.model import (
     AggType,
@@ -20,14 +20,14 @@ from tallymark_protocol.model import (
     PeriodType,
     UniqueType,
 )
-from tallymark_protocol.periods import buckets, day_of, period_of
-from tallymark_protocol.schema import MetricRecord, make_record, update_record
+from tallymark_protocol.periods.boundaries import buckets, day_of, period_of
+from tallymark_protocol.values.identifiers import encode_text
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.archive import parquet_files, slices
 from tallymark_store.archive.manifest import Manifest
 from tallymark_store.archive.merge import merge_files
 from tallymark_store.archive.metric_names import MetricNames
-from tallymark_store.archive.reading import ArchiveReader, ArchiveView
+from tallymark_store.archive.reader import ArchiveReader, ArchiveView
 from tallymark_store.archive.slices import plan_slice, write_slice
 from tallymark_store.fold import Fold
 from tallymark_store.fold.rules import RaiseVersion

@@ -8,7 +8,7 @@ from typing import Any
 import google_crc32c
 import numpy as np
 
-from tallymark_protocol import layout as lay
+from tallymark_protocol.chunks import layout as lay
 from tallymark_store.wal.format import pack_batch_prefix
 
 

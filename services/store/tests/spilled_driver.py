@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from tallymark_store.checkpoints import checkpoint
-from tallymark_store.checkpoints.spilling import Spilling
+from tallymark_store.checkpoints.spiller import Spilling
 from tallymark_store.wal import DamagedError
 
 from .power_cut import CountingDisk

@@ -11,16 +11,16 @@ import google_crc32c
 import msgspec
 import numpy as np
 
-from tallymark_protocol import layout
+from tallymark_protocol.chunks import layout
+from tallymark_protocol.chunks.payload import COLUMNS
+from tallymark_protocol.definitions.metrics import MetricRecord, encode_record, make_record
 from tallymark_protocol.model import MetricSchema
-from tallymark_protocol.payload import COLUMNS
-from tallymark_protocol.schema import MetricRecord, encode_record, make_record
 from tallymark_runtime.disk import MemoryDisk
-from tallymark_store.checkpoints import checkpoint, writing
+from tallymark_store.checkpoints import checkpoint, writer
 from tallymark_store.checkpoints.checkpoint_contents import judge_parts, totals_parts, without_resident_ids
 from tallymark_store.checkpoints.id_budget import IdBudget
 from tallymark_store.checkpoints.id_files import id_counts, merged, open_ids
-from tallymark_store.checkpoints.id_merging import plan_merge
+from tallymark_store.checkpoints.id_merger import plan_merge
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.checkpoints.recovery import Recovered, recover
@@ -224,7 +224,7 @@ class Driver:
         ids = np.concatenate(
             [partition.judged.dedup.entries(shard, since, manifest.offset) for shard in range(SHARD_COUNT)]
         )
-        return writing.write(
+        return writer.write(
             self.checkpoints(number),
             previous,
             manifest=manifest,

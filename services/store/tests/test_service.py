@@ -12,10 +12,8 @@ import google_crc32c
 import msgspec
 import pytest
 
-from tallymark_protocol.codec import decode, encode
+from tallymark_protocol.definitions.metrics import MetricRecord, encode_record, make_record
 from tallymark_protocol.errors import ErrorCode, Reason, TallymarkError, UnavailableError, to_wire
-from tallymark_protocol.frames import Frame
-from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.messages import (
     AlertsResult,
     Appended,
@@ -29,11 +27,13 @@ from tallymark_protocol.messages import (
     StoreStatus,
 )
 from tallymark_protocol.model import AggType, AlertThreshold, MetricSchema
-from tallymark_protocol.schema import MetricRecord, encode_record, make_record
-from tallymark_runtime.clock import ManualClock, RealClock
-from tallymark_runtime.cluster_records import metric_key, node_key
+from tallymark_protocol.values.identifiers import encode_event_id
+from tallymark_protocol.wire.codec import decode, encode
+from tallymark_protocol.wire.frames import Frame
+from tallymark_runtime.cluster.records import metric_key, node_key
 from tallymark_runtime.coordinator import MemoryCoordinator
 from tallymark_runtime.disk import MemoryDisk
+from tallymark_runtime.system.clock import ManualClock, RealClock
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.checkpoint_contents import judge_parts
 from tallymark_store.partition.partition import Partition

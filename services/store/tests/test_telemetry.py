@@ -10,9 +10,9 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tallymark_protocol.errors import ErrorCode, Reason, WireError
-from tallymark_runtime.clock import ManualClock
-from tallymark_runtime.instruments import Histogram
-from tallymark_runtime.telemetry import Telemetry
+from tallymark_runtime.monitoring.instruments import Histogram
+from tallymark_runtime.monitoring.telemetry import Telemetry
+from tallymark_runtime.system.clock import ManualClock
 from tallymark_store.archive.partition_archive import Counters
 from tallymark_store.engine.appends import count_judged
 from tallymark_store.engine.store_counters import StoreCounters

@@ -6,13 +6,13 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
-from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.model import AggType, AlertThreshold, DimensionFilter, UniqueType
-from tallymark_runtime.clock import ManualClock
-from tallymark_runtime.cluster_records import Cluster
+from tallymark_protocol.values.identifiers import encode_event_id
+from tallymark_runtime.cluster.records import Cluster
 from tallymark_runtime.disk import MemoryDisk
+from tallymark_runtime.system.clock import ManualClock
 from tallymark_store.archive.archiver import Archiver
-from tallymark_store.checkpoints.recycling import recycle_floor
+from tallymark_store.checkpoints.log_recycler import recycle_floor
 from tallymark_store.checkpoints.wal_start import write_wal_start
 from tallymark_store.cluster_id_file import check_cluster
 from tallymark_store.replication.effects import Role

@@ -13,9 +13,9 @@ from calls.receivers import Receivers
 from calls.scripts import HOUR_NS, Desk
 
 from tallymark import AsyncClient
-from tallymark_protocol.instants import rfc3339
+from tallymark_protocol.definitions.voids import voided_place
 from tallymark_protocol.messages import LoadList, LoadsResult
-from tallymark_protocol.voids import voided_place
+from tallymark_protocol.periods.instants import rfc3339
 
 ALWAYS = (0, 2**62)
 METRICS = ("calls", "tokens", "hours", "pages")

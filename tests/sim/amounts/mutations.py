@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from tallymark_protocol.account_months import AccountMonths
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.account_months import AccountMonths
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.calls import threshold_watch
 from tallymark_store.fold import snapshots
 from tallymark_store.partition import sealed_changes

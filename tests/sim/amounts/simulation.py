@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from tallymark import AggType, AlertThreshold, AsyncClient, DimensionFilter, Event, MetricSchema, PeriodType
-from tallymark_protocol.periods import Period
+from tallymark_protocol.periods.boundaries import Period
 
 from ..calls.simulation import Options
 from ..corrections.simulation import DAYS, TIMEOUT_S, TODAY_NS, CorrectionSimulation, Deed, _expect, _void

@@ -10,7 +10,7 @@ from tallymark_ingest.operations import join_credits
 from tallymark_protocol.messages import Mark
 from tallymark_query.bills import differences, joined_lines, reviews, senders
 from tallymark_store.calls.bills.pages import BillsPage
-from tallymark_store.correcting.metrics import Concerned
+from tallymark_store.corrections.metrics import Concerned
 from tallymark_store.fold import fold
 from tallymark_store.fold.bills import Bills
 

@@ -13,9 +13,10 @@ from typing import Any
 
 from tallymark import AsyncClient, Bill
 from tallymark_alerts.senders.ports import Answer, Report, Verdict
-from tallymark_api import bill_routes, invoice_lines
-from tallymark_api.periods import RangeParams, period_of
-from tallymark_api.routes import Call, Surroundings
+from tallymark_api.requests.route import ApiContext, Call
+from tallymark_api.routes import bills as bill_routes
+from tallymark_documents import exports
+from tallymark_documents.periods import RangeParams, period_of
 
 from .model import FEATURE
 
@@ -57,7 +58,7 @@ async def by_http(client: AsyncClient, month: str, numbers: dict[str, str]) -> F
     while cursor is not None:
         params = bill_routes.BillParams(period=month, cursor=cursor, limit=7)
         answer = await bill_routes.list_bills(
-            Surroundings(client, None, None, None), Call({}, params, {}, b"", None, {})
+            ApiContext(client, None, None, None), Call({}, params, {}, b"", None, {})
         )
         page = json.loads(b"".join(answer.document))
         for bill in page["bills"]:
@@ -92,10 +93,10 @@ async def exported(client: AsyncClient, month: str) -> Figures:
             for subject, amount in amounts:
                 found.add(account, subject, end, amount)
 
-    rows = invoice_lines.Rows(client, period_of(RangeParams(period=month)))
-    schemas = await invoice_lines.countable(client)
+    rows = exports.Rows(client, period_of(RangeParams(period=month)))
+    schemas = await exports.countable(client)
     sources = [partial(rows.of_metrics, schemas), partial(rows.of_features, [FEATURE])]
-    await invoice_lines.write_lines(client, [schema.code for schema in schemas], sources, writer)
+    await exports.write_lines(client, [schema.code for schema in schemas], sources, writer)
     return found
 
 

@@ -30,14 +30,14 @@ from tallymark import (
     MetricSchema,
     PeriodType,
 )
-from tallymark_alerts.senders.books import ClusterBooks
-from tallymark_alerts.senders.ledger import ledger_schema
 from tallymark_alerts.senders.metrics import Corrections
 from tallymark_alerts.senders.records import Sender
-from tallymark_alerts.senders.rounds import Rounds
-from tallymark_protocol.instants import from_ns, to_ns
-from tallymark_protocol.zones import UTC
-from tallymark_runtime.cluster_records import SENDERS, metric_key, metric_of
+from tallymark_alerts.senders.report_log import report_log_schema
+from tallymark_alerts.senders.reporter import Reporter
+from tallymark_alerts.senders.usage import ClusterUsage
+from tallymark_protocol.periods.instants import from_ns, to_ns
+from tallymark_protocol.periods.zones import UTC
+from tallymark_runtime.cluster.records import SENDERS, metric_key, metric_of
 
 from ..calls import simulation as calls
 from ..calls.simulation import CallSimulation
@@ -162,7 +162,7 @@ class BillSimulation(CallSimulation):
         for code in METRICS:
             await self._create(code, code, **({"time_unit": "hour"} if code == "time_sum" else {}))
         await client.features.create(self._feature())
-        await client.metrics.create(ledger_schema(_SENDER_ID, await client.metrics.get("sum")))
+        await client.metrics.create(report_log_schema(_SENDER_ID, await client.metrics.get("sum")))
         coordinator = SimCoordinator(self.etcd, "auditor", self.cluster.auditor.loop)
         self._sender = Sender(
             kind="cloudevents", url="", secret="", metric_code="sum", metric_uid=metric_of(await coordinator.get(metric_key("sum"))).uid,
@@ -217,10 +217,10 @@ class BillSimulation(CallSimulation):
                 if self._counts["waits"] > 100:
                     raise
             await asyncio.sleep(1)
-        books = ClusterBooks(_SENDER_ID, self._sender, client)
+        books = ClusterUsage(_SENDER_ID, self._sender, client)
         clock = self.cluster.auditor._clock
         while True:  # a new process compares all hours
-            rounds = Rounds(
+            rounds = Reporter(
                 _SENDER_ID, self._sender, UTC, books, self._receiver, None, clock, self._new_rng()
             )
             if not (await done(rounds.run, Corrections(1))).accounts_behind:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from tallymark import AggType, AsyncClient, Event, MetricSchema, PeriodType
-from tallymark_protocol.account_names import encode_name, first_number
-from tallymark_protocol.features import grant_event
+from tallymark_protocol.definitions.features import grant_event
+from tallymark_protocol.values.account_names import encode_name, first_number
 
 from ..world.loop import SimulationError
 from .account_model import is_count

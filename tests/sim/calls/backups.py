@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from tallymark_node.backup import layout, restoring
-from tallymark_node.backup.restoring import Restorer
-from tallymark_node.backup.taking import Taker
+from tallymark_node.backup import layout, restore
+from tallymark_node.backup.restore import Restorer
+from tallymark_node.backup.writer import Taker
 from tallymark_protocol.errors import TallymarkError
 from tallymark_runtime.coordinator.state import CoordinatorState, Image
 from tallymark_runtime.disk import MemoryDisk
-from tallymark_runtime.objects import MemoryTarget
+from tallymark_runtime.object_stores.targets import MemoryTarget
 
 from ..world.coordination import SimCoordinator
 from ..world.loop import SimulationError
@@ -78,8 +78,8 @@ def restored_cluster(
     (store,) = cluster.processes.values()
     disk, images = MemoryDisk(), list[Image]()
     with (
-        mock.patch.object(restoring, "RealDisk", return_value=disk),
-        mock.patch.object(restoring, "write_image", lambda _folder, image: images.append(image)),
+        mock.patch.object(restore, "RealDisk", return_value=disk),
+        mock.patch.object(restore, "write_image", lambda _folder, image: images.append(image)),
         mock.patch.object(Restorer, "_publish"),
     ):
         Restorer(

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from tallymark_runtime.operation_records import RECORDS, OperationRecord
+from tallymark_runtime.catalogs.operations import RECORDS, OperationRecord
 from tallymark_store.config import StoreConfig
 from tallymark_store.engine.store import Store
 from tallymark_store.replication.effects import Role as ReplicaRole

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from tallymark import AsyncClient, Explanation
-from tallymark_protocol.periods import Period
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.zones import TIME_END_NS
 
 from .account_model import ANY, Account, is_count
 from .usage_calls import INVALID, Call

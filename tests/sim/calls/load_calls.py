@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tallymark import AsyncClient, Event, Load, Receipt
-from tallymark_protocol.periods import DAY_NS
+from tallymark_protocol.periods.boundaries import DAY_NS
 
 from ..world.clock import EPOCH_NS
 from .account_model import ANY, Account

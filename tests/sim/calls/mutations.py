@@ -9,14 +9,14 @@ from unittest import mock
 import msgspec
 from msgspec.structs import replace
 
-from tallymark.events import ingesting
+from tallymark.events import calls
 from tallymark.events.unresolved import UnresolvedEvents
 from tallymark.history import explanations
 from tallymark.limits.unanswered_takes import UnansweredTakes
 from tallymark_ingest import gateway, load_versions
 from tallymark_node.backup import cuts
 from tallymark_protocol.messages import PartitionFailure
-from tallymark_store.engine import bookkeeper
+from tallymark_store.engine import ledger_keeper
 from tallymark_store.partition.judged_state import JudgedState
 from tallymark_store.partition.ledger import Ledger, state, usage_rows
 from tallymark_store.partition.ledger.postings import Postings
@@ -50,7 +50,7 @@ def _forget_chunks_at_takeover() -> list[Patch]:
 
 
 def _settle_in_pieces() -> list[Patch]:
-    return [(ingesting, "FLAG_TOGETHER", 0)]
+    return [(calls, "FLAG_TOGETHER", 0)]
 
 
 def _charge_whom_it_refused() -> list[Patch]:
@@ -134,7 +134,7 @@ def _arm_by_voids() -> list[Patch]:
 
 
 def _wait_for_an_event() -> list[Patch]:
-    return [(bookkeeper, "due_review", lambda *_: None)]
+    return [(ledger_keeper, "due_review", lambda *_: None)]
 
 
 def _bill_voided_overage() -> list[Patch]:

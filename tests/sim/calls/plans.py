@@ -13,13 +13,13 @@ from typing import Any
 from services.store.tests import plans_model as model
 
 from tallymark import AggType, AsyncClient, Draw, Event, Feature, MetricSchema, StoredEvent, TallymarkError
+from tallymark_protocol.definitions.features import UNLIMITED, grants_metric, overage_metric, terms_of
+from tallymark_protocol.definitions.voids import voided_place
 from tallymark_protocol.errors import ErrorCode
-from tallymark_protocol.features import UNLIMITED, grants_metric, overage_metric, terms_of
-from tallymark_protocol.identifiers import decode_event_id
 from tallymark_protocol.messages import QueryEvents
-from tallymark_protocol.periods import DAY_NS, Period
-from tallymark_protocol.voids import voided_place
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.boundaries import DAY_NS, Period
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.values.identifiers import decode_event_id
 
 from ..world.clock import EPOCH_NS
 from ..world.loop import MILLISECOND, SECOND, SimulationError

@@ -20,7 +20,7 @@ from tallymark.connections.gateways import Gateways
 from tallymark_ingest import server as ingest
 from tallymark_protocol.errors import TallymarkError
 from tallymark_query import service as query
-from tallymark_runtime.access import OPEN
+from tallymark_runtime.auth.access import OPEN
 from tallymark_store import service as store
 from tallymark_store.engine.ports import Ports
 from tallymark_store.node import StoreNode

@@ -11,7 +11,7 @@ import random
 from collections import Counter
 from typing import Any
 
-from tallymark_protocol.identifiers import partition_of
+from tallymark_protocol.values.identifiers import partition_of
 
 from ..profile import BaseOptions, Profile, reported
 from ..world.faults import Faults

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from tallymark import AggType, Event, OperationType
-from tallymark_protocol.periods import Period
+from tallymark_protocol.periods.boundaries import Period
 
 
 class Usage(NamedTuple):

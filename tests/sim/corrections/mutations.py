@@ -6,9 +6,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tallymark_store.correcting import plans, work
-from tallymark_store.correcting.metrics import Concerned
-from tallymark_store.correcting.reading import Reader
+from tallymark_store.corrections import plans, work
+from tallymark_store.corrections.event_reader import Reader
+from tallymark_store.corrections.metrics import Concerned
 from tallymark_store.fold import Fold
 from tallymark_store.fold.corrections import NO_OFFSETS, Corrections
 from tallymark_store.partition.ledger import Ledger

@@ -37,8 +37,8 @@ from tallymark import (
     UnavailableError,
 )
 from tallymark_protocol.errors import ErrorCode
-from tallymark_protocol.periods import DAY_NS, Period
-from tallymark_store.correcting.work import Work
+from tallymark_protocol.periods.boundaries import DAY_NS, Period
+from tallymark_store.corrections.work import Work
 from tallymark_store.wal import WalConfig
 
 from ..calls.backups import Operator, restored_cluster

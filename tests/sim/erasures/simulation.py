@@ -20,9 +20,9 @@ from unittest import mock
 import pyarrow.parquet as pq
 
 from tallymark import AggType, AsyncClient, DimensionFilter, Event, MetricSchema, Reason
-from tallymark_protocol.account_names import first_number
 from tallymark_protocol.errors import TallymarkError
-from tallymark_runtime.objects import MemoryTarget
+from tallymark_protocol.values.account_names import first_number
+from tallymark_runtime.object_stores.targets import MemoryTarget
 from tallymark_store.archive import home_keeper, merge_policy
 from tallymark_store.wal import WalConfig
 

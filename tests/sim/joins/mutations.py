@@ -9,7 +9,7 @@ import msgspec
 
 from tallymark_ingest import join_admin
 from tallymark_ingest.operations import join_credits
-from tallymark_protocol.joins import Joins
+from tallymark_protocol.rules.joins import Joins
 from tallymark_query import joined_reads
 
 from ..calls.simulation import Options

@@ -32,7 +32,7 @@ from tallymark import (
     TallymarkError,
 )
 from tallymark_protocol.errors import ErrorCode
-from tallymark_protocol.periods import DAY_NS, Period
+from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_store.wal import WalConfig
 
 from ..calls.backups import Operator, restored_cluster

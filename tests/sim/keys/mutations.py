@@ -5,8 +5,8 @@ from __future__ import annotations
 from unittest import mock
 
 from tallymark_alerts.service import AlertsService
-from tallymark_protocol.access import Grants
-from tallymark_runtime.access import Access, Caller, KeyCatalog
+from tallymark_protocol.rules.access import Grants
+from tallymark_runtime.auth.access import Access, Caller, KeyCatalog
 
 from ..mutation import Mutation, Patch
 from ..profile import BaseOptions

@@ -20,11 +20,7 @@ import msgspec
 
 from tallymark_alerts.service import AlertsConfig, AlertsService
 from tallymark_ingest.key_admin import KeyAdmin
-from tallymark_protocol.access import EVERYTHING
-from tallymark_protocol.codec import decode, encode
-from tallymark_protocol.connection import Connection, Role, State
 from tallymark_protocol.errors import TallymarkError, WireError
-from tallymark_protocol.keys import TokenClaims, digest_of, sign
 from tallymark_protocol.messages import (
     PROTOCOL_VERSION,
     AlertsBatch,
@@ -39,10 +35,14 @@ from tallymark_protocol.messages import (
     QueryTotals,
     TokenResult,
 )
-from tallymark_runtime import access
-from tallymark_runtime.access import KEYS, REQUIRED, SECRETS, Access, Guard, KeyCatalog, KeyRecord
+from tallymark_protocol.rules.access import EVERYTHING
+from tallymark_protocol.values.keys import TokenClaims, digest_of, sign
+from tallymark_protocol.wire.codec import decode, encode
+from tallymark_protocol.wire.connection import Connection, Role, State
+from tallymark_runtime.auth import access
+from tallymark_runtime.auth.access import KEYS, REQUIRED, SECRETS, Access, Guard, KeyCatalog, KeyRecord
 from tallymark_runtime.coordinator import Put
-from tallymark_runtime.server_connection import ServerConnection
+from tallymark_runtime.server.connection import ServerConnection
 
 from ..profile import BaseOptions, Profile, reported
 from ..world.clock import EPOCH_NS, SimClock

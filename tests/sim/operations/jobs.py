@@ -9,8 +9,8 @@ import msgspec
 
 from tallymark import AggType, AsyncClient, Draw, Event, EventSource, Feature, MetricSchema, PeriodType
 from tallymark_protocol import messages
-from tallymark_protocol.identifiers import encode_event_id
-from tallymark_protocol.periods import ALL_TIME, DAY_NS, HOUR_NS
+from tallymark_protocol.periods.boundaries import ALL_TIME, DAY_NS, HOUR_NS
+from tallymark_protocol.values.identifiers import encode_event_id
 
 ACCOUNTS = (500, 501, 502, 503)
 

@@ -8,11 +8,11 @@ from typing import Any
 import msgspec
 
 from tallymark.cluster.operations import AsyncOperations
-from tallymark_alerts.senders.books import ClusterBooks
+from tallymark_alerts.senders.usage import ClusterUsage
 from tallymark_ingest.operations import runner
 from tallymark_ingest.operations.run import Run
-from tallymark_node.backup.restoring import Restorer
-from tallymark_runtime.operation_records import RECORDS
+from tallymark_node.backup.restore import Restorer
+from tallymark_runtime.catalogs.operations import RECORDS
 
 from ..calls.simulation import Options
 from ..mutation import Mutation, Patch
@@ -45,7 +45,7 @@ def _report_between_two_steps() -> list[Patch]:
     async def is_disturbed(*_: Any) -> bool:
         return False
 
-    return [(ClusterBooks, "_is_disturbed", is_disturbed)]
+    return [(ClusterUsage, "_is_disturbed", is_disturbed)]
 
 
 def _restore_no_operation() -> list[Patch]:

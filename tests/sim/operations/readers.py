@@ -11,15 +11,15 @@ from functools import partial
 from typing import Any
 
 from tallymark import AsyncClient, TallymarkError
-from tallymark_alerts.senders.books import ClusterBooks
-from tallymark_alerts.senders.ledger import ledger_schema
 from tallymark_alerts.senders.metrics import Corrections
 from tallymark_alerts.senders.ports import Answer, Report, Verdict
 from tallymark_alerts.senders.records import Sender
-from tallymark_alerts.senders.rounds import Rounds
-from tallymark_api import invoice_lines
-from tallymark_protocol.periods import ALL_TIME, HOUR_NS
-from tallymark_protocol.zones import UTC
+from tallymark_alerts.senders.report_log import report_log_schema
+from tallymark_alerts.senders.reporter import Reporter
+from tallymark_alerts.senders.usage import ClusterUsage
+from tallymark_documents import exports
+from tallymark_protocol.periods.boundaries import ALL_TIME, HOUR_NS
+from tallymark_protocol.periods.zones import UTC
 
 from ..world.loop import SimulationError
 from .jobs import ACCOUNTS, Job, Totals
@@ -38,8 +38,8 @@ async def exported(client: AsyncClient, codes: Sequence[str]) -> Totals:
         found.update({(row[2], int(row[1])): int(row[5]) for row in rows if row[6] != "0"})
 
     schemas = [await client.metrics.get(code) for code in codes]
-    sources = [partial(invoice_lines.Rows(client, ALL_TIME).of_metrics, schemas)]
-    await invoice_lines.write_lines(client, codes, sources, writer)
+    sources = [partial(exports.Rows(client, ALL_TIME).of_metrics, schemas)]
+    await exports.write_lines(client, codes, sources, writer)
     return found
 
 
@@ -58,13 +58,13 @@ class Reporting:
 
     async def prepare(self, client: AsyncClient, clock: Any, rng: random.Random) -> None:
         """Create the sender's ledger."""
-        await client.metrics.create(ledger_schema(_SENDER_ID, await client.metrics.get(self._code)))
+        await client.metrics.create(report_log_schema(_SENDER_ID, await client.metrics.get(self._code)))
         sender = Sender(
             kind="cloudevents", url="", secret="", metric_code=self._code, metric_uid=1, event_name="usage", name="", account_ids=[],
             accounts=[], decimals=None, is_count=False, ledger_uid=1, cluster_id="", start_ns=self._job.used_ns - HOUR_NS, created_at_ns=self._job.used_ns,
         )  # fmt: skip
-        books = ClusterBooks(_SENDER_ID, sender, client)
-        self._rounds = Rounds(_SENDER_ID, sender, UTC, books, self, None, clock, rng)
+        books = ClusterUsage(_SENDER_ID, sender, client)
+        self._rounds = Reporter(_SENDER_ID, sender, UTC, books, self, None, clock, rng)
 
     async def report(self) -> None:
         """Report what is due, unless the cluster doesn't answer."""

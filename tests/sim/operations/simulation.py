@@ -26,8 +26,8 @@ from tallymark_protocol.messages import (
     OperationStatus,
     OperationSubmit,
 )
-from tallymark_runtime.delegation import CallersRights
-from tallymark_runtime.operation_records import RECORDS, OperationRecord
+from tallymark_runtime.auth.delegation import CallersRights
+from tallymark_runtime.catalogs.operations import RECORDS, OperationRecord
 
 from ..calls.backups import Operator, restored_cluster
 from ..calls.roles import Caller

@@ -8,7 +8,7 @@ from tallymark.reading.feed import Feed
 from tallymark_alerts.alert_source import _Reader
 from tallymark_core.layouts import Cell
 from tallymark_protocol.messages import AlertRecord
-from tallymark_store.checkpoints import restoring
+from tallymark_store.checkpoints import loader
 from tallymark_store.fold import Fold
 from tallymark_store.fold.cells import PERIOD
 
@@ -17,7 +17,7 @@ from .simulation import Options
 
 
 def forget_what_has_fired() -> list[Patch]:
-    original = restoring.restore_fold
+    original = loader.restore_fold
 
     def restore(*args: Any, **options: Any) -> Fold:
         fold = original(*args, **options)
@@ -26,7 +26,7 @@ def forget_what_has_fired() -> list[Patch]:
         cells[is_period, Cell.LINKS] &= 0xFF  # the cell has no row, so the next event makes a new one
         return fold
 
-    return [(restoring, "restore_fold", restore)]
+    return [(loader, "restore_fold", restore)]
 
 
 def skip_what_the_window_has_lost() -> list[Patch]:

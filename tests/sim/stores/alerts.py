@@ -13,13 +13,19 @@ from typing import Any
 
 import msgspec
 
-from tallymark_protocol import int128
-from tallymark_protocol.layout import TIME_ABSENT
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.chunks.layout import TIME_ABSENT
+from tallymark_protocol.definitions.metrics import (
+    MetricRecord,
+    decode_record,
+    encode_record,
+    make_record,
+    update_record,
+)
 from tallymark_protocol.messages import AlertRecord
 from tallymark_protocol.model import AggType, AlertThreshold, MetricSchema, OperationType
-from tallymark_protocol.periods import period_of
-from tallymark_protocol.schema import MetricRecord, decode_record, encode_record, make_record, update_record
-from tallymark_runtime.cluster_records import metric_key
+from tallymark_protocol.periods.boundaries import period_of
+from tallymark_runtime.cluster.records import metric_key
 from tallymark_runtime.coordinator import Put
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import BeginHistory, Change, RaiseVersion, decode_change

@@ -12,7 +12,7 @@ import google_crc32c
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from tallymark_protocol.layout import TIME_ABSENT
+from tallymark_protocol.chunks.layout import TIME_ABSENT
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive.home import objects_of

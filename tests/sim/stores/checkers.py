@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 import google_crc32c
 import numpy as np
 
-from tallymark_protocol.payload import COLUMNS
-from tallymark_protocol.schema import MetricRecord, decode_record
+from tallymark_protocol.chunks.payload import COLUMNS
+from tallymark_protocol.definitions.metrics import MetricRecord, decode_record
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replication.effects import Role

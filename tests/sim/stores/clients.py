@@ -18,12 +18,12 @@ from typing import Any, NamedTuple
 import google_crc32c
 
 from tallymark_ingest.split import Splitter
-from tallymark_protocol.chunk import encode_events
-from tallymark_protocol.codec import decode, encode
+from tallymark_protocol.chunks.events import encode_events
 from tallymark_protocol.errors import ErrorCode, WireError, to_wire
-from tallymark_protocol.frames import Frame
 from tallymark_protocol.messages import Appended, AppendHeader, FrameType
 from tallymark_protocol.model import Event, OperationType
+from tallymark_protocol.wire.codec import decode, encode
+from tallymark_protocol.wire.frames import Frame
 
 from ..world.loop import MILLISECOND, SECOND, SimulationError, Timer, World
 from ..world.network import Network

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from tallymark_protocol.features import (
+from tallymark_protocol.definitions.features import (
     EVERY_DEFAULT,
     FeatureRecord,
     encode_feature,
@@ -19,10 +19,10 @@ from tallymark_protocol.features import (
     grants_schema,
     reserve_event,
 )
+from tallymark_protocol.definitions.metrics import encode_record, make_record
 from tallymark_protocol.model import Allowance, Draw, Feature
-from tallymark_protocol.schema import encode_record, make_record
-from tallymark_protocol.zones import UTC
-from tallymark_runtime.cluster_records import feature_key, metric_key
+from tallymark_protocol.periods.zones import UTC
+from tallymark_runtime.cluster.records import feature_key, metric_key
 from tallymark_runtime.coordinator import Put
 from tallymark_store.partition.ledger import Ledger
 

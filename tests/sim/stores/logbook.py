@@ -12,9 +12,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from tallymark_protocol import layout
-from tallymark_protocol.errors import Reason
-from tallymark_protocol.payload import (
+from tallymark_protocol.chunks import layout
+from tallymark_protocol.chunks.payload import (
     C_ACCOUNT,
     C_ACCOUNT_ENCODING,
     C_CHUNK_TABLE,
@@ -36,7 +35,8 @@ from tallymark_protocol.payload import (
     metric_codes,
     place_payload,
 )
-from tallymark_protocol.schema import MetricRecord
+from tallymark_protocol.definitions.metrics import MetricRecord
+from tallymark_protocol.errors import Reason
 from tallymark_store.wal import format as disk_format
 
 from ..world.loop import SimulationError

@@ -10,9 +10,9 @@ from __future__ import annotations
 import random
 from typing import Any
 
+from tallymark_protocol.definitions.metrics import encode_record, make_record
 from tallymark_protocol.model import MetricSchema
-from tallymark_protocol.schema import encode_record, make_record
-from tallymark_runtime.cluster_records import metric_key
+from tallymark_runtime.cluster.records import metric_key
 from tallymark_runtime.coordinator import Delete, Put
 
 from ..world.loop import MILLISECOND, SimulationError

@@ -17,9 +17,7 @@ from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import merge as merging
 from tallymark_store.calls.names import NameCalls
 from tallymark_store.calls.reads import ReadCalls
-from tallymark_store.checkpoints import recycling, restoring
-from tallymark_store.copies import installing
-from tallymark_store.copies.hosting import Copies
+from tallymark_store.checkpoints import loader, log_recycler
 from tallymark_store.engine.control_records import ControlRecords
 from tallymark_store.fold import Fold
 from tallymark_store.fold.rules import FIRST, LogRules
@@ -31,6 +29,8 @@ from tallymark_store.partition.ledger.reservations import Reservations
 from tallymark_store.partition.ledger.tables import Tables
 from tallymark_store.partition.outcomes import Outcomes
 from tallymark_store.partition.partition import Partition
+from tallymark_store.replicas import snapshot_installer
+from tallymark_store.replicas.hosted import HostedReplicas
 from tallymark_store.replication import election, follower, leader
 from tallymark_store.replication.driver import Replicating
 from tallymark_store.replication.effects import Discarded, Role
@@ -283,7 +283,7 @@ def forget_spilled_ids() -> list[Patch]:
 
 @_mutation("a restart forgets the ids that are on disk only", "kill", "power", spills=True)
 def forget_spilled_ids_at_start() -> list[Patch]:
-    return [(restoring, "_restore_ids", lambda *_: None)]
+    return [(loader, "_restore_ids", lambda *_: None)]
 
 
 @_mutation("of two files of cells the older one counts", "kill", "power", spills=True)
@@ -353,7 +353,7 @@ def miss_the_end_of_a_metric() -> list[Patch]:
     mean_ms=200,
 )
 def vote_with_a_wiped_copy() -> list[Patch]:
-    original = Copies._add
+    original = HostedReplicas._add
 
     def add(self: Any, number: int, state: Any, founding: Any, damage: str) -> None:
         if damage:
@@ -361,7 +361,7 @@ def vote_with_a_wiped_copy() -> list[Patch]:
             self._store.replicating.persist(number, state)
         original(self, number, state, founding, "")
 
-    return [(Copies, "_add", add)]
+    return [(HostedReplicas, "_add", add)]
 
 
 @_mutation("a copy that was discarded keeps its id", "wipe", "kill_all", "power", "isolate", mean_ms=200)
@@ -427,18 +427,18 @@ def take_damage_for_tail() -> list[Patch]:
     recycle=True,
 )
 def install_without_ids() -> list[Patch]:
-    restore = installing.restore
+    restore = snapshot_installer.restore
 
     def forgetful(partition: Any, *args: Any) -> None:
         with mock.patch.object(partition.judged.dedup, "load"):
             restore(partition, *args)
 
-    return [(installing, "restore", forgetful)]
+    return [(snapshot_installer, "restore", forgetful)]
 
 
 @_mutation("the log is dropped past what checkpoints hold", "kill", "power", "kill_all", recycle=True)
 def recycle_past_the_checkpoint() -> list[Patch]:
-    return [(recycling, "recycle_floor", lambda indexes, needed, end: end)]
+    return [(log_recycler, "recycle_floor", lambda indexes, needed, end: end)]
 
 
 @_mutation("ids are remembered as far back as the log reaches", "kill", "freeze", recycle=True)
@@ -472,7 +472,7 @@ def recycle_past_the_archive() -> list[Patch]:
     def covered(self: Any, number: int) -> int:
         return self._manifests[number].offset if number in self._manifests else 0
 
-    return [(recycling.Recycler, "_needed", covered)]
+    return [(log_recycler.Recycler, "_needed", covered)]
 
 
 @_mutation("a merged file lacks one of those that it replaces", "kill", "power", recycle=True)

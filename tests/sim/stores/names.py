@@ -10,10 +10,10 @@ import random
 from typing import Any
 from unittest import mock
 
-from tallymark_protocol import account_names
 from tallymark_protocol.errors import TallymarkError
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import NamesResult, StoreNames
+from tallymark_protocol.values import account_names
+from tallymark_protocol.values.identifiers import partition_of
 
 from ..world.loop import SimulationError
 from ..world.process import Process

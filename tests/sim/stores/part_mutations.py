@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 
-from tallymark_protocol.schema import Part, decode_record
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.definitions.metrics import Part, decode_record
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.engine import control_records
 from tallymark_store.fold import parts as fold_parts
 from tallymark_store.fold import snapshots

@@ -19,13 +19,13 @@ from typing import Any, Final
 
 import msgspec
 
-from tallymark_protocol import int128
-from tallymark_protocol.layout import TIME_ABSENT
-from tallymark_protocol.loads import PART_PREFIX
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.chunks.layout import TIME_ABSENT
+from tallymark_protocol.definitions.metrics import MetricRecord, Part, encode_record, make_record
 from tallymark_protocol.messages import StoreTotals
+from tallymark_protocol.metric_kinds import MetricKind
 from tallymark_protocol.model import AggType, MetricSchema, PeriodType
-from tallymark_protocol.schema import MetricRecord, Part, encode_record, make_record
-from tallymark_runtime.cluster_records import metric_key
+from tallymark_runtime.cluster.records import metric_key
 from tallymark_runtime.coordinator import Put
 from tallymark_store.queries.answers import Reads
 from tallymark_store.queries.scan.record_source import WalSource
@@ -36,7 +36,7 @@ from ..world.process import Process
 
 SHARE: Final = 0.35  # the share of seeds with parts
 WHOLE: Final = "p"
-CODES: Final = (PART_PREFIX + "0", PART_PREFIX + "1")  # the second one is subtracted
+CODES: Final = (MetricKind.PART.value + "0", MetricKind.PART.value + "1")  # the second one is subtracted
 ZONE: Final = "Asia/Shanghai"  # where it is midnight as a run begins
 GRACE_S: Final = 3
 _DAY_NS: Final = 86_400 * SECOND

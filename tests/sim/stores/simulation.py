@@ -15,10 +15,10 @@ from unittest import mock
 
 import msgspec
 
-from tallymark_protocol.frames import Frame
-from tallymark_runtime.assignments import Assignment, Copy, assignment_key, copy_key
-from tallymark_runtime.cluster_records import Leader, leader_key
-from tallymark_runtime.objects import MemoryTarget
+from tallymark_protocol.wire.frames import Frame
+from tallymark_runtime.cluster.assignments import Assignment, ReplicaRecord, assignment_key, copy_key
+from tallymark_runtime.cluster.records import Leader, leader_key
+from tallymark_runtime.object_stores.targets import MemoryTarget
 from tallymark_store.archive import home_keeper, merge_policy, partition_archive, retention
 from tallymark_store.config import StoreConfig
 from tallymark_store.engine.store import Store
@@ -252,7 +252,7 @@ class Simulation:
         for number in range(self.partition_count):
             item = self.etcd.state.get(copy_key(number, process.name))
             if item is not None:
-                found[number] = msgspec.msgpack.decode(item.value, type=Copy).copy_id
+                found[number] = msgspec.msgpack.decode(item.value, type=ReplicaRecord).copy_id
         return found
 
     def restart(self, process: Process) -> None:

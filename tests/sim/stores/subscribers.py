@@ -23,10 +23,10 @@ from tallymark_alerts.lost_leaders import LostLeaders
 from tallymark_alerts.stores import AskedStores
 from tallymark_alerts.tail import Tail
 from tallymark_alerts.window import Window
-from tallymark_protocol.codec import decode, encode
 from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableError
 from tallymark_protocol.messages import AlertRecord, AlertsBatch, AlertsFetch, Call
-from tallymark_protocol.partitioning import Partitioning
+from tallymark_protocol.values.partitions import Partitioning
+from tallymark_protocol.wire.codec import decode, encode
 
 from ..world.clock import SimClock
 from ..world.coordination import SimCoordinator

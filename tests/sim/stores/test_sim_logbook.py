@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from tallymark_ingest.split import split
-from tallymark_protocol.chunk import encode_events
+from tallymark_protocol.chunks.events import encode_events
+from tallymark_protocol.definitions.metrics import make_record
 from tallymark_protocol.model import Event, MetricSchema
-from tallymark_protocol.schema import make_record
 from tallymark_store.wal.format import pack_batch_prefix
 
 from ..world.loop import SimulationError

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from tallymark_runtime.assignments import Assignment, assignment_key
+from tallymark_runtime.cluster.assignments import Assignment, assignment_key
 from tallymark_runtime.coordinator import Put
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.replication.effects import Role

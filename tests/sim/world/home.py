@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from tallymark_runtime.objects import MemoryTarget, Writer
+from tallymark_runtime.object_stores.targets import MemoryTarget, Writer
 
 from .disk import Gate
 

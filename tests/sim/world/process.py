@@ -16,9 +16,9 @@ from typing import Any, Final
 import msgspec
 
 from tallymark_protocol.errors import ErrorCode, RemoteProtocolError, TallymarkError, UnavailableError
-from tallymark_protocol.frames import Frame
+from tallymark_protocol.wire.frames import Frame
 from tallymark_runtime.disk import BytesLike, DiskError, MemoryDisk
-from tallymark_runtime.objects import MemoryTarget
+from tallymark_runtime.object_stores.targets import MemoryTarget
 from tallymark_store.config import StoreConfig
 from tallymark_store.engine.histories import Histories
 from tallymark_store.engine.ports import Ports
@@ -38,8 +38,8 @@ from .trace import Trace
 
 _SLOW: Final = (
     "tallymark_store.archive.",
-    "tallymark_store.correcting.recounts",
-    "tallymark_store.correcting.work",
+    "tallymark_store.corrections.recounts",
+    "tallymark_store.corrections.work",
     "tallymark_store.fold.",
     "tallymark_store.queries.answers",
     "tallymark_store.queries.stepped_reads",

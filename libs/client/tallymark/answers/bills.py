@@ -9,17 +9,17 @@ from typing import Literal
 
 import msgspec
 
-from tallymark.answers.books import FeatureUsage
 from tallymark.answers.corrections import Adjustment, adjustment_of
+from tallymark.answers.feature_usage import FeatureUsage
 from tallymark.answers.results import AccountTotal, BreakdownRow, Other, Totals, group_of, totals_of, wide
 from tallymark_protocol import messages
-from tallymark_protocol.aggregations import aggregation_of
-from tallymark_protocol.bill_periods import month_name
-from tallymark_protocol.instants import from_ns
+from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.messages import LineSource
 from tallymark_protocol.model import AggType
-from tallymark_protocol.periods import Period
-from tallymark_protocol.scale import in_units
+from tallymark_protocol.periods.bill_periods import month_name
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.instants import from_ns
+from tallymark_protocol.values.scale import in_units
 
 
 class UsageLine(msgspec.Struct, frozen=True, kw_only=True):

@@ -10,8 +10,8 @@ import msgspec
 
 from tallymark.answers.results import StoredEvent, stored_event_of, wide
 from tallymark_protocol import messages
-from tallymark_protocol.instants import from_ns
-from tallymark_protocol.periods import Period
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.instants import from_ns
 
 
 class TotalChange(msgspec.Struct, frozen=True, kw_only=True):

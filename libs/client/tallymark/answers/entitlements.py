@@ -10,7 +10,8 @@ import msgspec
 from tallymark.answers.failures import unknown_feature, unknown_metric
 from tallymark.answers.receipt import Receipt
 from tallymark.answers.results import StoredEvent
-from tallymark_protocol import int128
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import EVERY, EVERY_DEFAULT, UNLIMITED
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     ErrorCode,
@@ -18,11 +19,10 @@ from tallymark_protocol.errors import (
     NotFoundError,
     Reason,
 )
-from tallymark_protocol.features import EVERY, EVERY_DEFAULT, UNLIMITED
-from tallymark_protocol.instants import from_ns
 from tallymark_protocol.messages import EntitlementResult, GrantBalance
 from tallymark_protocol.model import EventId, Every, Limit
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.instants import from_ns
+from tallymark_protocol.periods.zones import TIME_END_NS
 
 NO_ROOM = frozenset({Reason.LIMIT_REACHED, Reason.NO_FEATURE})
 

@@ -15,12 +15,12 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from tallymark_protocol import messages
-from tallymark_protocol.bad_events import BadEvent
-from tallymark_protocol.chunk import Body
+from tallymark_protocol.chunks.events import Body
+from tallymark_protocol.chunks.invalid_events import BadEvent
 from tallymark_protocol.errors import ErrorCode, Reason, RemoteProtocolError, sentence
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import EventOutcome, PartitionRun, Room
 from tallymark_protocol.model import Event
+from tallymark_protocol.values.identifiers import partition_of
 
 NO_PARTITIONS: Final[frozenset[int]] = frozenset()
 
@@ -146,7 +146,7 @@ class ChunkState:
         )
 
 
-class Part(NamedTuple):
+class ChunkPositions(NamedTuple):
     """A chunk's part in a call: the call's index of each of the chunk's events."""
 
     chunk: ChunkState
@@ -179,7 +179,7 @@ class Receipt:
     def __init__(
         self,
         n_events: int,
-        parts: list[Part],
+        parts: list[ChunkPositions],
         bad: list[BadEvent],
         events: Sequence[Event] | None,
         unsent: Collection[int] = (),
@@ -335,7 +335,7 @@ def _index(entry: Any) -> int:
     return index
 
 
-def _read(part: Part, details: _Details, events: Sequence[Event] | None) -> None:
+def _read(part: ChunkPositions, details: _Details, events: Sequence[Event] | None) -> None:
     chunk, indices = part
     count = chunk.body.event_count
     wanted = indices if isinstance(indices, Mapping) else dict(enumerate(indices))

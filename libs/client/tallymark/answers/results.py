@@ -12,7 +12,9 @@ from typing import Any, Final, Literal, TypeVar
 import msgspec
 
 from tallymark_framing.turns import listed
-from tallymark_protocol.aggregations import aggregation_of
+from tallymark_protocol.arithmetic.aggregations import aggregation_of
+from tallymark_protocol.arithmetic.quotients import NOTHING_HELD, QUOTIENT_DECIMALS, Held, held_of
+from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -20,9 +22,6 @@ from tallymark_protocol.errors import (
     RemoteProtocolError,
     outcome_text,
 )
-from tallymark_protocol.features import ALERTS_PREFIX, UNLIMITED
-from tallymark_protocol.identifiers import decode_event_id, text_of_event_id
-from tallymark_protocol.instants import coarse_unit, instant_of_argument, period_of_ns
 from tallymark_protocol.messages import (
     AlertRecord,
     AlertsPage,
@@ -35,11 +34,13 @@ from tallymark_protocol.messages import (
     QueryResult,
     Stats,
 )
+from tallymark_protocol.metric_kinds import MetricKind
 from tallymark_protocol.model import AggType, OperationType
-from tallymark_protocol.period_names import NEWER_KINDS, PERIOD_NAMES, named_period
-from tallymark_protocol.periods import Period, PeriodSpec, from_ns, to_spec
-from tallymark_protocol.quotients import NOTHING_HELD, QUOTIENT_DECIMALS, Held, held_of
-from tallymark_protocol.scale import in_units
+from tallymark_protocol.periods.boundaries import Period, PeriodSpec, from_ns, to_spec
+from tallymark_protocol.periods.instants import coarse_unit, instant_of_argument, period_of_ns
+from tallymark_protocol.periods.names import NEWER_KINDS, PERIOD_NAMES, named_period
+from tallymark_protocol.values.identifiers import decode_event_id, text_of_event_id
+from tallymark_protocol.values.scale import in_units
 
 Filters = Mapping[str, str | Sequence[str]]
 """The dimension values to count: by key one value or several. An event must match all keys."""
@@ -480,7 +481,7 @@ def alert_of(record: AlertRecord) -> Alert:
     of_feature: dict[str, Any] = {}
     if record.standing is not None:
         included, left = (None if amount == UNLIMITED else amount for amount in record.standing)
-        feature = record.metric_code.removeprefix(ALERTS_PREFIX)
+        feature = MetricKind.ALERTS.name_in(record.metric_code)
         of_feature = {
             "feature": feature,
             "used": wide(record.value_at_cross),

@@ -2,7 +2,7 @@
 
 from tallymark.blocking.alerts import BlockingAlerts, BlockingAlertSubscription
 from tallymark.blocking.client import Client
-from tallymark.blocking.parts import (
+from tallymark.blocking.namespaces import (
     Accounts,
     BlockingKeys,
     BlockingLoads,

@@ -12,16 +12,9 @@ from types import TracebackType
 from typing import Any, Self
 
 from tallymark.answers.results import Alert, alert_of
-from tallymark.blocking.deriving import BlockingCalls, like
-from tallymark.blocking.parts import Part
-from tallymark.reading.alerts import (
-    AlertSubscription,
-    AsyncAlerts,
-    again,
-    check_timeout,
-    closed,
-    offsets_of,
-)
+from tallymark.blocking.namespaces import Namespace
+from tallymark.blocking.wrappers import BlockingCalls, like
+from tallymark.reading.alerts import AlertSubscription, AsyncAlerts, again, check_timeout, closed, offsets_of
 from tallymark_protocol.errors import InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.messages import AlertRecord
 
@@ -147,7 +140,7 @@ class BlockingAlertSubscription:
         await self._reader.stopped()
 
 
-class BlockingAlerts(Part):
+class BlockingAlerts(Namespace):
     """Subscriptions to new alerts: `client.alerts` of a `Client`."""
 
     @like(AsyncAlerts.subscribe)

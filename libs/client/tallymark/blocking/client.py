@@ -14,18 +14,18 @@ from collections.abc import Coroutine, Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
-from tallymark.answers.books import FeatureUsage
 from tallymark.answers.entitlements import Entitlement, Taken
 from tallymark.answers.failures import IngestError
+from tallymark.answers.feature_usage import FeatureUsage
 from tallymark.answers.receipt import Receipt
 from tallymark.answers.results import PeriodLike
-from tallymark.blocking import parts
+from tallymark.blocking import namespaces
 from tallymark.blocking.alerts import BlockingAlerts
-from tallymark.blocking.deriving import BlockingCalls, blocking, iterating, like
 from tallymark.blocking.thread import LoopThread
+from tallymark.blocking.wrappers import BlockingCalls, blocking, iterating, like
 from tallymark.client import CLOSE_SECONDS, TIMEOUT_SECONDS, AsyncClient
 from tallymark.connections.account_numbers import Account
-from tallymark.connections.calling import closed
+from tallymark.connections.calls import closed
 from tallymark.connections.credentials import Tls
 from tallymark.history.corrections import Voided
 from tallymark.limits.reservations import AsyncReservation
@@ -69,17 +69,17 @@ class Client(BlockingCalls):
             LoopThread
         ] = []  # the parent's threads, referred to so that the child doesn't finalise them
         _clients.add(self)
-        self.accounts = parts.Accounts(self, self._async.accounts)
-        self.metrics = parts.Metrics(self, self._async.metrics)
-        self.features = parts.Features(self, self._async.features)
-        self.loads = parts.BlockingLoads(self, self._async.loads)
-        self.corrections = parts.Corrections(self, self._async.corrections)
-        self.adjustments = parts.Adjustments(self, self._async.adjustments)
-        self.operations = parts.Operations(self, self._async.operations)
+        self.accounts = namespaces.Accounts(self, self._async.accounts)
+        self.metrics = namespaces.Metrics(self, self._async.metrics)
+        self.features = namespaces.Features(self, self._async.features)
+        self.loads = namespaces.BlockingLoads(self, self._async.loads)
+        self.corrections = namespaces.Corrections(self, self._async.corrections)
+        self.adjustments = namespaces.Adjustments(self, self._async.adjustments)
+        self.operations = namespaces.Operations(self, self._async.operations)
         self.alerts = BlockingAlerts(self, self._async.alerts)
-        self.webhooks = parts.Webhooks(self, self._async.webhooks)
-        self.senders = parts.Senders(self, self._async.senders)
-        self.keys = parts.BlockingKeys(self, self._async.keys)
+        self.webhooks = namespaces.Webhooks(self, self._async.webhooks)
+        self.senders = namespaces.Senders(self, self._async.senders)
+        self.keys = namespaces.BlockingKeys(self, self._async.keys)
 
     # ------------------------------------------------------------ life
 

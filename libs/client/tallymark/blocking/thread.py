@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, Generic, TypeVar, cast
 
-from tallymark.connections.calling import closed
+from tallymark.connections.calls import closed
 from tallymark_protocol.errors import InvalidRequestError
 
 T = TypeVar("T")

@@ -8,14 +8,13 @@ from typing import Final
 
 import msgspec
 
-from tallymark.answers.books import Billing, billing_of
+from tallymark.answers.feature_usage import Billing, billing_of
 from tallymark.cluster.erasures import AsyncErasureCalls
 from tallymark.cluster.joins import AsyncJoinCalls
 from tallymark.cluster.operations import AsyncOperations
 from tallymark.connections.account_numbers import Account
-from tallymark.connections.calling import AsyncCalls
+from tallymark.connections.calls import AsyncCalls
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
-from tallymark_protocol.instants import Instant, instant_of_argument
 from tallymark_protocol.messages import (
     AccountForget,
     AccountList,
@@ -24,7 +23,8 @@ from tallymark_protocol.messages import (
     BillingResult,
     BillingSet,
 )
-from tallymark_protocol.period_names import check_billing_day, local_period
+from tallymark_protocol.periods.instants import Instant, instant_of_argument
+from tallymark_protocol.periods.names import check_billing_day, local_period
 
 _PAGE: Final = 1_000
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tallymark.cluster.loads import AsyncLoads
 from tallymark.cluster.metrics import AsyncMetrics
 from tallymark.cluster.operations import AsyncOperations
-from tallymark.reading.querying import AsyncQueryCalls
+from tallymark.reading.queries import AsyncQueryCalls
 
 
 class AsyncClusterCalls(AsyncQueryCalls):

@@ -10,11 +10,11 @@ from typing import Final
 import msgspec
 
 from tallymark.connections.account_numbers import Account
-from tallymark.connections.calling import AsyncCalls
-from tallymark_protocol.account_names import account_of
+from tallymark.connections.calls import AsyncCalls
 from tallymark_protocol.errors import InvalidRequestError, erased_account
-from tallymark_protocol.identifiers import check_account_id
 from tallymark_protocol.messages import AccountErase, ErasureGet, ErasureList, ErasuresResult, Message
+from tallymark_protocol.values.account_names import account_of
+from tallymark_protocol.values.identifiers import check_account_id
 
 _POLL_S: Final = 0.5  # between two questions while a caller waits for an erasure
 

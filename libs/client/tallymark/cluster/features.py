@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from tallymark.answers.failures import unknown_feature
-from tallymark.cluster.changing import Ask, change, delete
-from tallymark.connections.calling import AsyncCalls
+from tallymark.cluster.conditional_updates import Ask, change, delete
+from tallymark.connections.calls import AsyncCalls
 from tallymark.connections.gateways import details_repeated
+from tallymark_protocol.definitions.features import check_feature
 from tallymark_protocol.errors import AlreadyExistsError
-from tallymark_protocol.features import check_feature
 from tallymark_protocol.messages import (
     FeatureCreate,
     FeatureDelete,

@@ -8,16 +8,10 @@ import msgspec
 
 from tallymark.cluster.operations import AsyncOperations
 from tallymark.connections.account_numbers import Account
-from tallymark.connections.calling import AsyncCalls
-from tallymark_protocol.codec import decode
-from tallymark_protocol.instants import from_ns
-from tallymark_protocol.messages import (
-    JoinInfo,
-    JoinList,
-    JoinRequest,
-    JoinsResult,
-    SeparateRequest,
-)
+from tallymark.connections.calls import AsyncCalls
+from tallymark_protocol.messages import JoinInfo, JoinList, JoinRequest, JoinsResult, SeparateRequest
+from tallymark_protocol.periods.instants import from_ns
+from tallymark_protocol.wire.codec import decode
 
 
 class Join(msgspec.Struct, frozen=True, kw_only=True):

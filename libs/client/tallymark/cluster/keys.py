@@ -8,12 +8,11 @@ from collections.abc import Iterable
 
 import msgspec
 
-from tallymark.cluster.changing import Ask, change, delete
+from tallymark.cluster.conditional_updates import Ask, change, delete
 from tallymark.connections.account_numbers import Account
-from tallymark.connections.calling import AsyncCalls
+from tallymark.connections.calls import AsyncCalls
 from tallymark.reading.alerts import metrics_of
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
-from tallymark_protocol.keys import SECRET_BYTES, digest_of, key_of
 from tallymark_protocol.messages import (
     KeyCreate,
     KeyInfo,
@@ -25,7 +24,8 @@ from tallymark_protocol.messages import (
     KeyToken,
     TokenResult,
 )
-from tallymark_protocol.periods import from_ns
+from tallymark_protocol.periods.boundaries import from_ns
+from tallymark_protocol.values.keys import SECRET_BYTES, digest_of, key_of
 
 Seconds = float | dt.timedelta
 

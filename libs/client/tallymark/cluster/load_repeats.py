@@ -9,11 +9,11 @@ import msgspec
 
 from tallymark.answers.results import StoredEvent
 from tallymark.cluster.erasures import unless_erased
-from tallymark.connections.calling import some_at_once
-from tallymark.reading.querying import AsyncQueryCalls
+from tallymark.connections.calls import some_at_once
+from tallymark.reading.queries import AsyncQueryCalls
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.periods import ALL_TIME
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.boundaries import ALL_TIME
+from tallymark_protocol.periods.zones import TIME_END_NS
 
 _PAGE: Final = 10_000
 _AT_ONCE: Final = 8  # accounts

@@ -9,12 +9,12 @@ from typing import Final
 import msgspec
 
 from tallymark.cluster import load_repeats
-from tallymark.cluster.changing import Ask, change, delete
+from tallymark.cluster.conditional_updates import Ask, change, delete
 from tallymark.cluster.load_repeats import LoadRepeats
-from tallymark.reading.querying import AsyncQueryCalls
+from tallymark.reading.queries import AsyncQueryCalls
 from tallymark_protocol import messages
+from tallymark_protocol.definitions.loads import MARK_DIGITS, LoadState, check_load_name, version_code
 from tallymark_protocol.errors import NotFoundError, UnavailableError
-from tallymark_protocol.loads import MARK_DIGITS, LoadState, check_load_name, version_code
 from tallymark_protocol.messages import (
     LoadApply,
     LoadCreate,
@@ -24,7 +24,7 @@ from tallymark_protocol.messages import (
     LoadRevert,
     LoadsResult,
 )
-from tallymark_protocol.periods import from_ns
+from tallymark_protocol.periods.boundaries import from_ns
 
 _BEGUN_MAX: Final = 10_000  # loads of which a client knows the version that it has begun
 

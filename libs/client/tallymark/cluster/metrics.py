@@ -8,15 +8,11 @@ from typing import Final
 import msgspec
 
 from tallymark.answers.failures import unknown_metric
-from tallymark.cluster.changing import Ask, change, delete
+from tallymark.cluster.conditional_updates import Ask, change, delete
 from tallymark.connections.gateways import details_repeated
-from tallymark.reading.querying import AsyncQueryCalls
-from tallymark_protocol import schema as rules
-from tallymark_protocol.errors import (
-    AlreadyExistsError,
-    InvalidRequestError,
-    UnavailableError,
-)
+from tallymark.reading.queries import AsyncQueryCalls
+from tallymark_protocol.definitions import metrics as rules
+from tallymark_protocol.errors import AlreadyExistsError, InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import (
     Found,
     MetricCreate,
@@ -27,7 +23,7 @@ from tallymark_protocol.messages import (
     MetricUpdate,
 )
 from tallymark_protocol.model import AggType, EventSource, MetricSchema
-from tallymark_protocol.zones import ZoneTable
+from tallymark_protocol.periods.zones import ZoneTable
 
 _LIST: Final = MetricList(aggregations=len(AggType))
 

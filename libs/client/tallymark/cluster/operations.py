@@ -10,13 +10,13 @@ from typing import Literal
 
 import msgspec
 
-from tallymark.answers.books import is_unknown_call
+from tallymark.answers.feature_usage import is_unknown_call
 from tallymark.connections.account_numbers import Account
-from tallymark.connections.calling import AsyncCalls
+from tallymark.connections.calls import AsyncCalls
 from tallymark_protocol import messages
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
-from tallymark_protocol.instants import from_ns
 from tallymark_protocol.messages import AuditEntry, OperationsCheck, OperationsRevision, OperationStatus
+from tallymark_protocol.periods.instants import from_ns
 
 
 class Operation(msgspec.Struct, frozen=True, kw_only=True):

@@ -11,13 +11,12 @@ from typing import TypeVar
 import msgspec
 
 from tallymark.answers.results import wide
-from tallymark.cluster.changing import Ask, change, delete
+from tallymark.cluster.conditional_updates import Ask, change, delete
 from tallymark.connections.account_numbers import Account
-from tallymark.connections.calling import AsyncCalls
+from tallymark.connections.calls import AsyncCalls
 from tallymark.reading.alerts import accounts_of
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError, ServerError
-from tallymark_protocol.instants import Instant, instant_of_argument
 from tallymark_protocol.messages import (
     CustomersResult,
     SenderBacklog,
@@ -31,8 +30,9 @@ from tallymark_protocol.messages import (
     SenderSettle,
     SendersResult,
 )
-from tallymark_protocol.periods import Period, from_ns
-from tallymark_protocol.scale import in_units
+from tallymark_protocol.periods.boundaries import Period, from_ns
+from tallymark_protocol.periods.instants import Instant, instant_of_argument
+from tallymark_protocol.values.scale import in_units
 
 Change = TypeVar("Change", SenderCreate, SenderPause, SenderResume, SenderDelete, SenderCustomers)
 

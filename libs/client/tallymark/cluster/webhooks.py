@@ -11,9 +11,9 @@ from typing import Final
 import msgspec
 
 from tallymark.answers.results import Alert, alert_of
-from tallymark.cluster.changing import Ask, change, delete
+from tallymark.cluster.conditional_updates import Ask, change, delete
 from tallymark.connections.account_numbers import Account
-from tallymark.connections.calling import AsyncCalls
+from tallymark.connections.calls import AsyncCalls
 from tallymark.reading.alerts import accounts_of, metrics_of
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError, ServerError
 from tallymark_protocol.messages import (
@@ -26,7 +26,7 @@ from tallymark_protocol.messages import (
     WebhookRedeliver,
     WebhooksResult,
 )
-from tallymark_protocol.periods import from_ns
+from tallymark_protocol.periods.boundaries import from_ns
 
 SECRET_PREFIX: Final = "whsec_"  # noqa: S105  # the prefix of every secret
 SECRET_BYTES: Final = 32

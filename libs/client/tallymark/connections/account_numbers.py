@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import Any, Final, NamedTuple
 
 from tallymark_protocol import limits
-from tallymark_protocol.account_names import account_of
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -21,8 +20,9 @@ from tallymark_protocol.errors import (
     error_from_wire,
     sentence,
 )
-from tallymark_protocol.identifiers import check_account_id
 from tallymark_protocol.messages import AccountNumbers, AccountNumbersResult, Message
+from tallymark_protocol.values.account_names import account_of
+from tallymark_protocol.values.identifiers import check_account_id
 
 KNOWN_MAX: Final = 1_000_000  # names that a client remembers; each takes about 150 bytes
 KEPT_SECONDS: Final = 600.0  # for which a client remembers names
@@ -48,7 +48,7 @@ class Learned(NamedTuple):
     error: TallymarkError | None  # why some names are still unknown
 
 
-class NameBook:
+class NameCache:
     """The names that a client knows.
 
     Attributes:

@@ -7,10 +7,10 @@ import ssl
 from collections.abc import Sequence
 from typing import Final
 
-from tallymark_framing.connecting import split_address
+from tallymark_framing.addresses import split_address
 from tallymark_framing.identity import Identity, is_loopback
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.keys import CREDENTIAL_BYTES_MAX
+from tallymark_protocol.values.keys import CREDENTIAL_BYTES_MAX
 
 KEY_VARIABLE: Final = "TALLYMARK_KEY"
 AUTHORITY_VARIABLE: Final = "TALLYMARK_CA"

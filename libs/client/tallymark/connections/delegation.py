@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from tallymark_protocol.chunk import Body
+from tallymark_protocol.chunks.events import Body
 from tallymark_protocol.messages import FrameType, Message
 
 

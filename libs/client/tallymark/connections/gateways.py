@@ -17,11 +17,10 @@ from functools import partial
 from typing import Any, Final, Literal, TypeVar
 
 from tallymark.connections.delegation import Delegation
-from tallymark_framing.connecting import open_link, split_address
+from tallymark_framing.addresses import open_link, split_address
 from tallymark_framing.identity import NOBODY, Identity
 from tallymark_framing.link import Link, LinkOptions, LinkOwner, Reply, timed_out
 from tallymark_framing.long_results import LONG_BYTES, decode_in_turns
-from tallymark_protocol.codec import decode, encode
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -38,6 +37,7 @@ from tallymark_protocol.messages import (
     Message,
     Topology,
 )
+from tallymark_protocol.wire.codec import decode, encode
 
 CONNECT_TIMEOUT: Final = 5.0  # seconds for one address
 BACKOFF_MIN: Final = 0.02  # seconds before the first retry

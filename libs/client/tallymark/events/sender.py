@@ -33,8 +33,7 @@ from typing import Any, ClassVar, Final, NamedTuple, Self
 from tallymark.answers.receipt import NO_PARTITIONS, ChunkState
 from tallymark.connections.gateways import Gateways, backoff_seconds
 from tallymark_protocol import limits
-from tallymark_protocol.chunk import Body, seal
-from tallymark_protocol.codec import decode_receipt
+from tallymark_protocol.chunks.events import Body, seal
 from tallymark_protocol.errors import (
     BackpressureError,
     ErrorCode,
@@ -46,8 +45,9 @@ from tallymark_protocol.errors import (
     UnavailableError,
     error_from_wire,
 )
-from tallymark_protocol.frames import Frame
 from tallymark_protocol.messages import FrameType, PartitionFailure
+from tallymark_protocol.wire.codec import decode_receipt
+from tallymark_protocol.wire.frames import Frame
 
 SPAN_MAX: Final = limits.PRODUCER_WINDOW // 2
 FLIGHTS_MAX: Final = 4_096  # flights under way at once

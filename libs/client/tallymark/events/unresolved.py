@@ -15,7 +15,7 @@ from collections import OrderedDict, deque
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from tallymark.events.newcomers import Newcomers
+from tallymark.events.new_accounts import Newcomers
 from tallymark.events.sender import FAILED, Flight
 from tallymark_protocol import limits
 from tallymark_protocol.model import Event
@@ -35,7 +35,7 @@ class Claim(NamedTuple):
     position: int
 
 
-class _Entry(NamedTuple):
+class _UnresolvedCall(NamedTuple):
     events: dict[int, Event]  # the events not claimed yet, by position
     since: float  # on the loop's clock: when a call last left it
 
@@ -50,7 +50,7 @@ class UnresolvedEvents:
     def __init__(self, *, flights_max: int = FLIGHTS_MAX, bytes_max: int = BYTES_MAX) -> None:
         self._flights_max = flights_max
         self._bytes_max = bytes_max
-        self.entries: OrderedDict[Carrier, _Entry] = OrderedDict()  # oldest first
+        self.entries: OrderedDict[Carrier, _UnresolvedCall] = OrderedDict()  # oldest first
         self._claims: dict[int, deque[Claim]] = {}  # by id() of the event, oldest first
         self._bytes = 0
 
@@ -64,7 +64,7 @@ class UnresolvedEvents:
         entry = self.entries.get(flight)
         if entry is None:
             self._bytes += _size(flight)
-        entry = self.entries[flight] = _Entry({} if entry is None else entry.events, now)
+        entry = self.entries[flight] = _UnresolvedCall({} if entry is None else entry.events, now)
         self.entries.move_to_end(flight)
         for position, event in events.items():
             if position not in entry.events:

@@ -6,19 +6,11 @@ from typing import Final
 
 import msgspec
 
-from tallymark.answers.books import Refusals, is_unknown_call, refusals_of
-from tallymark.answers.results import (
-    PeriodLike,
-    Refused,
-    Totals,
-    months_of_argument,
-    refused_of,
-    totals_of,
-)
+from tallymark.answers.feature_usage import Refusals, is_unknown_call, refusals_of
+from tallymark.answers.results import PeriodLike, Refused, Totals, months_of_argument, refused_of, totals_of
 from tallymark.connections.account_numbers import Account
 from tallymark.reading.bill_pages import billed_range, line_page
-from tallymark.reading.querying import AsyncQueryCalls
-from tallymark_protocol.bill_periods import named_month
+from tallymark.reading.queries import AsyncQueryCalls
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
     EventsPage,
@@ -29,10 +21,11 @@ from tallymark_protocol.messages import (
     RefusalsResult,
     Row,
 )
-from tallymark_protocol.part_sums import sum_of_parts
-from tallymark_protocol.period_names import PeriodKind, to_spec
-from tallymark_protocol.periods import Period
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.bill_periods import named_month
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.names import PeriodKind, to_spec
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.totals.part_sums import sum_of_parts
 
 _KINDS: Final = ("events", "voided", "load")
 

@@ -15,13 +15,13 @@ from tallymark.answers.corrections import Correction, CorrectionEffect, correcti
 from tallymark.answers.results import PeriodLike, StoredEvent
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.connections.account_numbers import Account
-from tallymark.connections.calling import some_at_once
+from tallymark.connections.calls import some_at_once
 from tallymark.history.period_bounds import bounds_of
 from tallymark_protocol import limits, messages
-from tallymark_protocol.codec import decode, encode
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
 from tallymark_protocol.messages import Amendment, CorrectionTerms, EventChoice, Filter
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.wire.codec import decode, encode
 
 T = TypeVar("T")
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from tallymark.answers.results import PeriodLike, period_of_argument
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
-from tallymark_protocol.period_names import OWN_KINDS
-from tallymark_protocol.periods import Period, resolve
+from tallymark_protocol.periods.boundaries import Period, resolve
+from tallymark_protocol.periods.names import OWN_KINDS
 
 
 async def bounds_of(

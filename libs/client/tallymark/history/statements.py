@@ -16,9 +16,9 @@ from tallymark.answers.results import PeriodLike, months_of_argument
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.connections.account_numbers import Account
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
-from tallymark_protocol.instants import to_ns
 from tallymark_protocol.messages import QueryStatement, StatementResult
-from tallymark_protocol.periods import Period
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.instants import to_ns
 
 FORMAT: Final = 1
 _DIGEST: Final = "sha256"

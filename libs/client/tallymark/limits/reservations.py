@@ -14,8 +14,8 @@ from tallymark.answers.entitlements import NO_ROOM, Taken, without_index
 from tallymark.answers.failures import unknown_feature, unknown_metric
 from tallymark.answers.receipt import Receipt
 from tallymark.connections.account_numbers import Account
-from tallymark_protocol.aggregations import Aggregation
-from tallymark_protocol.chunk_sections import GIVE_UP, property_set
+from tallymark_protocol.arithmetic.aggregations import Aggregation
+from tallymark_protocol.chunks.sections import GIVE_UP, property_set
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     ErrorCode,
@@ -23,9 +23,9 @@ from tallymark_protocol.errors import (
     LimitReachedError,
     Reason,
 )
-from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.limits import REQUEST_EVENTS_MAX
 from tallymark_protocol.model import Event, EventId, MetricSchema
+from tallymark_protocol.values.identifiers import encode_event_id
 
 SECONDS: Final = 600.0  # for which a reservation lasts
 ID_BYTES_MAX: Final = 180  # of a reservation; its events' ids are a little longer

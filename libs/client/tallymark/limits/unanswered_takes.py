@@ -26,7 +26,7 @@ from typing import Any, Final
 import msgspec
 
 from tallymark.answers.failures import IngestError
-from tallymark.events.ingesting import AsyncIngestCalls
+from tallymark.events.calls import AsyncIngestCalls
 from tallymark.events.sender import LATE_S, HeldChunk
 from tallymark_protocol.errors import (
     BackpressureError,

@@ -16,13 +16,13 @@ from typing import Any, Final, Self
 
 from tallymark.answers.results import Alert, alert_of
 from tallymark.connections.account_numbers import Account
-from tallymark.connections.calling import AsyncCalls
+from tallymark.connections.calls import AsyncCalls
 from tallymark.reading.feed import Feed
 from tallymark.reading.reader import Reader
 from tallymark_protocol import limits
-from tallymark_protocol.account_names import account_of
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError, UnavailableError
-from tallymark_protocol.identifiers import check_account_id
+from tallymark_protocol.values.account_names import account_of
+from tallymark_protocol.values.identifiers import check_account_id
 
 Positions = Mapping[int, int] | Mapping[str, int]
 """By partition the position of the next alert, as `offsets()` and `Alerts.next` return it."""

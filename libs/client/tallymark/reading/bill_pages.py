@@ -9,11 +9,11 @@ from typing import Final
 import msgspec
 
 from tallymark.answers.bills import name_of
-from tallymark.connections.calling import AsyncCalls
-from tallymark.reading.querying import loads_changed
+from tallymark.connections.calls import AsyncCalls
+from tallymark.reading.queries import loads_changed
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import BillsPage, QueryBills, Unanswered
-from tallymark_protocol.periods import Period, PeriodSpec
+from tallymark_protocol.periods.boundaries import Period, PeriodSpec
 
 _NAMED_MAX: Final = 10  # accounts in an error
 

@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager
 from typing import Any, Final
 
 from tallymark.connections.account_numbers import Account
-from tallymark.connections.calling import AsyncCalls
+from tallymark.connections.calls import AsyncCalls
 from tallymark.connections.gateways import backoff_seconds
 from tallymark.reading.feed import Feed
 from tallymark_protocol.errors import (

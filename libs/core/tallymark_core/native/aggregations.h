@@ -1,4 +1,4 @@
-/* A metric's total from the statistics of its events, as `tallymark_protocol.aggregations` has it in Python. */
+/* A metric's total from the statistics of its events, as `tallymark_protocol.arithmetic.aggregations` has it in Python. */
 #ifndef TM_AGGREGATIONS_H
 #define TM_AGGREGATIONS_H
 
@@ -14,7 +14,7 @@ static inline tm_total to_total(wide number) {
     return (tm_total){(uint64_t)number, (int64_t)(number >> 64)};
 }
 
-enum { QUOTIENT_SCALE = 1000000 }; /* see `tallymark_protocol.quotients` */
+enum { QUOTIENT_SCALE = 1000000 }; /* see `tallymark_protocol.arithmetic.quotients` */
 
 static inline bool is_over_time(int64_t aggregation) {
     return aggregation == AGGREGATION_TIME_SUM || aggregation == AGGREGATION_TIME_AVERAGE;

@@ -113,7 +113,7 @@ TM_LONG void tm_hash_texts(const uint8_t *pool, const int32_t *ends, int64_t cou
 
 /* ---------------------------------------------------------------- chunks and payloads: columns.h, validation.c */
 
-/* Where each part of a chunk or payload lies, as positions in its buffer. `tallymark_protocol.layout` has the formats. */
+/* Where each part of a chunk or payload lies, as positions in its buffer. `tallymark_protocol.chunks.layout` has the formats. */
 typedef struct {
     int64_t events;
     int64_t chunks; /* 1 for a chunk */

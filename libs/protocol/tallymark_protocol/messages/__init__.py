@@ -27,12 +27,12 @@ from tallymark_protocol.messages.alerts import *
 from tallymark_protocol.messages.audit import *
 from tallymark_protocol.messages.base import *
 from tallymark_protocol.messages.bills import *
-from tallymark_protocol.messages.books import *
 from tallymark_protocol.messages.calls import *
 from tallymark_protocol.messages.cluster import *
 from tallymark_protocol.messages.corrections import *
 from tallymark_protocol.messages.erasures import *
 from tallymark_protocol.messages.events import *
+from tallymark_protocol.messages.feature_usage import *
 from tallymark_protocol.messages.features import *
 from tallymark_protocol.messages.handshake import *
 from tallymark_protocol.messages.joins import *

@@ -11,7 +11,7 @@ from typing import Literal
 from tallymark_protocol.messages.base import Consistency, Message
 from tallymark_protocol.messages.corrections import AdjustmentLine, LineSource
 from tallymark_protocol.messages.totals import Row, Stats
-from tallymark_protocol.period_names import PeriodSpec
+from tallymark_protocol.periods.names import PeriodSpec
 
 BillState = Literal["running", "ended", "closed"]
 

@@ -4,11 +4,11 @@ from tallymark_protocol.messages import (
     accounts,
     alerts,
     bills,
-    books,
     cluster,
     corrections,
     erasures,
     events,
+    feature_usage,
     features,
     handshake,
     joins,
@@ -82,8 +82,8 @@ Call = (
     | features.Entitlement
     | bills.BillsCall
     | bills.StoreBills
-    | books.StoreBooks
-    | books.BooksCall
+    | feature_usage.StoreFeatureUsage
+    | feature_usage.FeatureUsageCall
     | corrections.StoreCorrections
     | corrections.CorrectionCall
     | single_changes.SingleChangeCall

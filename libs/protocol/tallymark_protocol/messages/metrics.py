@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from tallymark_protocol.aggregations import FIRST_AGGREGATIONS
+from tallymark_protocol.arithmetic.aggregations import FIRST_AGGREGATIONS
 from tallymark_protocol.messages.base import Message
 from tallymark_protocol.model import MetricSchema
-from tallymark_protocol.zones import ZoneTable
+from tallymark_protocol.periods.zones import ZoneTable
 
 
 class StoreSources(Message, frozen=True, tag="store_sources"):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from tallymark_protocol.aggregations import Aggregation
+from tallymark_protocol.arithmetic.aggregations import Aggregation
+from tallymark_protocol.arithmetic.quotients import held_of
 from tallymark_protocol.messages.base import Consistency, Message
-from tallymark_protocol.periods import Period, PeriodSpec
-from tallymark_protocol.quotients import held_of
+from tallymark_protocol.periods.boundaries import Period, PeriodSpec
 
 # An answer has up to 100,000 rows: the garbage collector would look through them again and again while they are read, and
 # structs that no cycle can go through need none (`gc=False`).

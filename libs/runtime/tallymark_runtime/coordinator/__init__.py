@@ -6,8 +6,8 @@ in a synced file. `RemoteCoordinator` asks another process, which answers with `
 gets no usage data.
 """
 
+from tallymark_runtime.coordinator.factory import open_remote
 from tallymark_runtime.coordinator.local import FileCoordinator, MemoryCoordinator
-from tallymark_runtime.coordinator.opening import open_remote
 from tallymark_runtime.coordinator.port import (
     CompactedError,
     Compare,

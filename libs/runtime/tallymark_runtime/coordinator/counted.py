@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Awaitable, Sequence
 from typing import Final, TypeVar
 
 from tallymark_protocol.errors import ErrorCode, TallymarkError
-from tallymark_runtime.clock import Clock
 from tallymark_runtime.coordinator.port import (
     Compare,
     Coordinator,
@@ -22,7 +21,8 @@ from tallymark_runtime.coordinator.port import (
     TxnResult,
     WatchEvent,
 )
-from tallymark_runtime.instruments import Histogram, count_in
+from tallymark_runtime.monitoring.instruments import Histogram, count_in
+from tallymark_runtime.system.clock import Clock
 
 T = TypeVar("T")
 

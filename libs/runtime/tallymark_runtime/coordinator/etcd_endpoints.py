@@ -33,7 +33,7 @@ from grpclib.events import listen as grpc_listen
 from grpclib.exceptions import GRPCError
 from h2.exceptions import H2Error
 
-from tallymark_framing.connecting import split_address
+from tallymark_framing.addresses import split_address
 from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableError
 from tallymark_runtime.coordinator.etcd_translation import FOREIGN_ERRORS, NoLeaderError, error_of
 from tallymark_runtime.generated import etcdserverpb as etcd

@@ -16,13 +16,7 @@ from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 
 from tallymark_protocol import limits
-from tallymark_protocol.errors import (
-    ErrorCode,
-    ServerError,
-    TallymarkError,
-    UnavailableError,
-)
-from tallymark_runtime.clock import Clock
+from tallymark_protocol.errors import ErrorCode, ServerError, TallymarkError, UnavailableError
 from tallymark_runtime.coordinator.port import (
     Compare,
     Delete,
@@ -42,6 +36,7 @@ from tallymark_runtime.coordinator.state_file import (
     read_image,
     write_image,
 )
+from tallymark_runtime.system.clock import Clock
 
 __all__ = ["DamagedStateError", "FileCoordinator", "MemoryCoordinator", "read_image", "write_image"]
 

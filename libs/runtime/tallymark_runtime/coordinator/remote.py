@@ -13,9 +13,9 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from tallymark_protocol.codec import decode, encode
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import CoordinatorCall, CoordinatorResult
+from tallymark_protocol.wire.codec import decode, encode
 from tallymark_runtime.coordinator.port import (
     CompactedError,
     Compare,
@@ -29,7 +29,7 @@ from tallymark_runtime.coordinator.port import (
     TxnResult,
     WatchEvent,
 )
-from tallymark_runtime.peer import PeerClient
+from tallymark_runtime.network.peer import PeerClient
 
 T = TypeVar("T")
 

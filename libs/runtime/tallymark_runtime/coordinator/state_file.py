@@ -35,11 +35,11 @@ from typing import Final
 import google_crc32c
 import msgspec
 
-from tallymark_protocol.codec import decode, encode
 from tallymark_protocol.errors import RemoteProtocolError, ServerError, UnavailableError
+from tallymark_protocol.wire.codec import decode, encode
 from tallymark_runtime.coordinator.state import ITEM_BYTES, Image
 from tallymark_runtime.disk import DiskError, RealDisk
-from tallymark_runtime.reserved_disk import Reserve
+from tallymark_runtime.disk.reserved import Reserve
 
 KEPT_BYTES: Final = 8 * 1024  # for keys under leases, beside those that there were at the last change
 _BLOCK_BYTES: Final = 4_096

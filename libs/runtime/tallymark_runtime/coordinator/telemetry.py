@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tallymark_runtime.coordinator.counted import CoordinatorCounters
-from tallymark_runtime.telemetry import NS, Family, Scrape, add_codes
+from tallymark_runtime.monitoring.telemetry import NS, Family, Scrape, add_codes
 
 SECONDS = Family(
     "tallymark_coordinator_seconds",

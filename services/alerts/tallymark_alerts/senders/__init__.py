@@ -27,15 +27,9 @@ import msgspec
 from tallymark_alerts.senders.customers import CustomerCatalog
 from tallymark_alerts.senders.metrics import corrections_of, metric_and_problem
 from tallymark_alerts.senders.pace import ACCOUNTS_MAX
-from tallymark_alerts.senders.ports import Books, Outlet
-from tallymark_alerts.senders.records import (
-    Sender,
-    SenderCatalog,
-    State,
-    state_in,
-    state_key,
-)
-from tallymark_alerts.senders.rounds import Rounds
+from tallymark_alerts.senders.ports import Outlet, SenderUsage
+from tallymark_alerts.senders.records import Sender, SenderCatalog, State, state_in, state_key
+from tallymark_alerts.senders.reporter import Reporter
 from tallymark_alerts.webhooks.lookups import Lookups
 from tallymark_protocol import limits
 from tallymark_protocol.errors import TallymarkError
@@ -49,14 +43,14 @@ from tallymark_protocol.messages import (
     SenderResume,
     SenderSettle,
 )
-from tallymark_runtime.clock import Clock
-from tallymark_runtime.cluster_records import SENDERS
+from tallymark_runtime.cluster.records import SENDERS
 from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, unchanged
+from tallymark_runtime.system.clock import Clock
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient
     from tallymark_alerts.senders.calls import SenderCall, SenderCalls
-    from tallymark_alerts.senders.connecting import ClusterClient
+    from tallymark_alerts.senders.cluster_client import ClusterClient
     from tallymark_alerts.senders.outlets import Turns
 
 __all__ = ["SENDER_CALLS", "Senders", "SendersConfig"]
@@ -113,10 +107,10 @@ class Senders:
         rng: random.Random,
         falls_here: Callable[[str], bool],
         *,
-        make_books: Callable[[str, Sender], Awaitable[Books]] | None = None,
+        make_books: Callable[[str, Sender], Awaitable[SenderUsage]] | None = None,
         make_outlet: Callable[[str, Sender], Outlet] | None = None,
     ) -> None:
-        self.running: dict[str, Rounds] = {}
+        self.running: dict[str, Reporter] = {}
         self.reports = 0
         self.failures = 0
         self.round_failures = 0
@@ -166,8 +160,8 @@ class Senders:
             )
         return await self._calls.answer(call)
 
-    async def _cluster_books(self, sender_id: str, sender: Sender) -> Books:
-        from tallymark_alerts.senders.books import books_of
+    async def _cluster_books(self, sender_id: str, sender: Sender) -> SenderUsage:
+        from tallymark_alerts.senders.usage import books_of
 
         return books_of(sender_id, sender, await self._client.get())
 
@@ -218,7 +212,7 @@ class Senders:
     async def _report(self, sender_id: str, item: KeyValue, sender: Sender) -> None:
         """Do a sender's rounds until cancelled."""
         outlet = self._make_outlet(sender_id, sender)
-        rounds: Rounds | None = None
+        rounds: Reporter | None = None
         beside: list[asyncio.Task[None]] = []
         try:
             while True:
@@ -226,7 +220,7 @@ class Senders:
                     metric, problem = await metric_and_problem(self._coordinator, sender_id, sender)
                     if metric is not None and rounds is None:
                         known = state_in(await self._coordinator.get(state_key(sender_id)))
-                        rounds = Rounds(
+                        rounds = Reporter(
                             sender_id,
                             sender,
                             metric.zone,
@@ -267,7 +261,7 @@ class Senders:
                 self.failures += rounds.failures
             await outlet.close()
 
-    async def _follow(self, sender_id: str, rounds: Rounds) -> None:
+    async def _follow(self, sender_id: str, rounds: Reporter) -> None:
         """Follow what Stripe rejects later. A round with much to report takes long, and so does a search for rejected reports."""
         while True:
             try:
@@ -280,7 +274,7 @@ class Senders:
                 _log.exception("following what Stripe rejects of the sender %s failed", sender_id)
             await asyncio.sleep(self._config.interval_s)
 
-    async def _note(self, sender_id: str, item: KeyValue, sender: Sender, rounds: Rounds) -> None:
+    async def _note(self, sender_id: str, item: KeyValue, sender: Sender, rounds: Reporter) -> None:
         """Write again and again how far a sender is behind. A round with much to report takes long."""
         written = State()
         while True:
@@ -321,7 +315,7 @@ class _LazyClient:
     async def get(self) -> AsyncClient:
         """Return the connected client. Raises UnavailableError while there is no gateway."""
         if self._client is None:
-            from tallymark_alerts.senders.connecting import ClusterClient
+            from tallymark_alerts.senders.cluster_client import ClusterClient
 
             self._client = ClusterClient(self._coordinator)
         return await self._client.get()

@@ -13,36 +13,31 @@ from typing import Final
 import msgspec
 
 from tallymark import AsyncClient
-from tallymark_alerts.senders.books import TIMEOUT_S, ClusterBooks, books_of
 from tallymark_alerts.senders.customers import set_customers
 from tallymark_alerts.senders.kinds import KINDS
-from tallymark_alerts.senders.ledger import (
+from tallymark_alerts.senders.metrics import RESTORED, metric_and_problem, read_metric, retention_problem
+from tallymark_alerts.senders.ports import Written
+from tallymark_alerts.senders.records import STATES, Sender, State, describe, sender_key, state_in, state_key
+from tallymark_alerts.senders.rejections import take_back
+from tallymark_alerts.senders.report_log import (
     Fate,
-    Plan,
+    PlannedReport,
     Refusal,
     Step,
-    ledger_schema,
     parse_identifier,
+    report_log_schema,
 )
-from tallymark_alerts.senders.metrics import (
-    RESTORED,
-    metric_and_problem,
-    read_metric,
-    retention_problem,
-)
-from tallymark_alerts.senders.ports import Written
-from tallymark_alerts.senders.records import (
-    STATES,
-    Sender,
-    State,
-    describe,
-    sender_key,
-    state_in,
-    state_key,
-)
-from tallymark_alerts.senders.rejections import take_back
+from tallymark_alerts.senders.usage import TIMEOUT_S, ClusterUsage, books_of
 from tallymark_alerts.webhooks.addresses import check_url
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.metrics import MetricRecord
+from tallymark_protocol.definitions.senders import (
+    REPORT_TIMES,
+    SenderKind,
+    ledger_code,
+    oldest_reportable,
+    reported_metric,
+)
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     ErrorCode,
@@ -51,7 +46,6 @@ from tallymark_protocol.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
-from tallymark_protocol.instants import Period
 from tallymark_protocol.messages import (
     Message,
     SenderCreate,
@@ -64,19 +58,12 @@ from tallymark_protocol.messages import (
     SenderSettle,
     SendersResult,
 )
-from tallymark_protocol.periods import hour_of
-from tallymark_protocol.schema import MetricRecord
-from tallymark_protocol.sent_usage import (
-    REPORT_TIMES,
-    SenderKind,
-    ledger_code,
-    oldest_reportable,
-    reported_metric,
-)
-from tallymark_runtime.clock import Clock
-from tallymark_runtime.cluster_records import SENDERS, decode_value, read_cluster
+from tallymark_protocol.periods.boundaries import hour_of
+from tallymark_protocol.periods.instants import Period
+from tallymark_runtime.cluster.late_changes import check_same, check_unchanged
+from tallymark_runtime.cluster.records import SENDERS, decode_value, read_cluster
 from tallymark_runtime.coordinator import Coordinator, Delete, Get, KeyValue, Put, absent, unchanged
-from tallymark_runtime.late_changes import check_same, check_unchanged
+from tallymark_runtime.system.clock import Clock
 
 SenderCall = (
     SenderCreate | SenderList | SenderPause | SenderResume | SenderDelete | SenderSettle | SenderCustomers
@@ -336,7 +323,7 @@ class SenderCalls:
             await take_back(books, filed, Refusal())
         return await self._info(call.sender_id, sender)
 
-    async def _settle_open(self, call: SenderSettle, plan: Plan, books: ClusterBooks) -> None:
+    async def _settle_open(self, call: SenderSettle, plan: PlannedReport, books: ClusterUsage) -> None:
         """Record what became of a report without an answer."""
         if self._clock.now_ns() - plan.stored_ns <= limits.SENDER_RESEND_NS:
             raise InvalidRequestError("the sender still finds out by itself what became of the report")
@@ -364,7 +351,7 @@ def _check_units(other: Sender, url: str, secret: str, event_name: str, metric: 
 
 async def _make_ledger(client: AsyncClient, sender_id: str, metric: MetricRecord) -> None:
     """Make the metric that is a sender's ledger, or give an earlier one the decimals that the metric has got since."""
-    schema = ledger_schema(sender_id, metric.schema)
+    schema = report_log_schema(sender_id, metric.schema)
     try:
         await client.metrics.create(schema, timeout=TIMEOUT_S)
     except AlreadyExistsError as error:
@@ -383,7 +370,7 @@ def id_of(kind: SenderKind, url: str, metric_uid: int, event_name: str, name: st
 
     Stripe has one address for real and for test accounts, and tells them apart by the key.
     """
-    is_test = KINDS[kind].is_stripe and secret.partition("_")[2].startswith("test_")
+    is_test = KINDS[kind].is_test_secret(secret)
     what = msgspec.msgpack.encode([kind, url, metric_uid, event_name, name, is_test])
     return "snd_" + hashlib.blake2b(what, digest_size=8).hexdigest()
 

@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 
 from tallymark_alerts.senders.ports import Answer, Report, Verdict
-from tallymark_protocol.instants import rfc3339
-from tallymark_protocol.scale import in_units
+from tallymark_protocol.periods.instants import rfc3339
+from tallymark_protocol.values.scale import in_units
 
 
 def request(

@@ -14,9 +14,9 @@ import msgspec
 from tallymark_protocol import limits
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, RemoteProtocolError, UnavailableError
 from tallymark_protocol.messages import CustomersResult, SenderCustomers
-from tallymark_runtime.catalog import Catalog
+from tallymark_runtime.cluster.catalog import Catalog
+from tallymark_runtime.cluster.late_changes import check_unchanged
 from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, as_read
-from tallymark_runtime.late_changes import check_unchanged
 
 CUSTOMERS: Final = b"sender_customers/"
 SHELVES: Final = 64  # records

@@ -8,13 +8,13 @@ import random
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from tallymark_alerts.senders.ledger import Plan
 from tallymark_alerts.senders.pace import Pace
 from tallymark_alerts.senders.ports import Answer, Outlet, Report, Verdict
+from tallymark_alerts.senders.report_log import PlannedReport
 from tallymark_alerts.senders.tally import Tally
-from tallymark_protocol.instants import SECOND_NS
 from tallymark_protocol.limits import SENDER_RESEND_NS
-from tallymark_runtime.clock import Clock
+from tallymark_protocol.periods.instants import SECOND_NS
+from tallymark_runtime.system.clock import Clock
 
 ATTEMPTS_MAX: Final = 5  # at a report in one round
 PATIENCE_NS: Final = 60 * 10**9  # a round ends rather than wait longer
@@ -56,7 +56,7 @@ class Dispatch:
     """
 
     def __init__(
-        self, identify: Callable[[Plan], str], outlet: Outlet, clock: Clock, rng: random.Random
+        self, identify: Callable[[PlannedReport], str], outlet: Outlet, clock: Clock, rng: random.Random
     ) -> None:
         self.pace = Pace()
         self.stopped = ""
@@ -87,7 +87,7 @@ class Dispatch:
         self.is_halted = True
         self._ending.set()
 
-    def is_old(self, plan: Plan) -> bool:
+    def is_old(self, plan: PlannedReport) -> bool:
         """Return whether the endpoint may have taken a report and forgotten its identifier."""
         return self._clock.now_ns() - plan.stored_ns > SENDER_RESEND_NS
 
@@ -111,7 +111,7 @@ class Dispatch:
         """Leave an account alone, as the ledger says that its reports were rejected."""
         self._holds[account_id] = hold
 
-    async def send(self, plan: Plan, account: str, customer: str) -> Answer:
+    async def send(self, plan: PlannedReport, account: str, customer: str) -> Answer:
         """Send a report, several times if needed. The answer says whether any attempt may have been taken.
 
         `account` is the name of the plan's payer, and `customer` that of Stripe, or "".

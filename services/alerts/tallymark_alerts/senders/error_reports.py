@@ -15,7 +15,7 @@ from urllib.parse import urlencode, urlsplit
 import msgspec
 
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.instants import DAY_S, SECOND_NS, rfc3339, to_ns
+from tallymark_protocol.periods.instants import DAY_S, SECOND_NS, rfc3339, to_ns
 
 TYPES: Final = ("v1.billing.meter.error_report_triggered", "v1.billing.meter.no_meter_found")
 KEPT_NS: Final = 30 * DAY_S * SECOND_NS

@@ -1,62 +1,85 @@
-"""The kinds of endpoints to which senders report usage, and what tells them apart.
+"""The kinds of endpoint that a sender reports to. Everything that differs between Stripe and a plain HTTPS address is here.
 
-A new kind has a module with its requests and answers, as `stripe` has them, a row in `KINDS`, and its name in
-`tallymark_protocol.sent_usage`.
+A new kind needs a subclass of `Kind`, an entry in `KINDS`, and its name in `tallymark_protocol.definitions.senders`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Final, NamedTuple
+import abc
+from collections.abc import Mapping
+from typing import Final
 
 from tallymark_alerts.senders import cloudevents, stripe
+from tallymark_alerts.senders.feedback import Feedback, FeedbackSources, StripeFeedback
 from tallymark_alerts.senders.ports import Answer, Report
 from tallymark_alerts.senders.records import Sender
+from tallymark_protocol.definitions.senders import STRIPE_URL, SenderKind
 from tallymark_protocol.limits import VALUE_MAX
-from tallymark_protocol.sent_usage import STRIPE_URL, SenderKind
 
 
-class Kind(NamedTuple):
-    """What tells a kind of endpoint from the others."""
+class Kind(abc.ABC):
+    """A kind of endpoint."""
 
-    request: Callable[[Report, str, Sender], tuple[dict[str, str], bytes]]  # with the sender's id
-    answer: Callable[[int, bytes], Answer]
-    amount_max: int  # of a report
-    url: str  # where a sender names none; "": it must name one
-    needs_secret: bool
-    is_stripe: bool  # reports name a customer, and Stripe can be asked what became of them
+    amount_max = VALUE_MAX  # of one report
+    url = ""  # the default; "" if every sender must name its URL
+    needs_secret = False
+
+    @abc.abstractmethod
+    def request(self, report: Report, sender_id: str, sender: Sender) -> tuple[dict[str, str], bytes]:
+        """Return the headers and the body that carry a report."""
+
+    @abc.abstractmethod
+    def answer(self, status: int, body: bytes) -> Answer:
+        """Interpret the endpoint's response."""
+
+    def lock_name(self, _report: Report, _sender: Sender) -> tuple[str, ...] | None:
+        """Return a name shared by reports that must not be sent concurrently; None if there is no such rule."""
+        return None
+
+    def is_test_secret(self, _secret: str) -> bool:
+        """Return whether a secret selects a test environment at the same URL."""
+        return False
+
+    def feedback(self, _sources: FeedbackSources) -> Feedback:
+        """Return what one sender learns from the endpoint besides the responses to its reports."""
+        return Feedback()
 
 
-def _stripe_request(report: Report, _: str, sender: Sender) -> tuple[dict[str, str], bytes]:
-    return stripe.request(report, event_name=sender.event_name, key=sender.secret)
+class _CloudEvents(Kind):
+    def request(self, report: Report, sender_id: str, sender: Sender) -> tuple[dict[str, str], bytes]:
+        return cloudevents.request(
+            report,
+            sender_id=sender_id,
+            event_name=sender.event_name,
+            metric_code=sender.metric_code,
+            decimals=sender.decimals,
+            token=sender.secret,
+        )
+
+    def answer(self, status: int, _body: bytes) -> Answer:
+        return cloudevents.answer(status)
 
 
-def _cloudevents_request(report: Report, sender_id: str, sender: Sender) -> tuple[dict[str, str], bytes]:
-    return cloudevents.request(
-        report,
-        sender_id=sender_id,
-        event_name=sender.event_name,
-        metric_code=sender.metric_code,
-        decimals=sender.decimals,
-        token=sender.secret,
-    )
+class _Stripe(Kind):
+    amount_max = stripe.AMOUNT_MAX
+    url = STRIPE_URL
+    needs_secret = True
+
+    def request(self, report: Report, _sender_id: str, sender: Sender) -> tuple[dict[str, str], bytes]:
+        return stripe.request(report, event_name=sender.event_name, key=sender.secret)
+
+    def answer(self, status: int, body: bytes) -> Answer:
+        return stripe.answer(status, body)
+
+    def lock_name(self, report: Report, sender: Sender) -> tuple[str, ...]:
+        # Stripe accepts one call at a time for a customer and meter.
+        return sender.url, sender.event_name, report.customer
+
+    def is_test_secret(self, secret: str) -> bool:
+        return secret.partition("_")[2].startswith("test_")
+
+    def feedback(self, sources: FeedbackSources) -> Feedback:
+        return StripeFeedback(sources)
 
 
-KINDS: Final[Mapping[SenderKind, Kind]] = {
-    "stripe": Kind(
-        request=_stripe_request,
-        answer=stripe.answer,
-        amount_max=stripe.AMOUNT_MAX,
-        url=STRIPE_URL,
-        needs_secret=True,
-        is_stripe=True,
-    ),
-    "cloudevents": Kind(
-        request=_cloudevents_request,
-        answer=lambda status, _: cloudevents.answer(status),
-        amount_max=VALUE_MAX,
-        url="",
-        needs_secret=False,
-        is_stripe=False,
-    ),
-}
+KINDS: Final[Mapping[SenderKind, Kind]] = {"stripe": _Stripe(), "cloudevents": _CloudEvents()}

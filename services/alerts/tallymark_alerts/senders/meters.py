@@ -14,7 +14,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.instants import SECOND_NS
+from tallymark_protocol.periods.instants import SECOND_NS
 
 CUSTOMER_KEY: Final = "stripe_customer_id"  # of reports
 VALUE_KEY: Final = "value"

@@ -8,10 +8,10 @@ import msgspec
 
 from tallymark_alerts.senders.records import Sender
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.metrics import MetricRecord
+from tallymark_protocol.definitions.senders import ledger_code, reported_metric
 from tallymark_protocol.model import AggType, MetricSchema
-from tallymark_protocol.schema import MetricRecord
-from tallymark_protocol.sent_usage import ledger_code, reported_metric
-from tallymark_runtime.cluster_records import (
+from tallymark_runtime.cluster.records import (
     Load,
     decimals_of,
     decode_value,

@@ -23,9 +23,9 @@ class Turns:
     def __init__(self) -> None:
         self._locks: WeakValueDictionary[tuple[str, ...], asyncio.Lock] = WeakValueDictionary()
 
-    def of(self, sender: Sender, customer: str) -> asyncio.Lock:
+    def of(self, name: tuple[str, ...]) -> asyncio.Lock:
         """Return the lock to hold during a call."""
-        return self._locks.setdefault((sender.url, sender.event_name, customer), asyncio.Lock())
+        return self._locks.setdefault(name, asyncio.Lock())
 
 
 class HttpOutlet:
@@ -53,9 +53,10 @@ class HttpOutlet:
     async def send(self, report: Report) -> Answer:
         """Send a report once. A failure is an answer, too, and no exception."""
         headers, body = self._kind.request(report, self._sender_id, self._sender)
-        if not self._kind.is_stripe:
+        name = self._kind.lock_name(report, self._sender)
+        if name is None:
             return await self._exchange(headers, body)
-        async with self._turns.of(self._sender, report.customer):
+        async with self._turns.of(name):
             return await self._exchange(headers, body)
 
     async def _exchange(self, headers: dict[str, str], body: bytes) -> Answer:

@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from tallymark_alerts.senders.ledger import Fate, Filed, Plan
-from tallymark_protocol.instants import Period
+from tallymark_alerts.senders.report_log import Fate, Filed, PlannedReport
+from tallymark_protocol.periods.instants import Period
 
 
 class Payers(NamedTuple):
@@ -27,7 +27,7 @@ class Payers(NamedTuple):
         found = (payer for span, payer in self.terms if span.start_ns < hour.end_ns <= span.end_ns)
         return next(found, self.account_id)
 
-    def of(self, plan: Plan) -> int:
+    def of(self, plan: PlannedReport) -> int:
         """Return the account that a report has named."""
         if plan.payer is not None:
             return plan.payer if plan.payer in self.names else self.at(plan.hour)

@@ -10,14 +10,14 @@ from collections.abc import Callable
 from typing import Final
 
 from tallymark_alerts.senders import subscriptions
-from tallymark_alerts.senders.asking import UntoldError, ask, wait_ns_of
 from tallymark_alerts.senders.ports import Outlet
+from tallymark_alerts.senders.stripe_queries import UntoldError, ask, wait_ns_of
 from tallymark_alerts.senders.subscriptions import End
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.instants import SECOND_NS, Period
 from tallymark_protocol.limits import QUERY_BUCKETS_MAX
-from tallymark_protocol.periods import buckets
-from tallymark_protocol.zones import ZoneTable
+from tallymark_protocol.periods.boundaries import buckets
+from tallymark_protocol.periods.instants import SECOND_NS, Period
+from tallymark_protocol.periods.zones import ZoneTable
 
 KEPT_NS: Final = 72 * 3_600 * SECOND_NS  # the longest time after which Stripe finalises an invoice
 _BEFORE_NS: Final = 3 * 3_600 * SECOND_NS  # which a new process asks for

@@ -6,9 +6,9 @@ import enum
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
-from tallymark_alerts.senders.ledger import NO_MARKS, Filed, Marks, Plan, Refusal, Step
 from tallymark_alerts.senders.payers import Payers
-from tallymark_protocol.instants import Period
+from tallymark_alerts.senders.report_log import NO_MARKS, Filed, Marks, PlannedReport, Refusal, Step
+from tallymark_protocol.periods.instants import Period
 
 
 class Written(enum.Enum):
@@ -35,7 +35,7 @@ class Used(NamedTuple):
         return self.amount - self.marks.amount
 
 
-class Part(NamedTuple):
+class UsageSpan(NamedTuple):
     """A day or an hour of an account."""
 
     span: Period
@@ -48,14 +48,14 @@ class Part(NamedTuple):
         """The usage that no report has."""
         return self.amount - self.marks.amount
 
-    def after(self, plan: Plan) -> Part:
+    def after(self, plan: PlannedReport) -> UsageSpan:
         """Return the hour as it is once the endpoint has taken its next report."""
         marks = self.marks
         assert plan.number == marks.planned, "reports of an hour follow each other"
         return self._replace(marks=Marks(marks.amount + plan.amount, marks.planned + 1, marks.ended + 1))
 
 
-class Books(Protocol):
+class SenderUsage(Protocol):
     """The usage that one sender reports, and its ledger. All methods raise `TallymarkError` where the cluster can't answer."""
 
     async def totals(self, span: Period) -> dict[int, Used]:
@@ -65,7 +65,7 @@ class Books(Protocol):
         """
         ...
 
-    async def parts(self, account_id: int, span: Period, unit: str) -> list[Part]:
+    async def parts(self, account_id: int, span: Period, unit: str) -> list[UsageSpan]:
         """Return the days or hours of a span (`unit`) in which an account has usage or entries in the ledger. Otherwise as `totals`."""
         ...
 
@@ -93,15 +93,15 @@ class Books(Protocol):
         """Return the reports that the ledger has for some hours, by hour and number."""
         ...
 
-    async def write(self, steps: Sequence[tuple[Plan, Step]]) -> list[Written]:
+    async def write(self, steps: Sequence[tuple[PlannedReport, Step]]) -> list[Written]:
         """Store steps in the ledger, on a majority's disks."""
         ...
 
-    async def end(self, plan: Plan, *, is_taken: bool) -> Written:
+    async def end(self, plan: PlannedReport, *, is_taken: bool) -> Written:
         """Store whether the endpoint has a report that was adopted."""
         ...
 
-    async def reject(self, plan: Plan, refusal: Refusal) -> None:
+    async def reject(self, plan: PlannedReport, refusal: Refusal) -> None:
         """Store that a report was sent, and doesn't count. Call `rejections.take_back`, which sees that this is so."""
         ...
 

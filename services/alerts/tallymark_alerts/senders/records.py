@@ -14,10 +14,10 @@ from typing import Final
 import msgspec
 
 from tallymark_alerts.webhooks.coordinator_records import RecordCatalog
+from tallymark_protocol.definitions.senders import SenderKind, ledger_code
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.messages import SenderBacklog, SenderInfo, UnclearReport
-from tallymark_protocol.sent_usage import SenderKind, ledger_code
-from tallymark_runtime.cluster_records import SENDERS, decode_value
+from tallymark_runtime.cluster.records import SENDERS, decode_value
 from tallymark_runtime.coordinator import Coordinator, KeyValue
 
 STATES: Final = b"sender_states/"

@@ -19,14 +19,14 @@ from typing import Final
 from urllib.parse import quote
 
 from tallymark_alerts.senders import error_reports
-from tallymark_alerts.senders.asking import REFUSED_NS, UntoldError, ask, wait_ns_of
 from tallymark_alerts.senders.error_reports import NO_CUSTOMER, Cause, ErrorReport
-from tallymark_alerts.senders.ledger import Fate, Filed, Refusal, Step, parse_identifier
 from tallymark_alerts.senders.meters import METER_CODES, Meter, rejects_all
-from tallymark_alerts.senders.own_meter import OwnMeter
-from tallymark_alerts.senders.ports import Books, Outlet, Written
+from tallymark_alerts.senders.ports import Outlet, SenderUsage, Written
+from tallymark_alerts.senders.report_log import Fate, Filed, Refusal, Step, parse_identifier
+from tallymark_alerts.senders.stripe_meter import OwnMeter
+from tallymark_alerts.senders.stripe_queries import REFUSED_NS, UntoldError, ask, wait_ns_of
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError
-from tallymark_protocol.instants import SECOND_NS, Period
+from tallymark_protocol.periods.instants import SECOND_NS, Period
 
 CUSTOMER_PREFIX: Final = "cus_"  # of Stripe's customers
 _OVERLAP_NS: Final = 600 * SECOND_NS  # which is asked for again: a list may lack the last events
@@ -45,7 +45,7 @@ class _Customer(enum.Enum):
     MISSING = "missing"  # there never was one
 
 
-async def take_back(books: Books, filed: Filed, refusal: Refusal) -> bool:
+async def take_back(books: SenderUsage, filed: Filed, refusal: Refusal) -> bool:
     """Store that a report doesn't count, though the endpoint has taken it; return whether that is new. Its usage is due again."""
     plan = filed.plan
     if filed.fate is Fate.OPEN:
@@ -85,7 +85,7 @@ class Rejections:
         self,
         sender_id: str,
         ledger_uid: int,
-        books: Books,
+        books: SenderUsage,
         outlet: Outlet,
         meter: OwnMeter,
         clean: Callable[[str], str],
@@ -114,7 +114,7 @@ class Rejections:
         self._meters: list[Meter] | None = None  # with the sender's event name
 
     async def follow(self, now_ns: int, span: Period) -> None:
-        """Take in what is new. `span` has all usage that may be sent again. Raises as `Books` does."""
+        """Take in what is new. `span` has all usage that may be sent again. Raises as `SenderUsage` does."""
         if now_ns < self._ask_ns:
             return
         start_ns = max(self._listed_ns - _OVERLAP_NS, now_ns - error_reports.KEPT_NS)

@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from tallymark_protocol.instants import SECOND_NS, Period
-from tallymark_protocol.periods import day_of, hour_of
-from tallymark_protocol.sent_usage import oldest_reportable
-from tallymark_protocol.zones import ZoneTable
+from tallymark_protocol.definitions.senders import oldest_reportable
+from tallymark_protocol.periods.boundaries import day_of, hour_of
+from tallymark_protocol.periods.instants import SECOND_NS, Period
+from tallymark_protocol.periods.zones import ZoneTable
 
 # After the end of an hour, so that most of its events are there: what comes later makes a report of its own.
 DELAY_NS: Final = 120 * SECOND_NS
 
 
-class Look(NamedTuple):
+class ScanSpan(NamedTuple):
     """A span to look at."""
 
     span: Period
@@ -25,14 +25,14 @@ class Look(NamedTuple):
     is_day: bool = False  # whether it lies within one day
 
 
-def looks(start_ns: int, now_ns: int, zone: ZoneTable) -> list[Look]:
+def looks(start_ns: int, now_ns: int, zone: ZoneTable) -> list[ScanSpan]:
     """Return the spans from a sender's start to the end of the last hour that is over."""
     end_ns = hour_of(now_ns - DELAY_NS, zone).start_ns
     oldest_ns = oldest_reportable(now_ns, zone)
     today_ns = day_of(end_ns, zone).start_ns
     found = [
-        Look(Period(start_ns, max(oldest_ns, start_ns)), is_expired=True),
-        Look(Period(max(start_ns, oldest_ns), max(today_ns, start_ns))),
-        Look(Period(max(start_ns, today_ns), max(end_ns, start_ns)), is_day=True),
+        ScanSpan(Period(start_ns, max(oldest_ns, start_ns)), is_expired=True),
+        ScanSpan(Period(max(start_ns, oldest_ns), max(today_ns, start_ns))),
+        ScanSpan(Period(max(start_ns, today_ns), max(end_ns, start_ns)), is_day=True),
     ]
     return [look for look in found if look.span.start_ns < look.span.end_ns]

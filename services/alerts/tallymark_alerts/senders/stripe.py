@@ -22,7 +22,7 @@ import msgspec
 
 from tallymark_alerts.senders.meters import CUSTOMER_KEY, VALUE_KEY
 from tallymark_alerts.senders.ports import Answer, Report, Verdict
-from tallymark_protocol.instants import SECOND_NS
+from tallymark_protocol.periods.instants import SECOND_NS
 
 PATH: Final = "/v1/billing/meter_events"
 VERSION: Final = "2026-04-22.dahlia"

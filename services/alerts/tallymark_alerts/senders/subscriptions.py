@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.instants import SECOND_NS, Period
+from tallymark_protocol.periods.instants import SECOND_NS, Period
 
 _ENDED: Final = "customer.subscription.deleted"
 _PAGE: Final = 100  # entries of a page, which Stripe allows at most

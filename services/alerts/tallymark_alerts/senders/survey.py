@@ -9,20 +9,20 @@ from __future__ import annotations
 from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
-from tallymark_alerts.senders.finding import Task, Tasks
+from tallymark_alerts.senders.due_hours import Task, Tasks
 from tallymark_alerts.senders.metrics import Corrections
 from tallymark_alerts.senders.moves import Moves
-from tallymark_alerts.senders.ports import Books
+from tallymark_alerts.senders.ports import SenderUsage
 from tallymark_alerts.senders.records import Sender
-from tallymark_alerts.senders.spans import Look, looks
+from tallymark_alerts.senders.spans import ScanSpan, looks
 from tallymark_alerts.senders.tally import Tally
-from tallymark_protocol.zones import ZoneTable
+from tallymark_protocol.periods.zones import ZoneTable
 
 
 class Surveyed(NamedTuple):
     """A span, and the accounts that have something to do in it."""
 
-    look: Look
+    look: ScanSpan
     tasks: Tasks
 
 
@@ -35,7 +35,7 @@ class Surveyor:
         books: usage and ledger.
     """
 
-    def __init__(self, sender: Sender, zone: ZoneTable, books: Books) -> None:
+    def __init__(self, sender: Sender, zone: ZoneTable, books: SenderUsage) -> None:
         self._start_ns = sender.start_ns
         self._accounts = frozenset(sender.account_ids)  # empty: all
         self._zone = zone
@@ -44,7 +44,7 @@ class Surveyor:
         self._followed = 0  # the revision of the metric's record that all totals go by
 
     async def survey(self, now_ns: int, corrections: Corrections, tally: Tally) -> list[Surveyed]:
-        """Return what there is to do, and add its amounts to a tally. Raises as `Books` does."""
+        """Return what there is to do, and add its amounts to a tally. Raises as `SenderUsage` does."""
         if corrections.revision != self._followed:
             await self._books.follow(corrections.revision)
             self._followed = corrections.revision

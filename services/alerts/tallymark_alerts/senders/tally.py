@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from tallymark_alerts.senders.ledger import Plan, identifier_of
 from tallymark_alerts.senders.ports import Used
 from tallymark_alerts.senders.records import State
-from tallymark_protocol import int128
+from tallymark_alerts.senders.report_log import PlannedReport, identifier_of
+from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.messages import SenderBacklog, UnclearReport
 
 EXAMPLES_MAX: Final = 10
@@ -37,7 +37,7 @@ class Tally:
         self.unknown: set[int] = set()
         self.refused: dict[int, str] = {}
         self.last_error = ""
-        self._unclear: list[Plan] = []
+        self._unclear: list[PlannedReport] = []
 
     @property
     def accounts_behind(self) -> int:
@@ -57,7 +57,7 @@ class Tally:
         else:
             self.stayed[account_id] = used.into_id
 
-    def unclear(self, plan: Plan) -> None:
+    def unclear(self, plan: PlannedReport) -> None:
         """Take a report of which nobody knows whether the endpoint has it."""
         self._unclear.append(plan)
 
@@ -65,11 +65,11 @@ class Tally:
         """Take usage that is still to be sent."""
         self.left[account_id] = self.left.get(account_id, 0) + amount
 
-    def wait(self, plan: Plan) -> None:
+    def wait(self, plan: PlannedReport) -> None:
         """Take a report of an earlier round that the endpoint may lack."""
         self.add(plan.account_id, plan.amount)
 
-    def sent(self, plan: Plan) -> None:
+    def sent(self, plan: PlannedReport) -> None:
         """Take a report that the endpoint has."""
         self.add(plan.account_id, -plan.amount)
 
@@ -111,5 +111,5 @@ class Tally:
         return name if cause is None else f"{name}: {cause}"
 
 
-def _order(plan: Plan) -> tuple[int, int, int]:
+def _order(plan: PlannedReport) -> tuple[int, int, int]:
     return plan.hour.start_ns, plan.account_id, plan.number

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tallymark_alerts.senders import Senders
-from tallymark_runtime.telemetry import Family, Scrape
+from tallymark_runtime.monitoring.telemetry import Family, Scrape
 
 RUNNING = Family("tallymark_sender_owned", "gauge", "Senders of this instance.")
 PAUSED = Family("tallymark_sender_paused", "gauge", "Own senders that are paused.")

@@ -18,12 +18,12 @@ import msgspec
 
 from tallymark_alerts.webhooks.calls import WebhookCall, WebhookCalls
 from tallymark_alerts.webhooks.coordinator_records import Webhook
-from tallymark_alerts.webhooks.delivery import CONNECTIONS_MAX, Shared
 from tallymark_alerts.webhooks.delivery_counters import WebhookCounters
 from tallymark_alerts.webhooks.lookups import Lookups
 from tallymark_alerts.webhooks.owners import Owners
 from tallymark_alerts.webhooks.ports import AlertReader, Sender
 from tallymark_alerts.webhooks.retry_schedule import Schedule
+from tallymark_alerts.webhooks.shared import CONNECTIONS_MAX, Shared
 from tallymark_protocol import limits
 from tallymark_protocol.messages import (
     Message,
@@ -33,10 +33,10 @@ from tallymark_protocol.messages import (
     WebhookList,
     WebhookRedeliver,
 )
-from tallymark_runtime.clock import Clock
+from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.coordinator import Coordinator
-from tallymark_runtime.lease import LeaseKeeper
-from tallymark_runtime.randomness import secret_bytes
+from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.randomness import secret_bytes
 
 __all__ = ["WEBHOOK_CALLS", "Webhooks", "WebhooksConfig"]
 

@@ -42,7 +42,7 @@ from tallymark_alerts.webhooks.coordinator_records import (
 )
 from tallymark_alerts.webhooks.ports import AlertReader
 from tallymark_protocol import limits
-from tallymark_protocol.account_names import encode_name
+from tallymark_protocol.definitions.metrics import check_metric_code
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -62,11 +62,11 @@ from tallymark_protocol.messages import (
     WebhookRedeliver,
     WebhooksResult,
 )
-from tallymark_protocol.schema import check_metric_code
-from tallymark_runtime.clock import Clock
-from tallymark_runtime.cluster_records import decode_value
+from tallymark_protocol.values.account_names import encode_name
+from tallymark_runtime.cluster.late_changes import check_same
+from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, Delete, Get, KeyValue, Put, absent, as_read, unchanged
-from tallymark_runtime.late_changes import check_same
+from tallymark_runtime.system.clock import Clock
 
 S = TypeVar("S", bound=msgspec.Struct)
 

@@ -29,8 +29,8 @@ import msgspec
 
 from tallymark_protocol import limits
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_runtime.catalog import Catalog
-from tallymark_runtime.cluster_records import decode_value
+from tallymark_runtime.cluster.catalog import Catalog
+from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, KeyValue
 
 _log = logging.getLogger(__name__)

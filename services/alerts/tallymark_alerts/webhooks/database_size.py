@@ -8,8 +8,8 @@ from typing import Final
 
 from tallymark_alerts.webhooks.write_quota import share_of
 from tallymark_protocol.errors import TallymarkError, UnavailableError
-from tallymark_runtime.clock import Clock
 from tallymark_runtime.coordinator import Coordinator, Size
+from tallymark_runtime.system.clock import Clock
 
 _log = logging.getLogger(__name__)
 

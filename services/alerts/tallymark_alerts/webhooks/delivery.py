@@ -17,82 +17,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import random
 from collections import deque
-from collections.abc import Callable
 
 from tallymark_alerts.webhooks import message
 from tallymark_alerts.webhooks.coordinator_records import RequestCatalog, Webhook, letters_max, pending_max
-from tallymark_alerts.webhooks.database_size import Database
-from tallymark_alerts.webhooks.delivery_counters import WebhookCounters
 from tallymark_alerts.webhooks.outbox import Delivery, Outbox
-from tallymark_alerts.webhooks.ports import AlertReader, Sender
 from tallymark_alerts.webhooks.progress import RETRY_FIRST_S, RETRY_MOST_S, ProgressWriter
-from tallymark_alerts.webhooks.retry_schedule import Outcome, OutcomeKind, Schedule, failure
+from tallymark_alerts.webhooks.retry_schedule import Outcome, OutcomeKind, failure
+from tallymark_alerts.webhooks.shared import Shared
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.messages import AlertRecord
-from tallymark_runtime.clock import Clock
-from tallymark_runtime.coordinator import Coordinator
-from tallymark_runtime.lease import LeaseKeeper
 
 _log = logging.getLogger(__name__)
 
 READ_MAX = 64  # alerts read at a time
 READ_WAIT_S = 20.0  # how long a read may wait for alerts
-CONNECTIONS_MAX = 8  # to an endpoint
-ATTEMPTS_IN_ALL = 2_048  # of all endpoints of an instance: each is a socket
-SAVE_INTERVAL_S = 1.0  # between two writes of an endpoint's progress, at least
-SAVES_PER_S = 50  # of all endpoints of an instance, about
 _LOOK_S = 0.2  # between two checks whether the lease has been renewed
 _UNREADABLE_S = 5.0  # pause after a failed read of an alert
 _EMPTY_S = 0.05  # pause after a read without alerts, because the source may end waits early
-
-
-class Shared:
-    """The things that all endpoints of an instance share.
-
-    Attributes:
-        database: knows how full the coordinator's database is.
-        webhooks: the number of webhooks in the cluster; bounds depend on it.
-        owned: the number of endpoints that this instance delivers for.
-        lease: the instance's lease, under which its owner keys live.
-    """
-
-    def __init__(
-        self,
-        *,
-        coordinator: Coordinator,
-        clock: Clock,
-        rng: random.Random,
-        reader: AlertReader,
-        lease: LeaseKeeper,
-        counters: WebhookCounters,
-        schedule: Schedule,
-        make_sender: Callable[[Webhook], Sender],
-        user_agent: str,
-    ) -> None:
-        self.coordinator = coordinator
-        self.clock = clock
-        self.rng = rng
-        self.reader = reader
-        self.lease = lease
-        self.counters = counters
-        self.schedule = schedule
-        self.make_sender = make_sender
-        self.user_agent = user_agent
-        self.database = Database(coordinator, clock)
-        self.webhooks = 0
-        self.owned = 0
-
-    @property
-    def connections(self) -> int:
-        """The number of attempts that an endpoint may have at one time."""
-        return max(1, min(CONNECTIONS_MAX, ATTEMPTS_IN_ALL // max(self.owned, 1)))
-
-    @property
-    def save_interval_s(self) -> float:
-        """How long an endpoint waits between two writes of its progress."""
-        return max(SAVE_INTERVAL_S, self.owned / SAVES_PER_S)
 
 
 class Endpoint:

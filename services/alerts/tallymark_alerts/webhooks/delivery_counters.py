@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tallymark_alerts.webhooks.retry_schedule import OutcomeKind
-from tallymark_runtime.instruments import Histogram
+from tallymark_runtime.monitoring.instruments import Histogram
 
 
 class WebhookCounters:

@@ -15,9 +15,10 @@ from typing import Final
 import msgspec
 import standardwebhooks
 
-from tallymark_protocol import int128
-from tallymark_protocol.features import ALERTS_PREFIX, UNLIMITED
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.messages import AlertRecord
+from tallymark_protocol.metric_kinds import MetricKind
 
 ALERT_RAISED: Final = "alert.raised"
 _EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
@@ -83,7 +84,7 @@ def body_of(alert: AlertRecord) -> bytes:
     )
     if alert.standing is not None:
         included, left = (None if amount == UNLIMITED else str(amount) for amount in alert.standing)
-        feature = alert.metric_code.removeprefix(ALERTS_PREFIX)
+        feature = MetricKind.ALERTS.name_in(alert.metric_code)
         data = FeatureAlertData(
             **msgspec.structs.asdict(data),
             feature=feature,

@@ -38,11 +38,12 @@ from tallymark_alerts.webhooks.coordinator_records import (
     owner_key,
     webhook_key,
 )
-from tallymark_alerts.webhooks.delivery import Endpoint, Shared
+from tallymark_alerts.webhooks.delivery import Endpoint
 from tallymark_alerts.webhooks.progress import LostError
+from tallymark_alerts.webhooks.shared import Shared
 from tallymark_protocol.errors import TallymarkError
-from tallymark_runtime.clock import Clock
 from tallymark_runtime.coordinator import Compare, Coordinator, Delete, Get, Put, Target, absent
+from tallymark_runtime.system.clock import Clock
 
 _log = logging.getLogger(__name__)
 

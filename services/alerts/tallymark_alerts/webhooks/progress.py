@@ -31,11 +31,11 @@ from tallymark_alerts.webhooks.coordinator_records import (
 )
 from tallymark_alerts.webhooks.outbox import Outbox, Unsaved
 from tallymark_protocol.errors import TallymarkError
-from tallymark_runtime.cluster_records import decode_value
+from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Compare, Delete, Get, KeyValue, Put, Target, TxnResult, unchanged
 
 if TYPE_CHECKING:
-    from tallymark_alerts.webhooks.delivery import Shared
+    from tallymark_alerts.webhooks.shared import Shared
 
 _log = logging.getLogger(__name__)
 

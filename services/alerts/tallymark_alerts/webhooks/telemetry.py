@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tallymark_alerts.webhooks import Webhooks
-from tallymark_runtime.telemetry import NS, Family, Scrape
+from tallymark_runtime.monitoring.telemetry import NS, Family, Scrape
 
 ATTEMPTS = Family(
     "tallymark_webhook_attempts_total",

@@ -12,24 +12,24 @@ from typing import Any
 import msgspec
 
 from tallymark_alerts.senders import stripe
-from tallymark_alerts.senders.ledger import (
+from tallymark_alerts.senders.metrics import Corrections
+from tallymark_alerts.senders.ports import Answer, Reply, Report, UsageSpan, Used, Verdict, Written
+from tallymark_alerts.senders.records import Sender
+from tallymark_alerts.senders.report_log import (
     NO_MARKS,
     Filed,
     Marks,
-    Plan,
+    PlannedReport,
     Refusal,
     Step,
     event_of,
     filed_in,
 )
-from tallymark_alerts.senders.metrics import Corrections
-from tallymark_alerts.senders.ports import Answer, Part, Reply, Report, Used, Verdict, Written
-from tallymark_alerts.senders.records import Sender
-from tallymark_alerts.senders.rounds import Rounds
-from tallymark_protocol.instants import Period
+from tallymark_alerts.senders.reporter import Reporter
 from tallymark_protocol.model import Event
-from tallymark_protocol.periods import hour_of
-from tallymark_protocol.zones import UTC
+from tallymark_protocol.periods.boundaries import hour_of
+from tallymark_protocol.periods.instants import Period
+from tallymark_protocol.periods.zones import UTC
 
 from .stripe_account import DAY, HOUR, KEY, METER, StripeAccount
 
@@ -68,7 +68,7 @@ class MemoryBooks:
 
     def __init__(self, now_ns: Callable[[], int]) -> None:
         self.step: Callable[[], Any] = lambda: asyncio.sleep(0)
-        self.writes: list[tuple[Plan, Step]] = []
+        self.writes: list[tuple[PlannedReport, Step]] = []
         self._now_ns = now_ns
         self._names: dict[int, str] = {}
         self._times: dict[int, list[tuple[int, int]]] = defaultdict(
@@ -160,18 +160,18 @@ class MemoryBooks:
         await self.step()
         return found
 
-    async def parts(self, account_id: int, span: Period, unit: str) -> list[Part]:
+    async def parts(self, account_id: int, span: Period, unit: str) -> list[UsageSpan]:
         """As in the port."""
         await self.step()
         parts = self._parts(account_id, span, {"hour": HOUR, "day": DAY}[unit])
         await self.step()
         return parts
 
-    def _parts(self, account_id: int, span: Period, length_ns: int) -> list[Part]:
+    def _parts(self, account_id: int, span: Period, length_ns: int) -> list[UsageSpan]:
         """Return the parts of a span that have anything, each `length_ns` long and cut to the span."""
         if span.end_ns - span.start_ns < HOUR:
             sums = self._within_an_hour(account_id, span)
-            return [Part(span, *sums)] if sums else []
+            return [UsageSpan(span, *sums)] if sums else []
         parts = []
         for number, hours in groupby(
             self._hours(account_id, span.start_ns, span.end_ns), lambda hour: hour // length_ns
@@ -180,7 +180,7 @@ class MemoryBooks:
             sums = self._known[account_id].get((start, end)) or self._sums(account_id, list(hours))
             if end - start == DAY:
                 self._known[account_id][start, end] = sums
-            parts.append(Part(Period(start, end), *sums))
+            parts.append(UsageSpan(Period(start, end), *sums))
         return parts
 
     def _sums_of(self, account_id: int, start: int, end: int) -> tuple[int, int, Marks] | None:
@@ -223,7 +223,7 @@ class MemoryBooks:
             for event_id, (event, stored_ns) in self._entries[account_id, hour].items()
         )
 
-    async def end(self, plan: Plan, *, is_taken: bool) -> Written:
+    async def end(self, plan: PlannedReport, *, is_taken: bool) -> Written:
         """As in the port."""
         await self.step()
         step = Step.SENT if is_taken else Step.WITHDRAWN
@@ -231,13 +231,13 @@ class MemoryBooks:
         await self.step()
         return written
 
-    async def reject(self, plan: Plan, refusal: Refusal) -> None:
+    async def reject(self, plan: PlannedReport, refusal: Refusal) -> None:
         """As in the port."""
         await self.step()
         if self.record(event_of(SENDER_ID, plan, Step.REJECTED, refusal)) is Written.STORED:
             self.writes.append((plan, Step.REJECTED))
 
-    async def write(self, steps: Sequence[tuple[Plan, Step]]) -> list[Written]:
+    async def write(self, steps: Sequence[tuple[PlannedReport, Step]]) -> list[Written]:
         """As in the port."""
         await self.step()
         written = [self.record(event_of(SENDER_ID, plan, step)) for plan, step in steps]
@@ -328,9 +328,9 @@ def rounds_of(
     customers: dict[int, str] | None = None,
     seed: int = 1,
     heard_ns: int = 0,
-) -> Rounds:
+) -> Reporter:
     """Return the rounds of a sender on one instance."""
-    return Rounds(
+    return Reporter(
         SENDER_ID,
         sender,
         UTC,

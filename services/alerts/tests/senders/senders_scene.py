@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from tallymark_alerts.senders.ledger import Step
+from tallymark_alerts.senders.report_log import Step
 
 from ..alerts_virtual import BASE_NS, LoopClock, run_virtual
 from .senders_fakes import MemoryBooks, MemoryOutlet, rounds_of, sender_from

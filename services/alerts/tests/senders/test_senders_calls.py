@@ -16,8 +16,8 @@ from tallymark_protocol.messages import (
     SenderPause,
     SendersResult,
 )
-from tallymark_runtime.clock import ManualClock
 from tallymark_runtime.coordinator import MemoryCoordinator
+from tallymark_runtime.system.clock import ManualClock
 
 from .senders_fakes import SENDER_ID, sender_from
 

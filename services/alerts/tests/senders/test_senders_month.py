@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tallymark_alerts.senders import rounds
+from tallymark_alerts.senders import reporter
 from tallymark_protocol.messages import SenderBacklog
 
 from ..alerts_virtual import BASE_NS, LoopClock, run_virtual
@@ -159,15 +159,15 @@ def test_a_month_reaches_stripe_exactly_once(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(12))
 def test_a_month_of_many_accounts_does(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Where many accounts have something to report, their hours are read in another way."""
-    monkeypatch.setattr(rounds, "FEW", 0)
+    monkeypatch.setattr(reporter, "FEW", 0)
     run_virtual(prove(seed))
 
 
 @pytest.mark.parametrize("seed", range(6))
-@pytest.mark.parametrize("few", [rounds.FEW, 0])
+@pytest.mark.parametrize("few", [reporter.FEW, 0])
 def test_a_month_with_corrections_does(seed: int, few: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Events are amended, and loads replaced: usage moves from one hour to another while the sums stay."""
-    monkeypatch.setattr(rounds, "FEW", few)
+    monkeypatch.setattr(reporter, "FEW", few)
     run_virtual(prove(seed, is_corrected=True))
 
 

@@ -12,7 +12,7 @@ from tallymark_alerts.senders.outlets import HttpOutlet, Turns
 from tallymark_alerts.senders.ports import Report, Verdict
 from tallymark_alerts.webhooks.lookups import Lookups
 from tallymark_alerts.webhooks.sender import HttpSender
-from tallymark_protocol.instants import Period
+from tallymark_protocol.periods.instants import Period
 
 from .senders_fakes import SENDER_ID, sender_from
 from .stripe_account import HOUR, StripeAccount, StripeServer

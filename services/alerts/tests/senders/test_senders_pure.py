@@ -11,7 +11,11 @@ from urllib.parse import parse_qs
 import pytest
 
 from tallymark_alerts.senders import cloudevents, stripe
-from tallymark_alerts.senders.ledger import (
+from tallymark_alerts.senders.metrics import RAW_DAYS_MIN
+from tallymark_alerts.senders.pace import ACCOUNTS_MAX, HOURS_MAX, Pace
+from tallymark_alerts.senders.ports import Report, Verdict
+from tallymark_alerts.senders.redaction import without_secrets
+from tallymark_alerts.senders.report_log import (
     DECLARED,
     NO_MARKS,
     Marks,
@@ -22,17 +26,13 @@ from tallymark_alerts.senders.ledger import (
     parse_identifier,
     plan_of,
 )
-from tallymark_alerts.senders.metrics import RAW_DAYS_MIN
-from tallymark_alerts.senders.pace import ACCOUNTS_MAX, HOURS_MAX, Pace
-from tallymark_alerts.senders.ports import Report, Verdict
-from tallymark_alerts.senders.redaction import without_secrets
 from tallymark_alerts.senders.spans import DELAY_NS, looks
 from tallymark_alerts.webhooks.sender import TIMEOUT_S
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.instants import Period
 from tallymark_protocol.limits import ACCOUNT_ID_MAX, VALUE_MAX
-from tallymark_protocol.zones import UTC, transitions
+from tallymark_protocol.periods.instants import Period
+from tallymark_protocol.periods.zones import UTC, transitions
 
 from .senders_fakes import SENDER_ID
 from .stripe_account import DAY, HOUR, SECOND

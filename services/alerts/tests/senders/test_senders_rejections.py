@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from tallymark_alerts.senders.ledger import Refusal, Step
 from tallymark_alerts.senders.rejections import take_back
-from tallymark_protocol import int128
+from tallymark_alerts.senders.report_log import Refusal, Step
+from tallymark_protocol.arithmetic import int128
 
 from ..alerts_virtual import run_virtual
 from .senders_fakes import SENDER_ID

@@ -8,9 +8,9 @@ import itertools
 import pytest
 
 from tallymark_alerts.senders import stripe
-from tallymark_alerts.senders.ledger import Step, event_of
 from tallymark_alerts.senders.ports import Answer, Report, Verdict
-from tallymark_protocol import int128
+from tallymark_alerts.senders.report_log import Step, event_of
+from tallymark_protocol.arithmetic import int128
 
 from ..alerts_virtual import run_virtual
 from .senders_fakes import SENDER_ID, MemoryOutlet

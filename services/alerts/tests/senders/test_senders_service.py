@@ -15,14 +15,14 @@ from tallymark_alerts.senders import Senders, SendersConfig
 from tallymark_alerts.senders.metrics import read_metric
 from tallymark_alerts.senders.ports import Answer, Reply, Report, Verdict
 from tallymark_alerts.senders.records import Sender, State, sender_key, state_key
-from tallymark_protocol import int128
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.metrics import MetricRecord, encode_record
+from tallymark_protocol.definitions.senders import ledger_code
 from tallymark_protocol.model import MetricSchema
-from tallymark_protocol.schema import MetricRecord, encode_record
-from tallymark_protocol.sent_usage import ledger_code
-from tallymark_protocol.zones import UTC
-from tallymark_runtime.clock import RealClock
-from tallymark_runtime.cluster_records import CLUSTER, Cluster, decode_value, metric_key
+from tallymark_protocol.periods.zones import UTC
+from tallymark_runtime.cluster.records import CLUSTER, Cluster, decode_value, metric_key
 from tallymark_runtime.coordinator import MemoryCoordinator
+from tallymark_runtime.system.clock import RealClock
 
 from ..alerts_webhook_fakes import Alerts, make_webhooks, until
 from .senders_fakes import SENDER_ID, MemoryBooks, sender_from

@@ -8,9 +8,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from tallymark_api.body_values import json_values, protobuf_messages
 from tallymark_api.otlp.json_encoding import read_into
-from tallymark_api.problems import Problem, ProblemError, problem
+from tallymark_api.otlp.protobuf_size import protobuf_messages
+from tallymark_documents.json_size import json_values
+from tallymark_documents.problems import Problem, ProblemError, problem
 
 PROTOBUF: Final = "application/x-protobuf"
 JSON: Final = "application/json"

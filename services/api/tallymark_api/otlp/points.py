@@ -13,7 +13,7 @@ from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
 from tallymark_api import limits
-from tallymark_api.problems import problem
+from tallymark_documents.problems import problem
 from tallymark_protocol.limits import PROPERTY_VALUE_BYTES_MAX
 
 _DELTA: Final = 1

@@ -36,7 +36,7 @@ async function senderLines() {
   return lines.length > 0 && h("ul", { class: "notes" }, lines);
 }
 
-/** Returns buttons that save the files of `tallymark export` for a month. */
+/** Returns buttons that save the files of `tallymark bills export` for a month. */
 async function exportButtons({ period, name }) {
   const { features = [] } = await known("/v1/features");
   const saving = (text, feature) => act(text, async () => saveText(`${feature ?? "usage"} ${period}`, "csv", await textOf("/v1/export", { period, feature })));

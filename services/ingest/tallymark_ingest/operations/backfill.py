@@ -22,6 +22,7 @@ from tallymark.cluster.erasures import unless_erased
 from tallymark.history.corrections import may_be_twin, voided
 from tallymark_ingest.operations import loads
 from tallymark_ingest.operations.run import STEP_S, Outcome, Run
+from tallymark_protocol.definitions.loads import BACKFILL_PREFIX, LoadState, version_code
 from tallymark_protocol.errors import (
     ErrorCode,
     InvalidRequestError,
@@ -31,11 +32,10 @@ from tallymark_protocol.errors import (
     UnavailableError,
     erased_account,
 )
-from tallymark_protocol.loads import BACKFILL_PREFIX, LoadState, version_code
 from tallymark_protocol.messages import BackfillRequest, BackfillResult, BeginsResult, LoadApply, MetricBegins
 from tallymark_protocol.model import Event
-from tallymark_protocol.periods import ALL_TIME
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.boundaries import ALL_TIME
+from tallymark_protocol.periods.zones import TIME_END_NS
 
 _PAGE: Final = 2_000  # events; the gateway's other callers wait while Python handles a page
 _PAGE_S: Final = 60.0  # for reading or storing a page, which may lie in an archive's home

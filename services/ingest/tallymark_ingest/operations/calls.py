@@ -14,9 +14,7 @@ from tallymark_ingest.load_admin import LoadAdmin
 from tallymark_ingest.node_releases import ALL_ROLES, check_nodes
 from tallymark_ingest.operations.kinds import concerned_by
 from tallymark_ingest.operations.runner import Runner, blockers
-from tallymark_protocol import audit, limits
-from tallymark_protocol.access import check
-from tallymark_protocol.codec import encode
+from tallymark_protocol import limits
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     BackpressureError,
@@ -25,7 +23,6 @@ from tallymark_protocol.errors import (
     UnavailableError,
     error_from_wire,
 )
-from tallymark_protocol.features import BOOKS_PREFIXES, GRANTS_PREFIX
 from tallymark_protocol.messages import (
     AuditEntry,
     BackfillRequest,
@@ -42,14 +39,12 @@ from tallymark_protocol.messages import (
     SeparateRequest,
     VoidRequest,
 )
-from tallymark_runtime.asking import less_margin
-from tallymark_runtime.audited_changes import Actor
-from tallymark_runtime.clock import Clock
-from tallymark_runtime.cluster_records import decode_value, feature_key, feature_of
-from tallymark_runtime.coordinator import Coordinator, Put, absent
-from tallymark_runtime.join_records import join_key, join_records
-from tallymark_runtime.late_changes import changed
-from tallymark_runtime.operation_records import (
+from tallymark_protocol.metric_kinds import OF_FEATURES, kind_of
+from tallymark_protocol.rules import audit
+from tallymark_protocol.rules.access import check
+from tallymark_protocol.wire.codec import encode
+from tallymark_runtime.catalogs.joins import join_key, join_records
+from tallymark_runtime.catalogs.operations import (
     ALL_FEATURES,
     VERSION,
     WITH_HALF_STATES,
@@ -60,7 +55,13 @@ from tallymark_runtime.operation_records import (
     record_key,
     rights_of,
 )
-from tallymark_runtime.transport import call_deadline
+from tallymark_runtime.cluster.late_changes import changed
+from tallymark_runtime.cluster.records import decode_value, feature_key, feature_of
+from tallymark_runtime.coordinator import Coordinator, Put, absent
+from tallymark_runtime.server.audited_changes import Actor
+from tallymark_runtime.server.frame_server import call_deadline
+from tallymark_runtime.stores.requests import less_margin
+from tallymark_runtime.system.clock import Clock
 
 _NAME: Final = re.compile(r"[a-z_]{1,20}-[0-9a-f]{16}")
 _WAIT_S: Final = 1.0  # for which a call is held at most
@@ -280,10 +281,7 @@ class OperationCalls:
     async def _read_for(self, codes: Sequence[str]) -> list[str]:
         """Return the metrics whose changes show in a read. The grants and the books of a feature stand for what accounts have used of it."""
         found = list(codes)
-        prefixes = GRANTS_PREFIX, *BOOKS_PREFIXES
-        for feature in {
-            code.removeprefix(one): None for code in codes for one in prefixes if code.startswith(one)
-        }:
+        for feature in {kind_of(code).name_in(code): None for code in codes if kind_of(code) in OF_FEATURES}:
             if item := await self._coordinator.get(feature_key(feature)):
                 found += [ALL_FEATURES, *(draw.metric for draw in feature_of(item).feature.draws)]
         return found

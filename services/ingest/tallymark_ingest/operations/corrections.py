@@ -18,8 +18,7 @@ from tallymark_ingest.correction_calls import covered_effect
 from tallymark_ingest.operations import loads
 from tallymark_ingest.operations.run import STEP_S, Outcome, Run, is_transient
 from tallymark_ingest.single_changes import covered_result
-from tallymark_protocol.account_months import NO_BILLINGS
-from tallymark_protocol.correction_terms import check_same, reverted_error
+from tallymark_protocol.definitions.loads import LoadState
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     InvalidRequestError,
@@ -31,7 +30,6 @@ from tallymark_protocol.errors import (
     error_from_wire,
     to_wire,
 )
-from tallymark_protocol.loads import LoadState
 from tallymark_protocol.messages import (
     BackfillRequest,
     BillsPage,
@@ -51,14 +49,16 @@ from tallymark_protocol.messages import (
     VoidRequest,
     VoidResult,
 )
-from tallymark_protocol.partitioning import Partitioning
-from tallymark_runtime.delegation import current_grants, with_metrics
+from tallymark_protocol.periods.account_months import NO_BILLINGS
+from tallymark_protocol.rules.corrections import check_same, reverted_error
+from tallymark_protocol.values.partitions import Partitioning
+from tallymark_runtime.auth.delegation import current_grants, with_metrics
 
 _REVIEW_S: Final = 2.0  # a longer review goes on by itself
 _RECOUNTS_MAX: Final = 8  # of an event that other corrections keep replacing
 
 
-class _Plan(msgspec.Struct, frozen=True):
+class _Findings(msgspec.Struct, frozen=True):
     """What an operation has found before its first change."""
 
     is_new: bool
@@ -74,7 +74,7 @@ class _Plan(msgspec.Struct, frozen=True):
 
 async def correct(run: Run, request: CorrectRequest) -> Outcome:
     """Put a correction in force in each partition, then apply its load."""
-    plan = run.saved(_Plan)
+    plan = run.saved(_Findings)
     if plan is None or plan.failure is None:
         if (
             plan is not None and plan.is_load_due
@@ -145,14 +145,16 @@ def _after_moves(terms: CorrectionTerms, partitioning: Partitioning) -> Correcti
     return terms
 
 
-async def _plan_for(run: Run, terms: CorrectionTerms, known: Correction | None, load_version: str) -> _Plan:
+async def _plan_for(
+    run: Run, terms: CorrectionTerms, known: Correction | None, load_version: str
+) -> _Findings:
     is_finished = known is not None and known.state == "in_force"
     if not terms.with_load:
-        return _Plan(not is_finished, not is_finished)
+        return _Findings(not is_finished, not is_finished)
     info = await loads.info_of(run, terms.metric_code, terms.with_load)
     version = loads.applicable(info, load_version)
     is_new = not (is_finished and loads.counts(info, version))
-    return _Plan(is_new, not is_finished, version, await _open_ns(run, terms.metric_code))
+    return _Findings(is_new, not is_finished, version, await _open_ns(run, terms.metric_code))
 
 
 async def _open_ns(run: Run, code: str) -> int:
@@ -163,7 +165,7 @@ async def _open_ns(run: Run, code: str) -> int:
     return NO_BILLINGS.open_since(schema, zone, run.client._server_ns())
 
 
-async def _apply_load(run: Run, terms: CorrectionTerms, plan: _Plan) -> None:
+async def _apply_load(run: Run, terms: CorrectionTerms, plan: _Findings) -> None:
     """Apply a correction's load. Raises InvalidRequestError where a period has been sealed without it."""
     code, choice = terms.metric_code, terms.choice
     if not loads.counts(await loads.info_of(run, code, terms.with_load), plan.load_version):
@@ -201,7 +203,7 @@ async def revert(run: Run, request: RevertRequest) -> Outcome:
     terms = known.terms
     if terms.choice.account_id is not None:
         run.narrow(terms.choice.account_id)
-    plan = run.saved(_Plan)
+    plan = run.saved(_Findings)
     if plan is None:
         plan = await _plan_of_revert(run, request, known)
         await run.save(plan)
@@ -238,7 +240,7 @@ async def _backfill_again(run: Run, codes: set[str]) -> None:
             await run.client._call(OperationSubmit(name, BackfillRequest(code), 0), OperationStatus, STEP_S)
 
 
-async def _plan_of_revert(run: Run, request: RevertRequest, known: Correction) -> _Plan:
+async def _plan_of_revert(run: Run, request: RevertRequest, known: Correction) -> _Findings:
     """Return the plan of a revert. Raises InvalidRequestError where it is refused."""
     terms, version = known.terms, ""
     if request.account_id is not None and terms.choice.account_id is None:
@@ -253,7 +255,7 @@ async def _plan_of_revert(run: Run, request: RevertRequest, known: Correction) -
     for load in await run.client.loads.list(terms.metric_code, timeout=STEP_S) if terms.with_load else ():
         if load.name == terms.with_load and load.state is LoadState.APPLIED:
             version = load.applied_code
-    return _Plan(known.state != "reverted" or bool(version), load_version=version)
+    return _Findings(known.state != "reverted" or bool(version), load_version=version)
 
 
 # ---------------------------------------------------------------- one event

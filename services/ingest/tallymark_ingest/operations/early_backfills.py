@@ -10,8 +10,8 @@ from typing import Final
 
 from tallymark_ingest.load_admin import LoadAdmin
 from tallymark_ingest.operations.calls import OperationCalls
+from tallymark_protocol.definitions.loads import BACKFILL_PREFIX, MARK_DIGITS, version_code
 from tallymark_protocol.errors import UnavailableError
-from tallymark_protocol.loads import BACKFILL_PREFIX, MARK_DIGITS, version_code
 from tallymark_protocol.messages import (
     BackfillRequest,
     LoadApply,
@@ -20,7 +20,7 @@ from tallymark_protocol.messages import (
     LoadsResult,
     OperationSubmit,
 )
-from tallymark_runtime.audited_changes import Actor
+from tallymark_runtime.server.audited_changes import Actor
 
 _EARLY: Final = "0" * 8  # begins the mark of such a version
 

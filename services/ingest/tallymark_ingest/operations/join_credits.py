@@ -17,10 +17,10 @@ from typing import NamedTuple
 
 from tallymark.answers.entitlements import granted
 from tallymark.answers.results import StoredEvent
-from tallymark.reading.querying import AsyncQueryCalls
-from tallymark_protocol import int128, limits
-from tallymark_protocol.errors import AlreadyExistsError, InvalidRequestError, NotFoundError, erased_account
-from tallymark_protocol.features import (
+from tallymark.reading.queries import AsyncQueryCalls
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import (
     UNLIMITED,
     change_event,
     grant_event,
@@ -28,9 +28,7 @@ from tallymark_protocol.features import (
     revision_event,
     terms_of,
 )
-from tallymark_protocol.identifiers import encode_event_id
-from tallymark_protocol.instants import rfc3339
-from tallymark_protocol.joins import JoinRecord
+from tallymark_protocol.errors import AlreadyExistsError, InvalidRequestError, NotFoundError, erased_account
 from tallymark_protocol.messages import (
     Entitlement,
     EntitlementResult,
@@ -41,7 +39,10 @@ from tallymark_protocol.messages import (
     JoinInfo,
     QueryEvents,
 )
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.instants import rfc3339
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.rules.joins import JoinRecord
+from tallymark_protocol.values.identifiers import encode_event_id
 
 
 class _GoneError(InvalidRequestError):

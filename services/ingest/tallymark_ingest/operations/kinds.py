@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-from tallymark_ingest.operations import backfill, closing, corrections, erasure, joins, loads, settlements
+from tallymark_ingest.operations import backfill, corrections, erasure, joins, loads, month_close, settlements
 from tallymark_ingest.operations.run import Outcome, Run
 from tallymark_protocol import limits
-from tallymark_protocol.bill_periods import month_name, month_spec
-from tallymark_protocol.correction_terms import check_name, check_reason, check_settlement, check_terms
+from tallymark_protocol.definitions.loads import check_load_name
+from tallymark_protocol.definitions.metrics import check_metric_code
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.identifiers import check_account_id
-from tallymark_protocol.loads import check_load_name
 from tallymark_protocol.messages import (
     BackfillRequest,
     CloseRequest,
@@ -26,8 +24,10 @@ from tallymark_protocol.messages import (
     SettleRequest,
     VoidRequest,
 )
-from tallymark_protocol.schema import check_metric_code
-from tallymark_runtime.operation_records import ALL_FEATURES
+from tallymark_protocol.periods.bill_periods import month_name, month_spec
+from tallymark_protocol.rules.corrections import check_name, check_reason, check_settlement, check_terms
+from tallymark_protocol.values.identifiers import check_account_id
+from tallymark_runtime.catalogs.operations import ALL_FEATURES
 
 STEPS: Final[dict[type, Callable[[Run, Any], Awaitable[Outcome]]]] = {
     CorrectRequest: corrections.correct,
@@ -39,7 +39,7 @@ STEPS: Final[dict[type, Callable[[Run, Any], Awaitable[Outcome]]]] = {
     LoadsRequest: loads.apply_loads,
     SettleRequest: settlements.settle,
     EraseRequest: erasure.erase,
-    CloseRequest: closing.close,
+    CloseRequest: month_close.close,
 }
 
 

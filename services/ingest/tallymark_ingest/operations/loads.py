@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tallymark_ingest.operations.run import STEP_S, Outcome, Run
+from tallymark_protocol.definitions.loads import LoadState
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError, UnavailableError
-from tallymark_protocol.loads import LoadState
 from tallymark_protocol.messages import LoadApply, LoadInfo, LoadList, LoadRevert, LoadsRequest, LoadsResult
 
 

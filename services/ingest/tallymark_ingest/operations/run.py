@@ -8,12 +8,12 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 
 from tallymark import AsyncClient
-from tallymark_protocol.codec import decode, encode
 from tallymark_protocol.errors import ErrorCode, OutcomeUnknownError, TallymarkError
 from tallymark_protocol.messages import Message
-from tallymark_protocol.partitioning import Partitioning
+from tallymark_protocol.values.partitions import Partitioning
+from tallymark_protocol.wire.codec import decode, encode
+from tallymark_runtime.catalogs.operations import OperationRecord, owner_key, put_record
 from tallymark_runtime.coordinator import Compare, Coordinator, Get, KeyValue, Operation, Target, unchanged
-from tallymark_runtime.operation_records import OperationRecord, owner_key, put_record
 
 S = TypeVar("S")
 

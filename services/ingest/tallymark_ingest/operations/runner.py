@@ -18,17 +18,14 @@ from typing import Final
 from tallymark import AsyncClient
 from tallymark_ingest.operations.kinds import STEPS
 from tallymark_ingest.operations.run import Outcome, Run, TakenOverError, is_transient
-from tallymark_protocol import audit
-from tallymark_protocol.codec import encode
 from tallymark_protocol.errors import NotFoundError, TallymarkError, WireError, to_wire
 from tallymark_protocol.messages import AuditEntry, EraseRequest, SettleRequest
-from tallymark_protocol.partitioning import Partitioning
-from tallymark_runtime.clock import Clock
-from tallymark_runtime.cluster_records import decode_value
-from tallymark_runtime.coordinator import Coordinator, Delete, Get, Put, absent
-from tallymark_runtime.delegation import on_behalf_of
-from tallymark_runtime.erasures import erasure_key
-from tallymark_runtime.operation_records import (
+from tallymark_protocol.rules import audit
+from tallymark_protocol.values.partitions import Partitioning
+from tallymark_protocol.wire.codec import encode
+from tallymark_runtime.auth.delegation import on_behalf_of
+from tallymark_runtime.catalogs.erasures import erasure_key
+from tallymark_runtime.catalogs.operations import (
     VERSION,
     OperationCatalog,
     OperationRecord,
@@ -39,6 +36,9 @@ from tallymark_runtime.operation_records import (
     shares_accounts,
     without_erased,
 )
+from tallymark_runtime.cluster.records import decode_value
+from tallymark_runtime.coordinator import Coordinator, Delete, Get, Put, absent
+from tallymark_runtime.system.clock import Clock
 
 _log = logging.getLogger(__name__)
 

@@ -30,14 +30,14 @@ from tallymark_ingest.unimeter import schemas, usage
 from tallymark_ingest.unimeter.alert_pushes import AlertPushes
 from tallymark_ingest.unimeter.connection import LARGE_BYTES, UnimeterConnection
 from tallymark_ingest.unimeter.events import Batch, batches_of
+from tallymark_ingest.unimeter.ingestion import Sent, answer_to, send, settle
 from tallymark_ingest.unimeter.layout import CODE_BYTES, Kind, Status
 from tallymark_ingest.unimeter.requests import PAYLOAD_BYTES_MAX, Request
-from tallymark_ingest.unimeter.storing import Sent, answer_to, send, settle
 from tallymark_protocol import limits
 from tallymark_protocol.errors import ErrorCode
-from tallymark_protocol.instants import to_ns
-from tallymark_runtime.access import Access
-from tallymark_runtime.transport import FrameServer
+from tallymark_protocol.periods.instants import to_ns
+from tallymark_runtime.auth.access import Access
+from tallymark_runtime.server.endpoint import Server
 
 _log = logging.getLogger(__name__)
 
@@ -117,7 +117,7 @@ class UnimeterCalls:
         }
 
     def accept(
-        self, server: FrameServer, connection_id: int, loop: asyncio.AbstractEventLoop
+        self, server: Server, connection_id: int, loop: asyncio.AbstractEventLoop
     ) -> UnimeterConnection:
         """Make a connection, for `FrameServer`."""
         return UnimeterConnection(server, connection_id, loop, self)
@@ -140,6 +140,10 @@ class UnimeterCalls:
         self._requests += 1
         self._bytes += size
         return True
+
+    def on_disconnect(self, connection: UnimeterConnection) -> None:
+        """Stop pushing alerts to a closed connection."""
+        self.pushes.discard(connection)
 
     def leave(self, size: int) -> None:
         """Take notice that an admitted request is done."""

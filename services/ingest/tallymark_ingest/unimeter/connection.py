@@ -11,20 +11,20 @@ import enum
 import logging
 import socket
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from tallymark import Alert
 from tallymark_ingest.unimeter.layout import Kind, Status, answer_of
 from tallymark_ingest.unimeter.requests import Request, Requests
 from tallymark_ingest.unimeter.usage import alert_push
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.instants import to_ns
-from tallymark_runtime.other_connection import OtherConnection
-from tallymark_runtime.served_endpoint import PauseReason
+from tallymark_protocol.periods.instants import to_ns
+from tallymark_runtime.server.endpoint import PauseReason
+from tallymark_runtime.server.other_protocols import OtherConnection
 
 if TYPE_CHECKING:
-    from tallymark_ingest.unimeter.calls import Sending, UnimeterCalls
-    from tallymark_runtime.transport import FrameServer
+    from tallymark_runtime.server.endpoint import Server
 
 _log = logging.getLogger(__name__)
 
@@ -68,7 +68,7 @@ class UnimeterConnection(OtherConnection):
     """See the module's docstring."""
 
     def __init__(
-        self, server: FrameServer, connection_id: int, loop: asyncio.AbstractEventLoop, calls: UnimeterCalls
+        self, server: Server, connection_id: int, loop: asyncio.AbstractEventLoop, calls: RequestHandler
     ) -> None:
         super().__init__(server, connection_id, loop)
         self._calls = calls
@@ -136,7 +136,7 @@ class UnimeterConnection(OtherConnection):
             self._running_sort = slot.sort
             self._calls.run(self._answer(slot, self._calls.begin(slot.request)))
 
-    async def _answer(self, slot: _Slot, sending: Sending) -> None:
+    async def _answer(self, slot: _Slot, sending: object) -> None:
         status, payload = Status.FAILED, b""
         try:
             # Nobody needs an answer that can't be sent, but events are stored all the same.
@@ -184,7 +184,7 @@ class UnimeterConnection(OtherConnection):
     def on_gone(self) -> None:
         """Store what the client has sent, and push no more."""
         self._held = 0
-        self._calls.pushes.discard(self)
+        self._calls.on_disconnect(self)
         self._take()
 
     def go_away(self) -> None:
@@ -195,3 +195,27 @@ class UnimeterConnection(OtherConnection):
             self._calls.leave(len(slot.request.payload))
             self._finish(slot, Status.BUSY)
         self._write_answers()
+
+
+class RequestHandler(Protocol):
+    """Executes the requests of a connection: `calls.UnimeterCalls`."""
+
+    def admit(self, size: int) -> bool:
+        """Reserve memory for a request; return False if there is none."""
+
+    def leave(self, size: int) -> None:
+        """Release the memory of an admitted request."""
+
+    def begin(self, request: Request) -> Any:
+        """Start sending a request's events, in the order of the calls. The result is passed to `answer`."""
+
+    async def answer(
+        self, connection: UnimeterConnection, request: Request, sending: Any
+    ) -> tuple[Status, bytes]:
+        """Return the response to a request."""
+
+    def run(self, work: Coroutine[Any, Any, None]) -> object:
+        """Run work in a task."""
+
+    def on_disconnect(self, connection: UnimeterConnection) -> None:
+        """Stop pushing alerts to a closed connection."""

@@ -19,7 +19,7 @@ import numpy.typing as npt
 
 from tallymark_ingest.unimeter.layout import INGEST_HEAD, NAME_BYTES, ROW_BYTES, text_of
 from tallymark_protocol import limits
-from tallymark_protocol.chunk_sections import property_set
+from tallymark_protocol.chunks.sections import property_set
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import OperationType, PropertySets
 

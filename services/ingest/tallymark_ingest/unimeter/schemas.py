@@ -22,7 +22,7 @@ from tallymark_ingest.unimeter.layout import (
     field_of,
     text_of,
 )
-from tallymark_protocol.aggregations import FIRST_AGGREGATIONS
+from tallymark_protocol.arithmetic.aggregations import FIRST_AGGREGATIONS
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import AggType, AlertThreshold, DimensionFilter, MetricSchema, PeriodType
 

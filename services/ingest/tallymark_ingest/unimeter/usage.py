@@ -31,7 +31,7 @@ from tallymark_ingest.unimeter.layout import (
     text_of,
 )
 from tallymark_protocol import limits
-from tallymark_protocol.instants import to_ns
+from tallymark_protocol.periods.instants import to_ns
 
 _CODE: Final = re.compile(limits.METRIC_CODE_PATTERN)
 _TIME_MAX_NS: Final = 2**63 - 1

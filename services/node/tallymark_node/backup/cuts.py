@@ -3,7 +3,7 @@
 A cut takes three steps::
 
     the coordinator's keys are read
-    the leaders of all partitions lend their states, all at nearly the same moment (`tallymark_store.copies.backups`)
+    the leaders of all partitions lend their states, all at nearly the same moment (`tallymark_store.replicas.backups`)
     the keys are read again
 
 Leaders write into the logs what the keys say: which metrics and features there are, and which loads count. Where no such key has
@@ -25,7 +25,10 @@ from typing import Final, NamedTuple
 
 from tallymark_protocol.errors import ErrorCode, ServerError, TallymarkError, UnavailableError
 from tallymark_protocol.messages import BackupFile, BackupPiece, BackupPlan, StoreBackup, StoreBackupRead
-from tallymark_runtime.cluster_records import (
+from tallymark_runtime.catalogs.joins import JOINS
+from tallymark_runtime.catalogs.operations import RECORDS
+from tallymark_runtime.catalogs.zones import ZONE_DATA
+from tallymark_runtime.cluster.records import (
     CLUSTER,
     EPOCH_BASE,
     FEATURES,
@@ -40,10 +43,7 @@ from tallymark_runtime.cluster_records import (
     leader_key,
 )
 from tallymark_runtime.coordinator import Coordinator, KeyValue
-from tallymark_runtime.join_records import JOINS
-from tallymark_runtime.operation_records import RECORDS
-from tallymark_runtime.peer import PeerClient
-from tallymark_runtime.zone_data import ZONE_DATA
+from tallymark_runtime.network.peer import PeerClient
 
 PIECE_BYTES: Final = 1024 * 1024
 # Between two questions that keep a loan: a store ends idle ones (`copies.backups.TERMS`).
@@ -233,7 +233,7 @@ class Cutter:
 
     async def _ask(self, number: int, address: str, partition_count: int) -> Loan:
         if address not in self._peers:
-            self._peers[address] = PeerClient(address, rng=self._rng, software="tallymark backup")
+            self._peers[address] = PeerClient(address, rng=self._rng, software="tallymark cluster backup")
         peer, token = self._peers[address], f"{self._rng.getrandbits(128):032x}"
         plan = await peer.call(
             StoreBackup(number, digest=self._digests, token=token),

@@ -15,12 +15,12 @@ from typing import Any, Final
 
 import msgspec
 
+from tallymark_protocol.definitions.features import encode_feature
+from tallymark_protocol.definitions.metrics import encode_record
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
-from tallymark_protocol.features import encode_feature
-from tallymark_protocol.schema import encode_record
-from tallymark_runtime.cluster_records import CLUSTER, EPOCH_BASE, FEATURES, METRICS, feature_of, metric_of
+from tallymark_runtime.cluster.epochs import raise_base
+from tallymark_runtime.cluster.records import CLUSTER, EPOCH_BASE, FEATURES, METRICS, feature_of, metric_of
 from tallymark_runtime.coordinator import Coordinator, Delete, KeyValue, Put, absent, unchanged
-from tallymark_runtime.epochs import raise_base
 
 _BATCH: Final = 64  # keys in a transaction
 _BATCH_BYTES: Final = 512 * 1024

@@ -20,9 +20,9 @@ import google_crc32c
 import msgspec
 
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_runtime.cluster_records import Cluster
+from tallymark_runtime.cluster.records import Cluster
 from tallymark_runtime.coordinator import KeyValue
-from tallymark_runtime.objects import Target
+from tallymark_runtime.object_stores.targets import Target
 
 FORMAT_VERSION: Final = 1
 # The format with encrypted secrets: earlier releases would take their records for damaged.
@@ -43,7 +43,7 @@ class BackupObject(msgspec.Struct, frozen=True):
 
 
 class LogPart(msgspec.Struct, frozen=True):
-    """A piece of a partition's log: its records are packed (`tallymark_store.copies.packed_records`)."""
+    """A piece of a partition's log: its records are packed (`tallymark_store.replicas.packed_records`)."""
 
     object: str
     start: int  # offset

@@ -13,17 +13,19 @@ from typing import Final
 import msgspec
 
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_runtime.assignments import (
+from tallymark_runtime.cluster.assignments import (
     Assignment,
-    Copy,
     Founding,
     Life,
+    ReplicaRecord,
     assignment_key,
     copy_key,
     founding_key,
     life_key,
 )
-from tallymark_runtime.cluster_records import (
+from tallymark_runtime.cluster.move_switch import OF_NODES
+from tallymark_runtime.cluster.placement import PLACEMENT, Placement
+from tallymark_runtime.cluster.records import (
     CLUSTER,
     EPOCH_BASE,
     FEATURES,
@@ -36,8 +38,6 @@ from tallymark_runtime.cluster_records import (
 )
 from tallymark_runtime.coordinator import KeyValue
 from tallymark_runtime.disk import Disk, RealDisk
-from tallymark_runtime.moving import OF_NODES
-from tallymark_runtime.placement import PLACEMENT, Placement
 from tallymark_store.cluster_id_file import check_cluster
 from tallymark_store.replication.membership import encode_members
 from tallymark_store.replication.ports import DurableState, Member
@@ -135,7 +135,7 @@ class NewCluster:
         }
         for number, copy_id in self.copy_ids.items():
             made[assignment_key(number)] = wish
-            made[copy_key(number, self._node_id)] = Copy(copy_id)
+            made[copy_key(number, self._node_id)] = ReplicaRecord(copy_id)
             made[founding_key(number)] = Founding(((self._node_id, copy_id),))
         items = [
             *kept,

@@ -12,7 +12,7 @@ LIMIT = 100  # accounts in a table
 
 @click.group(commands=[*joins.COMMANDS, *erasures.COMMANDS])
 def accounts() -> None:
-    """List, join, forget and erase accounts; set billing days."""
+    """List, join and erase accounts; set billing days."""
 
 
 @accounts.command("list")
@@ -51,21 +51,6 @@ async def list_(options: Options, prefix: str, limit: int | None) -> None:
         output.say_more(f"there are more than {count:,} accounts: see --limit", as_json=options.as_json)
 
 
-@accounts.command()
-@click.argument("name")
-@client_command
-async def forget(options: Options, name: str) -> None:
-    """Forget NAME. Its usage stays under its number."""
-    from tallymark_node import output
-
-    async with connected(options) as client:
-        found = await client.accounts.forget(name)
-    if options.as_json:
-        output.document({"account": found.account, **output.exact(account_id=found.account_id)})
-    else:
-        output.line(f"forgot {output.printable(name)}; its usage lies under {found.account_id}")
-
-
 @accounts.command(short_help="Show or set an account's billing day and zone.")
 @click.argument("account", type=ACCOUNT)
 @click.option(
@@ -81,7 +66,7 @@ async def billing(
     import msgspec
 
     from tallymark_node import output
-    from tallymark_protocol.zones import transitions
+    from tallymark_protocol.periods.zones import transitions
 
     if (day is None or zone is None) and (day, zone, since) != (None, None, None):
         raise click.UsageError("give both --day and --zone")

@@ -30,7 +30,7 @@ from tallymark_node.cli.common import (
 
 if TYPE_CHECKING:
     from tallymark import Alert, AlertSubscription, AsyncClient
-    from tallymark_protocol.zones import ZoneTable
+    from tallymark_protocol.periods.zones import ZoneTable
 
 LIMIT = 1_000
 LIMIT_MAX = 10_000_000

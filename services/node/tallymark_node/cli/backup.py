@@ -1,4 +1,4 @@
-"""`tallymark backup` and `tallymark restore`: a cluster's data in a folder or an object store, and back."""
+"""`tallymark cluster backup` and `tallymark cluster restore`: a cluster's data in a folder or an object store, and back."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ from tallymark_node.cli.common import (
 
 if TYPE_CHECKING:
     from tallymark_node.backup.layout import Backup
-    from tallymark_node.backup.restoring import Restorer
+    from tallymark_node.backup.restore import Restorer
     from tallymark_runtime.coordinator import Coordinator
-    from tallymark_runtime.objects import Target
+    from tallymark_runtime.object_stores.targets import Target
 
 
 def coordinator_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -77,14 +77,15 @@ async def backup(
     manifest lists them, and while no backup is being taken.
     """
     from tallymark_node import output
-    from tallymark_node.backup.taking import Taker, document
+    from tallymark_node.backup.writer import Taker, document
     from tallymark_node.cli.verify import Progress
     from tallymark_node.config import load
     from tallymark_node.output import printable
     from tallymark_node.protection import cluster_secrets
-    from tallymark_runtime.clock import RealClock
-    from tallymark_runtime.objects import open_target, without_secrets
-    from tallymark_runtime.randomness import new_random
+    from tallymark_runtime.object_stores.targets import without_secrets
+    from tallymark_runtime.object_stores.urls import open_target
+    from tallymark_runtime.system.clock import RealClock
+    from tallymark_runtime.system.randomness import new_random
 
     shown = without_secrets(target)
     progress = Progress()
@@ -103,7 +104,7 @@ async def backup(
             summary = await taker.take(RealClock().now_ns())
     except asyncio.CancelledError:
         raise Failure(
-            f"stopped: `tallymark restore {shown} --list` lists the backups",
+            f"stopped: `tallymark cluster restore {shown} --list` lists the backups",
             STATUS_STOPPED,
             as_json=options.as_json,
         ) from None
@@ -141,8 +142,8 @@ def _incomplete(partition: int, reason: str, raw_events_from: int) -> str:
 async def find_coordinator(options: Options, url: str | None, prefix: str | None) -> Coordinator:
     """Return the coordinator that options or settings name, or that a store of the server embeds. Raises UnavailableError, Failure."""
     from tallymark_node.config import load, open_coordinator_of
-    from tallymark_runtime.coordinator.opening import EMBEDDED
-    from tallymark_runtime.randomness import new_random
+    from tallymark_runtime.coordinator.factory import EMBEDDED
+    from tallymark_runtime.system.randomness import new_random
 
     given = {"coordinator": url, "coordinator_prefix": prefix}
     settings = load(None, os.environ, {name: value for name, value in given.items() if value is not None})
@@ -155,10 +156,10 @@ async def _embedded(options: Options) -> Coordinator:
     """Return the coordinator that a store embeds. A gateway knows the stores, and one of them has the coordinator."""
     from tallymark_protocol.errors import NotAllowedError, TallymarkError, UnavailableError
     from tallymark_protocol.messages import ClusterInfo, ClusterStatus
-    from tallymark_runtime.cluster_records import CLUSTER
+    from tallymark_runtime.cluster.records import CLUSTER
     from tallymark_runtime.coordinator.remote import RemoteCoordinator
-    from tallymark_runtime.peer import PeerClient
-    from tallymark_runtime.randomness import new_random
+    from tallymark_runtime.network.peer import PeerClient
+    from tallymark_runtime.system.randomness import new_random
 
     await probe(options)
     stores: list[str] = []
@@ -267,16 +268,17 @@ def restore(
     options = current_options(server, as_json, timeout)
     from tallymark_node import output
     from tallymark_node.backup import layout
-    from tallymark_node.backup.restoring import Restorer
+    from tallymark_node.backup.restore import Restorer
     from tallymark_node.cli.verify import Progress
     from tallymark_node.config import load
     from tallymark_node.output import printable
     from tallymark_node.protection import cluster_secrets
     from tallymark_protocol.errors import InvalidRequestError, NotFoundError, TallymarkError
-    from tallymark_runtime.coordinator.opening import is_etcd
+    from tallymark_runtime.coordinator.factory import is_etcd
     from tallymark_runtime.disk import DiskError
-    from tallymark_runtime.objects import open_target, without_secrets
-    from tallymark_runtime.randomness import new_random
+    from tallymark_runtime.object_stores.targets import without_secrets
+    from tallymark_runtime.object_stores.urls import open_target
+    from tallymark_runtime.system.randomness import new_random
     from tallymark_store.checkpoints.checkpoint import CheckpointError
 
     if data_dir is None and not only_list:
@@ -342,8 +344,9 @@ def restore(
 def _erased_accounts(place: str) -> list[int]:
     """Return the accounts of a list of erasures. An empty list is refused: a mistyped place would bring customers back."""
     from tallymark_protocol.errors import NotFoundError
-    from tallymark_runtime.erasures import read_list
-    from tallymark_runtime.objects import open_target, without_secrets
+    from tallymark_runtime.catalogs.erasures import read_list
+    from tallymark_runtime.object_stores.targets import without_secrets
+    from tallymark_runtime.object_stores.urls import open_target
 
     found = read_list(open_target(place)) if place else []
     if place and not found:
@@ -355,9 +358,9 @@ def _erased_accounts(place: str) -> list[int]:
 
 
 async def _restore_into(restorer: Restorer, url: str, prefix: str) -> None:
-    from tallymark_runtime.clock import RealClock
-    from tallymark_runtime.coordinator.opening import open_remote
-    from tallymark_runtime.randomness import new_random
+    from tallymark_runtime.coordinator.factory import open_remote
+    from tallymark_runtime.system.clock import RealClock
+    from tallymark_runtime.system.randomness import new_random
 
     coordinator = open_remote(url, new_random(), prefix=prefix)
     try:

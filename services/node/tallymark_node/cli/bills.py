@@ -1,4 +1,4 @@
-"""`tallymark bill` and `tallymark bills`: what accounts are billed for, and closing a month."""
+"""`tallymark bills show` and `tallymark bills`: what accounts are billed for, and closing a month."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tallymark_node.cli.effects import many
 
 if TYPE_CHECKING:
     from tallymark import AdjustmentLine, Bill, FeatureLine, Period, UsageLine
-    from tallymark_protocol.zones import ZoneTable
+    from tallymark_protocol.periods.zones import ZoneTable
 
 
 @click.command(short_help="Show ACCOUNT's bill: usage, overage and adjustments.")
@@ -27,7 +27,7 @@ async def bill(options: Options, account: int | str, period: str, by: tuple[str,
     """
     from tallymark import InvalidRequestError
     from tallymark_node import output
-    from tallymark_protocol.zones import transitions
+    from tallymark_protocol.periods.zones import transitions
 
     async with connected(options) as client:
         found = [one async for one in client.bills(period, account=account, group_by=by)]
@@ -43,9 +43,9 @@ async def bill(options: Options, account: int | str, period: str, by: tuple[str,
         _show(one, None if billing is None else transitions(billing.time_zone))
 
 
-@click.group(short_help="List and close the bills of a month.")
+@click.group(short_help="Show, close and export bills; settle adjustments.")
 def bills() -> None:
-    """List and close the bills of a month. `tallymark export` writes their lines into a file."""
+    """Show, close and export bills, and settle the adjustments of closed bills."""
 
 
 @bills.command("list", short_help="List the bills of PERIOD.")
@@ -106,7 +106,7 @@ async def close(options: Options, month: str, account: int | str | None, yes: bo
 def _json(found: Bill) -> object:
     import msgspec
 
-    from tallymark_api.bill_routes import bill_document
+    from tallymark_documents.bills import bill_document
 
     return msgspec.to_builtins(bill_document(found))
 
@@ -179,7 +179,7 @@ def _feature_rows(line: FeatureLine, zone: ZoneTable | None) -> list[tuple[str, 
 
 def _adjustment_rows(one: AdjustmentLine, zone: ZoneTable | None) -> list[tuple[str, ...]]:
     from tallymark_node.cli.effects import cause_of
-    from tallymark_protocol.scale import in_units
+    from tallymark_protocol.values.scale import in_units
 
     period, cause = _span(one.change.period, zone), cause_of(one)
     if not one.feature:

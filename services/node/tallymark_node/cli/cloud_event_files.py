@@ -11,10 +11,10 @@ from tallymark_node.cli.ingest_outcome import differing_note
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, MetricSchema
-    from tallymark_api.cloud_event_files import CloudLook, CloudTable, CountedLines, Counting
-    from tallymark_files.opening import Form
-    from tallymark_files.tables import BadRow
-    from tallymark_files.unpacking import SourceFile
+    from tallymark_files.formats.detection import Form
+    from tallymark_files.formats.tables import BadRow
+    from tallymark_files.ingestion.cloud_events import CloudPreview, CloudTable, CountedLines, Counting
+    from tallymark_files.streams.compression import SourceFile
 
 _TYPES_SHOWN: Final = 20
 
@@ -53,11 +53,11 @@ async def load_cloud_events(
     table = None if source.is_live else await asyncio.to_thread(_table_of, source, form)
     if table is None:
         return None
-    from tallymark_api.cloud_event_files import check_loads, counting_of, look_at_types
+    from tallymark_files.ingestion.cloud_events import check_loads, counting_of, preview_types
     from tallymark_protocol.messages import MetricList, MetricsResult
 
     counting = counting_of(existing.values())
-    look = await asyncio.to_thread(look_at_types, table, counting)
+    look = await asyncio.to_thread(preview_types, table, counting)
     if not look.counted:
         return None
     # The server refuses types that would count in part, because the key doesn't cover all metrics that count them.
@@ -78,9 +78,9 @@ async def load_cloud_events(
 
 def _table_of(source: SourceFile, form: Form) -> CloudTable | None:
     """Return the file's table if it has CloudEvents."""
-    from tallymark_api.cloud_event_files import cloud_table
-    from tallymark_files.cells import UnclearError
-    from tallymark_files.opening import open_table
+    from tallymark_files.cells.columns import UnclearError
+    from tallymark_files.formats.detection import open_table
+    from tallymark_files.ingestion.cloud_events import cloud_table
     from tallymark_protocol.errors import InvalidRequestError
 
     try:
@@ -89,7 +89,7 @@ def _table_of(source: SourceFile, form: Form) -> CloudTable | None:
         return None  # the other way to load it says what is wrong
 
 
-def _show(name: str, look: CloudLook, counting: Counting) -> None:
+def _show(name: str, look: CloudPreview, counting: Counting) -> None:
     from tallymark_node import output
 
     output.line(f"{output.printable(name)}: {look.lines:,} CloudEvents, by type")
@@ -116,7 +116,7 @@ class _Load:
         choices: Choices,
         metrics: list[str],
     ) -> None:
-        from tallymark_files.rejects import Rejects
+        from tallymark_files.ingestion.rejects import Rejects
         from tallymark_node.cli.staged_loads import StagedLoads
 
         self._options = options
@@ -145,7 +145,7 @@ class _Load:
 
     async def run(self) -> int | None:
         """Load the file; return the exit status."""
-        from tallymark_api.cloud_event_files import counted_lines
+        from tallymark_files.ingestion.cloud_events import counted_lines
 
         pending: list[asyncio.Task[list[BadRow]]] = []
         parts = counted_lines(self._table, self._counting)
@@ -179,7 +179,7 @@ class _Load:
 
     async def _send(self, usage: CountedLines) -> list[BadRow]:
         """Store events, and return the refused lines."""
-        from tallymark_api.cloud_event_files import store_lines
+        from tallymark_files.ingestion.cloud_events import store_lines
 
         done = await store_lines(self._client, usage, self._staged)
         self.stored += done.stored

@@ -34,9 +34,9 @@ SAY_SECONDS = 1.0  # after so long a wait, the command says what it waits for
 STUCK_POLLS = 4  # the command gives up if so many polls in a row show only waits for stores that are down
 
 
-@click.group(short_help="Look at the cluster's stores, and move copies between them.")
+@click.group(short_help="Back up, restore and grow; place replicas on stores.")
 def cluster() -> None:
-    """Look at the cluster's stores, and move copies and leaderships between them."""
+    """Back up, restore and grow a server or a cluster, and place replicas on its stores."""
 
 
 def _waiting(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -63,7 +63,7 @@ async def status(options: Options, check: bool) -> int | None:
     """Show stores and partitions: leaders, copies, and copies that are moving."""
     from tallymark_node import output
 
-    async with _gateway(options) as gateway:
+    async with open_gateway(options) as gateway:
         info = await gateway.status()
     if options.as_json:
         output.document(info_json(info))
@@ -149,7 +149,7 @@ async def recover(options: Options, yes: bool) -> int | None:
 
     if not yes and sys.stdin.isatty():
         ask("Was etcd's state restored from a backup?")
-    async with _gateway(options) as gateway:
+    async with open_gateway(options) as gateway:
         change = await gateway.call(ClusterRecover(), ClusterChange)
     if options.as_json:
         output.document({"epoch_base": change.epoch_base})
@@ -214,9 +214,10 @@ class _Gateway:
 
 
 @asynccontextmanager
-async def _gateway(options: Options) -> AsyncIterator[_Gateway]:
-    from tallymark_runtime.peer import PeerClient
-    from tallymark_runtime.randomness import new_random
+async def open_gateway(options: Options) -> AsyncIterator[_Gateway]:
+    """Connect to the gateways, for calls about the cluster."""
+    from tallymark_runtime.network.peer import PeerClient
+    from tallymark_runtime.system.randomness import new_random
 
     await probe(options)
     peers = [PeerClient(address, rng=new_random(), software="tallymark-cli") for address in options.addresses]
@@ -238,7 +239,7 @@ async def end_restore(options: Options) -> int | None:
     from tallymark_node import output
     from tallymark_protocol.messages import ClusterEndRestore, ClusterInfo
 
-    async with _gateway(options) as gateway:
+    async with open_gateway(options) as gateway:
         info = await gateway.call(ClusterEndRestore(), ClusterInfo)
     left = [item for item in info.partitions if item.restored_ns >= 0]
     if options.as_json:
@@ -260,7 +261,7 @@ async def _change(options: Options, call: Call, *, wait: bool, within: float | N
     from tallymark_node import output
     from tallymark_protocol.messages import ClusterChange
 
-    async with _gateway(options) as gateway:
+    async with open_gateway(options) as gateway:
         change = await gateway.call(call, ClusterChange)
         if not options.as_json:
             output.line(plan_text(change))

@@ -24,7 +24,7 @@ from tallymark_node.cli.operation_progress import OperationProgress
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, MetricSchema, TallymarkError
-    from tallymark_protocol.zones import ZoneTable
+    from tallymark_protocol.periods.zones import ZoneTable
 
 DEFAULT_SERVER = "localhost:7001"
 DEFAULT_TIMEOUT = 30.0  # seconds

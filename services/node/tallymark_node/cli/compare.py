@@ -1,4 +1,4 @@
-"""`tallymark compare`: another system's totals beside a metric's."""
+"""`tallymark check file`: another system's totals beside a metric's."""
 
 from __future__ import annotations
 
@@ -162,7 +162,7 @@ def _show(different: list[_Difference], code: str, compared: int) -> None:
 
 def _read(name: str) -> _Totals:
     """Return the totals of a file. Rows of the same account and time are added up."""
-    from tallymark_files.opening import Form, open_table
+    from tallymark_files.formats.detection import Form, open_table
     from tallymark_node.input_files import input_file
     from tallymark_protocol.errors import InvalidRequestError
 
@@ -206,9 +206,9 @@ def _column(names: Sequence[str], known: Sequence[str]) -> str | None:
 
 def _window(start: str, end: str | None) -> _Window:
     """Return the instants of a window. An end such as 23:59:59 means the second after it; without an end, it is a day or a month."""
-    from tallymark_protocol.instants import to_ns
-    from tallymark_protocol.periods import DAY_NS, month_of
-    from tallymark_protocol.zones import UTC
+    from tallymark_protocol.periods.boundaries import DAY_NS, month_of
+    from tallymark_protocol.periods.instants import to_ns
+    from tallymark_protocol.periods.zones import UTC
 
     start_ns = to_ns(
         f"{start}T00:00:00Z" if len(start) == 10 else f"{start}-01T00:00:00Z" if len(start) == 7 else start

@@ -1,4 +1,4 @@
-"""`tallymark explain`, `voided` and `corrections`: what a total is made of, and what was taken out of it."""
+"""`tallymark bills explain`, `voided` and `corrections`: what a total is made of, and what was taken out of it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tallymark_node.cli.books import refusals_json, show_refusals
 from tallymark_node.cli.common import (
     ACCOUNT,
     LOCAL_INSTANT,
@@ -18,6 +17,7 @@ from tallymark_node.cli.common import (
     metric,
 )
 from tallymark_node.cli.effects import EffectShown, many
+from tallymark_node.cli.feature_usage import refusals_json, show_refusals
 from tallymark_node.cli.period import PERIODS_SHOWN, PeriodName, choose_period
 
 if TYPE_CHECKING:
@@ -114,7 +114,7 @@ async def explain(
         )
     if found.closed is None and any(_overlap(one.change.period, found.period) for one in adjustments):
         output.line(
-            "sealed totals keep the corrected events: `tallymark statement --difference --all` lists their adjustments"
+            "sealed totals keep the corrected events: `tallymark bills adjustments --all` lists their adjustments"
         )
     if refused.duplicates:
         output.line(f"{refused.duplicates:,} events came again, and count once")
@@ -147,9 +147,9 @@ async def voided(options: Options, account: int | str, code: str) -> None:
         output.line(f"no event of {account} was voided in {code}")
 
 
-@click.group(short_help="List and revert corrections.")
+@click.group(short_help="Void or amend events, and undo that.")
 def corrections() -> None:
-    """List and revert the corrections that `void` and `amend` have made."""
+    """Void or amend stored events. A correction of many events has a name, and can be reverted."""
 
 
 @corrections.command("list")
@@ -159,7 +159,7 @@ def corrections() -> None:
 async def list_(options: Options, code: str, account: int | str | None) -> None:
     """List the corrections of METRIC, the oldest first."""
     from tallymark_node import output
-    from tallymark_protocol.instants import to_ns
+    from tallymark_protocol.periods.instants import to_ns
 
     async with connected(options) as client:
         zone = (await clocks(client, [await metric(client, code)])).get(code)
@@ -220,7 +220,7 @@ async def _corrections_in(
 ) -> list[Correction]:
     """Return an account's corrections that concern a period, except the reverted ones."""
     from tallymark import InvalidRequestError
-    from tallymark.answers.books import is_unknown_call
+    from tallymark.answers.feature_usage import is_unknown_call
 
     try:
         found = await client.corrections.list(code, account=account)
@@ -237,7 +237,7 @@ def _overlap(one: Period, other: Period) -> bool:
 
 def _correction_json(one: Correction) -> dict[str, Any]:
     from tallymark_node import output
-    from tallymark_protocol.instants import to_ns
+    from tallymark_protocol.periods.instants import to_ns
 
     return {
         "name": one.name,

@@ -9,7 +9,7 @@ from tallymark_node.cli.common import Units, clocks
 
 if TYPE_CHECKING:
     from tallymark import Adjustment, AsyncClient, CorrectionEffect, TotalChange
-    from tallymark_protocol.zones import ZoneTable
+    from tallymark_protocol.periods.zones import ZoneTable
 
 _CHANGES: Final = 20  # in a table
 _EXAMPLES: Final = 5
@@ -93,9 +93,7 @@ class EffectShown(NamedTuple):
         if effect.change_count > len(rows):
             output.line(f"and {many(effect.change_count - len(rows), 'more total')}")
         if any(change.is_sealed for change in effect.changes):
-            output.line(
-                "a closed line stays as it is: `tallymark statement --difference` lists the adjustments"
-            )
+            output.line("a closed line stays as it is: `tallymark bills adjustments` lists the adjustments")
         for code in effect.uncorrected:
             output.line(
                 f"{code} was backfilled without these events: the server backfills it again, as `tallymark operations` shows"
@@ -161,7 +159,7 @@ class EffectShown(NamedTuple):
     def adjustment_json(self, one: Adjustment) -> dict[str, Any]:
         """Return an adjustment for JSON."""
         from tallymark_node import output
-        from tallymark_protocol.instants import to_ns
+        from tallymark_protocol.periods.instants import to_ns
 
         return {
             "id": one.id,

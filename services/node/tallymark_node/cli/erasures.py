@@ -7,14 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from tallymark_node.cli import parse
-from tallymark_node.cli.common import (
-    ACCOUNT,
-    STATUS_INCOMPLETE,
-    Options,
-    client_command,
-    confirm,
-    connected,
-)
+from tallymark_node.cli.common import ACCOUNT, STATUS_INCOMPLETE, Options, client_command, confirm, connected
 
 if TYPE_CHECKING:
     from tallymark.cluster.erasures import Erasure
@@ -32,8 +25,13 @@ _FINISHED: Final = "nothing is left in the cluster but its totals; backups keep 
     help="How long to wait until nothing is left; 0s: not at all.",
 )
 @click.option("--yes", "-y", is_flag=True, help="Don't ask.")
+@click.option(
+    "--name-only",
+    is_flag=True,
+    help="Remove only the name. The account's events stay, and new events bring the name back.",
+)
 @client_command
-async def erase(options: Options, account: int | str, wait: str, yes: bool) -> int | None:
+async def erase(options: Options, account: int | str, wait: str, yes: bool, name_only: bool) -> int | None:
     """Erase ACCOUNT for good: its name, and the ids and properties of its events. Its totals stay under its number.
 
     The account takes no events from then on. The cluster goes on with the erasure when this command has ended. Status 4
@@ -41,6 +39,9 @@ async def erase(options: Options, account: int | str, wait: str, yes: bool) -> i
     """
     from tallymark_node import output
 
+    if name_only:
+        await _forget(options, str(account))
+        return None
     seconds = parse.duration_seconds(wait)
     async with connected(options) as client:
         if not yes:
@@ -100,4 +101,23 @@ def _document(erasure: Erasure) -> dict[str, Any]:
     }
 
 
-COMMANDS: Final = [erase, erasures]
+@click.command(hidden=True)
+@click.argument("name")
+@client_command
+async def forget(options: Options, name: str) -> None:
+    """The same as `tallymark accounts erase NAME --name-only`."""
+    await _forget(options, name)
+
+
+async def _forget(options: Options, name: str) -> None:
+    from tallymark_node import output
+
+    async with connected(options) as client:
+        found = await client.accounts.forget(name)
+    if options.as_json:
+        output.document({"account": found.account, **output.exact(account_id=found.account_id)})
+    else:
+        output.line(f"forgot {output.printable(name)}; its usage lies under {found.account_id}")
+
+
+COMMANDS: Final = [erase, erasures, forget]

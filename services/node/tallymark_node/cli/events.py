@@ -8,6 +8,7 @@ import click
 
 from tallymark_node.cli import parse
 from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, Units, client_command, connected, metric
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
 
 LIMIT = 100  # events in a table
 LIMIT_MAX = 10_000_000
@@ -40,10 +41,9 @@ async def events(
     With --json, print all events, one document a line. If --limit leaves some out, standard error says so.
     """
     from tallymark.history.corrections import voided_among
-    from tallymark_api.copied_events import copies_among
+    from tallymark_documents.copied_events import copies_among
     from tallymark_node import output
-    from tallymark_protocol.sent_usage import LEDGER_PREFIX
-    from tallymark_protocol.zones import TIME_END_NS
+    from tallymark_protocol.periods.zones import TIME_END_NS
 
     start = 0 if start_ns is None else start_ns
     end = TIME_END_NS if end_ns is None else end_ns
@@ -67,7 +67,7 @@ async def events(
             voided = await voided_among(client, account, page)
             copies = await copies_among(client, page, schemas)
             for event in page:
-                if code is None and event.metric_code.startswith(LEDGER_PREFIX):
+                if code is None and kind_of(event.metric_code) is MetricKind.SENT:
                     continue  # what was reported of the usage
                 if count == limit:
                     more = True

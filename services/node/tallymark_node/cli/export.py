@@ -1,4 +1,4 @@
-"""`tallymark export`: the lines of a period's bills, for invoices."""
+"""`tallymark bills export`: the lines of a period's bills, for invoices."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ async def export(
     An adjustment on a closed bill is a row with the earlier period, and the differences. With --adjustments its id is in the column
     adjustment; an export with the same RUN has the rows that the run has settled again, and no bill has them.
     """
-    from tallymark_api.invoice_lines import (
+    from tallymark_documents.exports import (
         FEATURE_COLUMNS,
         HARD_COLUMN,
         METRIC_COLUMNS,
@@ -84,8 +84,8 @@ async def export(
         countable,
         write_lines,
     )
-    from tallymark_api.periods import RangeParams, period_of
-    from tallymark_protocol.features import grants_metric
+    from tallymark_documents.periods import RangeParams, period_of
+    from tallymark_protocol.definitions.features import grants_metric
 
     wanted = period_of(RangeParams(period=period))
     if features and (codes or by):
@@ -131,7 +131,7 @@ async def export(
 @contextlib.contextmanager
 def _writer(path: Path | None, columns: list[str], decimals: int = DECIMALS_MAX) -> Iterator[Any]:
     """Yield a function that writes rows. They appear, in a file or on standard output, once they are whole. Parquet has `decimals`."""
-    from tallymark_api.invoice_lines import csv_rows
+    from tallymark_documents.exports import csv_rows
 
     if path is None:
         with tempfile.TemporaryFile("w+", newline="", encoding="utf-8") as kept:
@@ -157,7 +157,7 @@ def _parquet(path: Path, columns: list[str], decimals: int) -> Iterator[Any]:
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-    from tallymark_api.invoice_lines import FEATURE_COLUMNS, HARD_COLUMN, TOTAL
+    from tallymark_documents.exports import FEATURE_COLUMNS, HARD_COLUMN, TOTAL
 
     amounts = [*FEATURE_COLUMNS[TOTAL:], HARD_COLUMN] if columns[2] == "feature" else ["total"]
     kinds = {"account_id": pa.uint64(), "events": pa.int64()} | dict.fromkeys(

@@ -1,4 +1,4 @@
-"""`tallymark features`, `grant` and `entitlement`: what customers may use, and what is left of it."""
+"""`tallymark features`: define what customers may use."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tallymark_node.cli import parse
-from tallymark_node.cli.books import known_refusals, refusals_json, show_months, show_refusals
-from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, client_command, confirm, connected
+from tallymark_node.cli.common import Options, client_command, confirm, connected
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -92,7 +92,7 @@ async def _defined(
         amount, _, every = default.partition("/")
         if every and every not in EVERY:
             raise click.UsageError(f"--default: {every!r} is none of {', '.join(EVERY)}")
-        allowance = Allowance(_amount(amount, decimals), every or None, **_limit(overage, decimals))  # type: ignore[arg-type]
+        allowance = Allowance(parse_amount(amount, decimals), every or None, **limit_terms(overage, decimals))  # type: ignore[arg-type]
     elif overage is not None:
         raise click.UsageError("--overage is that of the --default: a grant has its own")
     return Feature(
@@ -104,13 +104,13 @@ async def _defined(
         alert_at_percent=[
             _rate(mark.removesuffix("%"), f"--alert {mark}") for mark in alerts if mark.endswith("%")
         ],
-        alert_below=[_amount(mark, decimals) or 0 for mark in alerts if not mark.endswith("%")],
+        alert_below=[parse_amount(mark, decimals) or 0 for mark in alerts if not mark.endswith("%")],
     )
 
 
-def _limit(overage: str | None, decimals: int | None) -> dict[str, Any]:
+def limit_terms(overage: str | None, decimals: int | None) -> dict[str, Any]:
     """Return the terms of an allowance or a grant that --overage means."""
-    return {} if overage is None else {"limit": "soft", "max_overage": _amount(overage, decimals)}
+    return {} if overage is None else {"limit": "soft", "max_overage": parse_amount(overage, decimals)}
 
 
 def _report(options: Options, feature: Feature, text: str) -> None:
@@ -159,7 +159,7 @@ async def list_(options: Options) -> None:
 
     async with connected(options) as client:
         found = await client.features.list()
-        decimals = await _decimals(client)
+        decimals = await feature_decimals(client)
     if options.as_json:
         output.document([_feature_json(feature) for feature in found])
     elif not found:
@@ -200,125 +200,6 @@ async def delete(options: Options, code: str, yes: bool) -> None:
         output.document({"deleted": code})
     else:
         output.line(f"deleted feature {code}")
-
-
-@click.command(short_help="Let an account use an amount of a feature.")
-@click.argument("account", type=ACCOUNT)
-@click.argument("feature")
-@click.argument("amount")
-@click.option(
-    "--id", "grant_id", metavar="ID", help="Make the grant with this ID once, however often it is repeated."
-)
-@click.option("--every", type=click.Choice(EVERY), help="The amount is there anew in each. [default: once]")
-@click.option("--starts", type=INSTANT, metavar="WHEN", help="[default: now]")
-@click.option("--expires", type=INSTANT, metavar="WHEN", help="[default: never]")
-@click.option(
-    "--overage", metavar="AMOUNT", help="Make the limit soft, with so much overage at most; or unlimited."
-)
-@client_command
-async def grant(
-    options: Options,
-    account: int | str,
-    feature: str,
-    amount: str,
-    grant_id: str | None,
-    every: Any,
-    starts: int | None,
-    expires: int | None,
-    overage: str | None,
-) -> None:
-    """Let ACCOUNT use AMOUNT of FEATURE; `unlimited` for as much as it likes."""
-    from tallymark_node import output
-
-    async with connected(options) as client:
-        decimals = (await _decimals(client)).get(feature)
-        made = await client.grant(
-            account,
-            feature,
-            _amount(amount, decimals),
-            id=grant_id,
-            every=every,
-            starts_at=starts,
-            expires_at=expires,
-            **_limit(overage, decimals),
-        )
-    if options.as_json:
-        output.document({"granted": made})
-    else:
-        output.line(f"granted {amount} of {feature}" if made else "the account has this very grant already")
-
-
-@click.command()
-@click.argument("account", type=ACCOUNT)
-@click.argument("feature")
-@click.option(
-    "--period",
-    metavar="[current|last|2026-11]",
-    help="Show what was used, included and over in the account's months.",
-)
-@client_command
-async def entitlement(options: Options, account: int | str, feature: str, period: str | None) -> int:
-    """Show what ACCOUNT may use of FEATURE, and its last refusals. Exit with 1 if it may use nothing."""
-    from tallymark_node import output
-    from tallymark_protocol.instants import to_ns
-
-    async with connected(options) as client:
-        decimals = (await _decimals(client)).get(feature) or 0
-        if period is not None:
-            show_months(
-                await client.feature_usage(account, feature, period), decimals, as_json=options.as_json
-            )
-            return 0
-        found = await client.entitlement(account, feature)
-        grants = await client.grants(account, feature)
-        refusals = await known_refusals(client, account, feature)
-    resets_ns = None if found.resets_at is None else to_ns(found.resets_at)
-    if options.as_json:
-        output.document(
-            {
-                "allowed": found.allowed,
-                **output.exact(left=found.left, used=found.used, held=found.held, overage=found.overage),
-                "resets_at": output.iso(resets_ns),
-                **(
-                    {"limit": "soft", **output.exact(max_overage=found.max_overage)}
-                    if found.limit == "soft"
-                    else {}
-                ),
-                **refusals_json(refusals),
-            }
-        )
-        return 0 if found.allowed else 1
-
-    def shown(amount: int | None) -> str:
-        return UNLIMITED if amount is None else output.number(amount, decimals)
-
-    output.facts(
-        [
-            ("left", shown(found.left)),
-            ("used", shown(found.used)),
-            *([("reserved", shown(found.held))] if found.held else []),
-            *([("beyond that", shown(found.overage))] if found.overage else []),
-            *([("highest overage", shown(found.max_overage))] if found.limit == "soft" else []),
-            ("anew", "never" if resets_ns is None else output.moment(resets_ns)),
-        ]
-    )
-    if grants:
-        rows = [
-            (
-                str(one.id),
-                shown(one.amount) + (f" each {one.every}" if one.every else ""),
-                shown(one.left),
-                output.moment(to_ns(one.starts_at)),
-                "" if one.expires_at is None else output.moment(to_ns(one.expires_at)),
-            )
-            for one in grants
-        ]
-        if found.left:
-            rest = found.left + found.held - sum(one.left or 0 for one in grants)
-            rows += [("the default allowance", "", shown(rest), "", "")] if rest > 0 else []
-        output.table(("grant", "amount", "left", "since", "until"), rows)
-    show_refusals(refusals, decimals)
-    return 0 if found.allowed else 1
 
 
 def _draws(draws: tuple[str, ...], prices: tuple[str, ...]) -> list[Draw]:
@@ -363,18 +244,17 @@ def _draw_text(draw: Draw) -> str:
     return f"{draw.metric} by {draw.by} ({rates}others x {draw.otherwise})"
 
 
-async def _decimals(client: AsyncClient) -> dict[str, int | None]:
+async def feature_decimals(client: AsyncClient) -> dict[str, int | None]:
     """Return by feature the decimals of its amounts."""
-    from tallymark_protocol.features import GRANTS_PREFIX
-
     return {
-        schema.code.removeprefix(GRANTS_PREFIX): schema.decimals
+        MetricKind.GRANTS.name_in(schema.code): schema.decimals
         for schema in await client.metrics.list()
-        if schema.code.startswith(GRANTS_PREFIX)
+        if kind_of(schema.code) is MetricKind.GRANTS
     }
 
 
-def _amount(text: str, decimals: int | None) -> int | None:
+def parse_amount(text: str, decimals: int | None) -> int | None:
+    """Return an amount of a feature as a stored whole number; None for `unlimited`."""
     if text == UNLIMITED:
         return None
     if not decimals and "." in text:

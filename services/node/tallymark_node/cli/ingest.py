@@ -8,28 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tallymark_node.cli.common import (
-    INSTANT,
-    Options,
-    client_command,
-    connected,
-)
+from tallymark_node.cli.common import INSTANT, Options, client_command, connected
 from tallymark_node.cli.ingest_request import KINDS, Request, as_before, request_of
 from tallymark_node.cli.ingest_run import IN_FLIGHT, IngestRun
 
 if TYPE_CHECKING:
-    from tallymark_files.unpacking import SourceFile
+    from tallymark_files.streams.compression import SourceFile
 
 REQUEST_EVENTS = 50_000
-
-EPILOG = """\b
-Examples:
-  tallymark ingest usage.csv
-  tallymark ingest usage.xlsx --dry-run
-  tallymark ingest usage.csv --metric api_calls --account customer --time at
-  tallymark ingest usage.jsonl.gz --metric-column metric --account account_id \\
-      --value usage.seconds --time ts --time-unit ms --id event_id --property region
-"""
 
 
 def _only_value(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -> str | None:
@@ -40,7 +26,7 @@ def _only_value(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -
     return given[0] if given else None
 
 
-@click.command(epilog=EPILOG, short_help="Load a file of usage: CSV, JSON, Excel, Parquet.")
+@click.command(short_help="Load a file of usage: CSV, JSON, Excel, Parquet.")
 @click.argument("file")
 @click.option("--yes", "-y", is_flag=True, help="Load without a question.")
 @click.option("--dry-run", is_flag=True, help="Show what loading would do, and store nothing.")
@@ -181,8 +167,8 @@ async def ingest(options: Options, file: str, **given: Any) -> int | None:
 @contextmanager
 def _opened(file: str, request: Request) -> Iterator[SourceFile]:
     """Open the file. A pipe that has to be read twice is copied first: its end may show what its columns or numbers mean."""
-    from tallymark_files.opening import can_stream
-    from tallymark_files.unpacking import copied
+    from tallymark_files.formats.detection import can_stream
+    from tallymark_files.streams.compression import copied
     from tallymark_node.input_files import Pipe, input_file, whole
     from tallymark_protocol.errors import InvalidRequestError
 

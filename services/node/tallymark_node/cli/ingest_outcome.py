@@ -9,12 +9,12 @@ from tallymark_node.cli.common import Options, tell
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-    from tallymark_files.earlier_properties import EarlierProperties
-    from tallymark_files.loading import Repeats, Tally
+    from tallymark_files.ingestion.earlier_properties import EarlierProperties
+    from tallymark_files.ingestion.loader import Repeats, Tally
+    from tallymark_files.ingestion.rows_in_loads import Repeated
+    from tallymark_files.ingestion.sent_by_programs import Sent
     from tallymark_files.mapping import Manner
-    from tallymark_files.planning import Plan
-    from tallymark_files.rows_in_loads import Repeated
-    from tallymark_files.sent_as_well import Sent
+    from tallymark_files.recognition.plan import FilePlan
 
 
 def differing_note(differing: int) -> str:
@@ -26,19 +26,19 @@ def differing_note(differing: int) -> str:
 
 def warn_of_names(accounts: Collection[int | str]) -> None:
     """Say which accounts have names that readers take for other names."""
-    from tallymark_files.account_names import name_warnings
+    from tallymark_files.ingestion.lookalike_names import name_warnings
 
     for warning in name_warnings(accounts):
         tell(warning)
 
 
-def warn_of_source(plan: Plan, manner: Manner) -> None:
+def warn_of_source(plan: FilePlan, manner: Manner) -> None:
     """Say so where --source does nothing, because the rows have ids."""
     if manner.source and plan.mapping.id is not None:
         tell(f"events are known by {plan.mapping.id} alone, so that --source tells no equal ids apart")
 
 
-def warn_of_repeats(plan: Plan, manner: Manner, metrics: Collection[str]) -> None:
+def warn_of_repeats(plan: FilePlan, manner: Manner, metrics: Collection[str]) -> None:
     """Say so where one of some metrics may have events of the file already, under ids that the file's rows don't have."""
     for code in sorted(metrics):
         schema = plan.schemas.get(code)
@@ -92,7 +92,7 @@ def _sent_as_well(sent: Sent) -> str:
     return (
         f"{sent.rows:,} row{'s' * (sent.rows != 1)} of this file may be events of {sent.metric} that a program has sent, too, such as the "
         f"one of {sent.account} at {output.moment(sent.time_ns)} (UTC), as they have the same time and value. Both count: void the event "
-        "that is one too many (tallymark void)"
+        "that is one too many (tallymark corrections void)"
     )
 
 

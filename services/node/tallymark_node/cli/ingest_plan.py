@@ -8,15 +8,15 @@ from tallymark_node import output
 
 if TYPE_CHECKING:
     from tallymark import MetricSchema
-    from tallymark_files.planning import Plan
-    from tallymark_files.survey import FirstEvent, Look
-    from tallymark_files.tables import Table
+    from tallymark_files.formats.tables import Table
+    from tallymark_files.ingestion.preview import FilePreview, FirstEvent
+    from tallymark_files.recognition.plan import FilePlan
 
 _MONTHS_MAX = 24
 _METRICS_MAX = 8
 
 
-def show_plan(name: str, table: Table, plan: Plan, look: Look, zone: str | None) -> None:
+def show_plan(name: str, table: Table, plan: FilePlan, look: FilePreview, zone: str | None) -> None:
     """Print what a load would do. `zone` is the time zone that the caller gives for times without one."""
     mapping = plan.mapping
     new = {schema.code for schema in plan.new}
@@ -85,7 +85,7 @@ def show_plan(name: str, table: Table, plan: Plan, look: Look, zone: str | None)
     output.line()
 
 
-def _show_months(plan: Plan, look: Look) -> None:
+def _show_months(plan: FilePlan, look: FilePreview) -> None:
     rows = []
     for code, metric in sorted(look.metrics.items())[:_METRICS_MAX]:
         for month, found in sorted(metric.months.items())[-_MONTHS_MAX:]:
@@ -106,7 +106,7 @@ def _total(schema: MetricSchema, total: int) -> str:
     return shown if schema.aggregation.adds_up else ""
 
 
-def _first(plan: Plan, event: FirstEvent) -> tuple[str, str, str, str, str]:
+def _first(plan: FilePlan, event: FirstEvent) -> tuple[str, str, str, str, str]:
     value = event.value
     shown = output.number(value, plan.schemas[event.metric].places or 0) if isinstance(value, int) else value
     properties = ", ".join(f"{key}={text}" for key, text in event.properties.items())
@@ -123,7 +123,7 @@ def _counted(number: int, what: str) -> str:
     return f"{number:,} {what}{'s' * (number != 1)}"
 
 
-def document_of(plan: Plan, look: Look) -> None:
+def document_of(plan: FilePlan, look: FilePreview) -> None:
     """Print the same as a document."""
     mapping = plan.mapping
     output.document(

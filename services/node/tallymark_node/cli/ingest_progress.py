@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 from tallymark_node.cli.common import tell
 
 if TYPE_CHECKING:
-    from tallymark_files.loading import Tally
-    from tallymark_files.unpacking import SourceFile
+    from tallymark_files.ingestion.loader import Tally
+    from tallymark_files.streams.compression import SourceFile
 
 _PLAIN_SECONDS = 5  # between two lines of progress where there is no terminal
 

@@ -12,10 +12,10 @@ import click
 from tallymark_node.cli import parse
 
 if TYPE_CHECKING:
+    from tallymark_files.formats.detection import Form
     from tallymark_files.mapping import Manner
-    from tallymark_files.opening import Form
-    from tallymark_files.planning import Plan, Said
-    from tallymark_files.unpacking import SourceFile
+    from tallymark_files.recognition.plan import FilePlan, Said
+    from tallymark_files.streams.compression import SourceFile
 
 _KINDS = {"csv": "csv", "json": "json", "jsonl": "json"}
 KINDS = tuple(_KINDS)
@@ -25,10 +25,10 @@ class Request:
     """What the command line says."""
 
     def __init__(self, file: str, given: dict[str, Any]) -> None:
+        from tallymark_files.formats.detection import Form
         from tallymark_files.mapping import Manner
-        from tallymark_files.opening import Form
-        from tallymark_files.planning import Said
-        from tallymark_protocol.loads import FILE_MARK, MARK_DIGITS
+        from tallymark_files.recognition.plan import Said
+        from tallymark_protocol.definitions.loads import FILE_MARK, MARK_DIGITS
 
         self.file = file
         self.is_sure: bool = given["yes"]
@@ -97,7 +97,7 @@ class Request:
 def request_of(file: str, given: dict[str, Any]) -> Request:
     """Check the options that exclude each other."""
     from tallymark_protocol.errors import InvalidRequestError
-    from tallymark_protocol.zones import transitions
+    from tallymark_protocol.periods.zones import transitions
 
     if given["load_name"] is None and (given["replaces"] or given["applies"]):
         raise click.UsageError("--replace and --apply are about a load: name it with --load")
@@ -141,7 +141,7 @@ def as_before(
 
     `parsed` returns what further arguments of the command say.
     """
-    from tallymark_files.csv_table import saved_options
+    from tallymark_files.formats.csv_table import saved_options
 
     options = saved_options(source.head())
     if not options:
@@ -173,10 +173,10 @@ def saved_load(request: Request) -> list[str]:
     return ["--load", request.load_name, *mark, *(["--apply"] if request.applies else [])]
 
 
-def saved(plan: Plan, manner: Manner, request: Request) -> str:
+def saved(plan: FilePlan, manner: Manner, request: Request) -> str:
     """Return the options that load rows as a plan does."""
-    from tallymark_files.recognising import key_of
-    from tallymark_protocol.instants import rfc3339
+    from tallymark_files.recognition.columns import key_of
+    from tallymark_protocol.periods.instants import rfc3339
 
     mapping = plan.mapping
     (first, *others) = mapping.measures

@@ -10,15 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import click
 
 from tallymark_node.cli import parse
-from tallymark_node.cli.common import (
-    STATUS_REFUSED,
-    Options,
-    answerable,
-    ask,
-    failure,
-    ignore_unread,
-    tell,
-)
+from tallymark_node.cli.common import STATUS_REFUSED, Options, answerable, ask, failure, ignore_unread, tell
 from tallymark_node.cli.ingest_outcome import (
     report,
     tell_of_repeats,
@@ -30,11 +22,11 @@ from tallymark_node.cli.ingest_request import Request, saved, saved_load
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, MetricSchema
-    from tallymark_files.cells import UnclearError
-    from tallymark_files.forms import Forms
-    from tallymark_files.planning import Plan
-    from tallymark_files.tables import Table
-    from tallymark_files.unpacking import SourceFile
+    from tallymark_files.cells.columns import UnclearError
+    from tallymark_files.formats.tables import Table
+    from tallymark_files.recognition.plan import FilePlan
+    from tallymark_files.rows.notations import Forms
+    from tallymark_files.streams.compression import SourceFile
     from tallymark_node.cli.cloud_event_files import Choices
 
 
@@ -55,7 +47,7 @@ class IngestRun:
         """Plan, show, ask and load. Return the exit status."""
         import pyarrow as pa
 
-        from tallymark_files.loading import Tally
+        from tallymark_files.ingestion.loader import Tally
         from tallymark_node.cli.cloud_event_files import load_cloud_events
         from tallymark_node.cli.ingest_plan import document_of, show_plan
 
@@ -144,20 +136,20 @@ class IngestRun:
                 f"metric {code} is a {name}, whose values have no decimals: leave --scaled out"
             )
 
-    async def _planned(self, existing: dict[str, MetricSchema]) -> tuple[Table, Plan, Forms] | None:
+    async def _planned(self, existing: dict[str, MetricSchema]) -> tuple[Table, FilePlan, Forms] | None:
         """Return what to do; None if the file has no rows. Ask a person where the file doesn't show it."""
         import asyncio
 
-        from tallymark_files.cells import UnclearError
-        from tallymark_files.events import EventReader
-        from tallymark_files.forms import Forms
-        from tallymark_files.layouts import arranged, check_values
-        from tallymark_files.opening import open_table
-        from tallymark_files.planning import has_rows, make_plan
+        from tallymark_files.cells.columns import UnclearError
+        from tallymark_files.formats.detection import open_table
+        from tallymark_files.recognition.layouts import arranged, check_values
+        from tallymark_files.recognition.plan import has_rows, make_plan
+        from tallymark_files.rows.converter import EventReader
+        from tallymark_files.rows.notations import Forms
 
         request, source = self._request, self._source
 
-        def plan() -> tuple[Table, Plan, Forms] | None:
+        def plan() -> tuple[Table, FilePlan, Forms] | None:
             table = open_table(source, request.form)
             if not has_rows(table, request.said):
                 return None
@@ -211,13 +203,13 @@ class IngestRun:
         choices = "".join(f"\n  {option} {_quoted(value)}: {meaning}" for value, meaning in error.choices)
         raise click.UsageError(f"{error.message}{more}{choices}")
 
-    async def _look(self, table: Table, plan: Plan, forms: Forms) -> Any:
+    async def _look(self, table: Table, plan: FilePlan, forms: Forms) -> Any:
         """Read the whole file, as the load will."""
         import asyncio
 
-        from tallymark_files.cells import UnclearError
-        from tallymark_files.events import EventReader
-        from tallymark_files.survey import look_at
+        from tallymark_files.cells.columns import UnclearError
+        from tallymark_files.ingestion.preview import look_at
+        from tallymark_files.rows.converter import EventReader
 
         while True:
             reader = EventReader(
@@ -236,13 +228,13 @@ class IngestRun:
             )
         ask(f"load {events:,} event{'s' * (events != 1)}?")
 
-    async def _with_decimals(self, plan: Plan) -> Plan:
+    async def _with_decimals(self, plan: FilePlan) -> FilePlan:
         """Let an unused metric keep in mind that its values are stored times 1,000,000, for a load that doesn't say so."""
         import msgspec
 
         from tallymark import NotAllowedError
-        from tallymark_protocol.periods import ALL_TIME
-        from tallymark_protocol.scale import DECIMALS
+        from tallymark_protocol.periods.boundaries import ALL_TIME
+        from tallymark_protocol.values.scale import DECIMALS
 
         def scaled(schema: MetricSchema) -> MetricSchema:
             return msgspec.structs.replace(schema, scaled=DECIMALS)
@@ -262,17 +254,17 @@ class IngestRun:
             return plan  # the key may only store events
         return plan._replace(schemas={**plan.schemas, schema.code: changed})
 
-    async def _load(self, table: Table, plan: Plan, forms: Forms) -> int | None:
+    async def _load(self, table: Table, plan: FilePlan, forms: Forms) -> int | None:
         import asyncio
 
         from tallymark import TallymarkError
-        from tallymark_files.cells import UnclearError
-        from tallymark_files.loading import Tally, load_table
-        from tallymark_files.rejects import Rejects
+        from tallymark_files.cells.columns import UnclearError
+        from tallymark_files.ingestion.loader import Tally, load_table
+        from tallymark_files.ingestion.rejects import Rejects
         from tallymark_node.cli.ingest_progress import Progress
         from tallymark_node.cli.staged_loads import StagedLoads
         from tallymark_node.input_files import Pipe
-        from tallymark_runtime.clock import RealClock
+        from tallymark_runtime.system.clock import RealClock
 
         request, source = self._request, self._source
         path = request.rejects_path

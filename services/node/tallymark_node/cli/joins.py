@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, Join
@@ -76,12 +77,10 @@ async def _show(options: Options, client: AsyncClient, found: Join) -> None:
 
 async def _decimals(client: AsyncClient) -> dict[str, int]:
     """Return the decimals of the features' amounts."""
-    from tallymark_protocol.features import GRANTS_PREFIX
-
     return {
-        schema.code.removeprefix(GRANTS_PREFIX): schema.decimals or 0
+        MetricKind.GRANTS.name_in(schema.code): schema.decimals or 0
         for schema in await client.metrics.list()
-        if schema.code.startswith(GRANTS_PREFIX)
+        if kind_of(schema.code) is MetricKind.GRANTS
     }
 
 
@@ -98,7 +97,7 @@ def _credits(found: Join, decimals: dict[str, int]) -> str:
 
 def _document(found: Join, decimals: dict[str, int]) -> dict[str, Any]:
     from tallymark_node import output
-    from tallymark_protocol.instants import to_ns
+    from tallymark_protocol.periods.instants import to_ns
 
     moved = {
         code: output.plain(amount, decimals.get(code, 0)) for code, amount in (found.credits or {}).items()

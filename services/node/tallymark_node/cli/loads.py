@@ -25,8 +25,8 @@ def loads() -> None:
 async def list_(options: Options, metric: str) -> None:
     """List the loads of METRIC, with what each adds up to."""
     from tallymark_node import output
-    from tallymark_protocol.instants import to_ns
-    from tallymark_protocol.periods import ALL_TIME
+    from tallymark_protocol.periods.boundaries import ALL_TIME
+    from tallymark_protocol.periods.instants import to_ns
 
     async with connected(options) as client:
         found = await client.loads.list(metric)

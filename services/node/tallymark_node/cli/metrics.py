@@ -17,7 +17,7 @@ from tallymark_node.cli.common import (
     counts_what,
     metric,
 )
-from tallymark_protocol.aggregations import AGGREGATION_NAMES
+from tallymark_protocol.arithmetic.aggregations import AGGREGATION_NAMES
 from tallymark_protocol.limits import DECIMALS_MAX
 from tallymark_protocol.model import TIME_UNITS, TimeUnit
 

@@ -1,4 +1,4 @@
-"""`tallymark move`: a server's or a cluster's data in a new folder, with more partitions."""
+"""`tallymark cluster move`: a server's or a cluster's data in a new folder, with more partitions."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tallymark_node.cli.common import (
 from tallymark_protocol.limits import PARTITIONS_MAX
 
 if TYPE_CHECKING:
-    from tallymark_node.move.moving import Outcome
+    from tallymark_node.move.steps import Outcome
     from tallymark_runtime.coordinator import Coordinator
 
 _COORDINATOR_S: Final = 2.0  # for each call to an embedded coordinator
@@ -72,9 +72,9 @@ async def move(
     The command copies and follows the old server while that serves. Then the old server refuses calls, the rest is copied,
     and the old server's processes end. Start the new server at once, at the old address; SDKs wait for it and go on:
 
-    `tallymark move --partitions 16 --data-dir NEW && tallymark dev --data-dir NEW`
+    `tallymark cluster move --partitions 16 --data-dir NEW && tallymark dev --data-dir NEW`
 
-    With --new-coordinator the directory is for the first store of a new cluster on etcd, as after `tallymark restore`.
+    With --new-coordinator the directory is for the first store of a new cluster on etcd, as after `tallymark cluster restore`.
 
     If the command is cut off, run it again with the same arguments: it begins anew, or finishes the switch.
 
@@ -82,14 +82,14 @@ async def move(
     """
     from tallymark_node.cli.verify import Progress
     from tallymark_node.config import load, open_coordinator_of
-    from tallymark_node.move.moving import Mover, Plan
     from tallymark_node.move.old_cluster import OldCluster
+    from tallymark_node.move.steps import Mover, MoveTarget
     from tallymark_protocol.errors import InvalidRequestError, UnavailableError
-    from tallymark_runtime.clock import RealClock
-    from tallymark_runtime.coordinator.opening import is_etcd
+    from tallymark_runtime.coordinator.factory import is_etcd
     from tallymark_runtime.disk import DiskError
-    from tallymark_runtime.process import tune_memory
-    from tallymark_runtime.randomness import new_random
+    from tallymark_runtime.system.clock import RealClock
+    from tallymark_runtime.system.process import tune_memory
+    from tallymark_runtime.system.randomness import new_random
     from tallymark_store.archive.manifest import ArchiveError
     from tallymark_store.checkpoints.checkpoint import CheckpointError
     from tallymark_store.partition.dedup import IdFileError
@@ -120,7 +120,7 @@ async def move(
         new = None if new_coordinator is None else open_coordinator_of(settings, new_random())
         if new is not None:
             stack.push_async_callback(new.close)
-        plan = Plan(data_dir, partitions, settings.node_id, settings.wal_segment_bytes, new)
+        plan = MoveTarget(data_dir, partitions, settings.node_id, settings.wal_segment_bytes, new)
         try:
             with interruptible():
                 outcome = await Mover(old, plan, RealClock(), new_random(), progress).move()

@@ -36,7 +36,7 @@ async def operations(
             if len(found) > limit:
                 break
     if options.as_json:
-        from tallymark_api.operation_routes import operation_out
+        from tallymark_documents.operations import operation_out
 
         output.document(msgspec.to_builtins([operation_out(one) for one in found[:limit]]))
     elif found:

@@ -53,7 +53,7 @@ def instant_ns(text: str, advice: str = INSTANT_HELP) -> int:
         InvalidRequestError: the text is no date, the day doesn't exist, or it lies outside 1970-01-01 to 2262-04-11.
     """
     from tallymark_protocol.errors import InvalidRequestError
-    from tallymark_protocol.periods import to_ns
+    from tallymark_protocol.periods.boundaries import to_ns
 
     match = _INSTANT.fullmatch(text.strip())
     if match is None:
@@ -115,7 +115,7 @@ def account(text: str) -> int | str:
         InvalidRequestError: the number isn't in 0 to 2^64-1, or the text can't be a name.
     """
     if not _INTEGER.fullmatch(text.strip()):
-        from tallymark_protocol.account_names import encode_name
+        from tallymark_protocol.values.account_names import encode_name
 
         encode_name(text)
         return text
@@ -133,7 +133,7 @@ def amount(text: str, decimals: int = 0) -> int:
     """
     text = text.strip()
     if decimals:
-        from tallymark_protocol.scale import scale
+        from tallymark_protocol.values.scale import scale
 
         return scale(text.replace("_", ""), decimals)
     if not _GROUPED.fullmatch(text):

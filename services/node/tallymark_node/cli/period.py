@@ -15,7 +15,7 @@ from tallymark_node.cli import parse
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, Period
-    from tallymark_protocol.period_names import PeriodSpec
+    from tallymark_protocol.periods.names import PeriodSpec
 
 PERIODS = ("current", "last", "month", "last-month", "all")
 PERIODS_SHOWN: Final = f"[{'|'.join(PERIODS)}|2026-11]"
@@ -65,11 +65,11 @@ def choose_period(
         last_billing_period,
         last_month,
     )
-    from tallymark_protocol.zones import TIME_END_NS
+    from tallymark_protocol.periods.zones import TIME_END_NS
 
     if start_ns is None and end_ns is None and period != "all":
         if period is not None and _MONTH.fullmatch(period):
-            from tallymark_api.periods import RangeParams, period_of
+            from tallymark_documents.periods import RangeParams, period_of
 
             found = period_of(RangeParams(period=period))
             assert not isinstance(found, tuple)  # as only a caller gives them
@@ -91,7 +91,7 @@ def choose_period(
     if end_ns is None:
         end_ns = TIME_END_NS
         if with_units:
-            from tallymark_runtime.clock import RealClock
+            from tallymark_runtime.system.clock import RealClock
 
             end_ns = min(max(RealClock().now_ns(), start_ns) + _YEAR_NS, TIME_END_NS)
     return _local_period(start_ns, end_ns) if is_local else Period(int(start_ns), int(end_ns))
@@ -100,8 +100,8 @@ def choose_period(
 async def instant_by_clocks(client: AsyncClient, code: str, time_ns: int | None) -> int | None:
     """Return an instant that may have been given as a reading of a metric's clocks (`Zoneless`)."""
     from tallymark_protocol.model import PeriodType
-    from tallymark_protocol.periods import resolve
-    from tallymark_protocol.zones import TIME_END_NS
+    from tallymark_protocol.periods.boundaries import resolve
+    from tallymark_protocol.periods.zones import TIME_END_NS
 
     if not isinstance(time_ns, parse.Zoneless):
         return time_ns
@@ -112,7 +112,7 @@ async def instant_by_clocks(client: AsyncClient, code: str, time_ns: int | None)
 
 def _local_period(start_ns: int, end_ns: int) -> PeriodSpec:
     """Return the range between two bounds, each an instant or (`Zoneless`) a reading of the metric's clocks."""
-    from tallymark_protocol.period_names import PeriodKind, PeriodSpec
+    from tallymark_protocol.periods.names import PeriodKind, PeriodSpec
 
     starts_by_clock, ends_by_clock = isinstance(start_ns, parse.Zoneless), isinstance(end_ns, parse.Zoneless)
     return PeriodSpec(

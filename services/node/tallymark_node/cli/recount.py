@@ -1,4 +1,4 @@
-"""`tallymark recount`: count one total again from the server's raw events."""
+"""`tallymark check total`: count one total again from the server's raw events."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from tallymark_node.cli.common import (
     metric,
 )
 from tallymark_node.cli.period import PERIODS_SHOWN, PeriodName, choose_period
-from tallymark_protocol.aggregations import Aggregation
-from tallymark_protocol.quotients import NOTHING_HELD
-from tallymark_protocol.timelines import (
+from tallymark_protocol.arithmetic.aggregations import Aggregation
+from tallymark_protocol.arithmetic.quotients import NOTHING_HELD
+from tallymark_protocol.periods.timelines import (
     ALWAYS,
     NO_CHANGES,
     NO_TOTAL,

@@ -10,7 +10,7 @@ import click
 from tallymark_node.cli import parse
 from tallymark_node.cli.common import ACCOUNT, LOCAL_INSTANT, Options, client_command, confirm, connected
 from tallymark_node.cli.period import instant_by_clocks
-from tallymark_protocol.sent_usage import KINDS, REPORT_TIMES, reported_metric
+from tallymark_protocol.definitions.senders import KINDS, REPORT_TIMES, reported_metric
 
 if TYPE_CHECKING:
     import datetime as dt
@@ -342,7 +342,7 @@ def _backlog_json(backlog: Backlog) -> dict[str, Any]:
 
 
 def _unclear_json(report: Unclear) -> dict[str, Any]:
-    from tallymark_protocol.instants import rfc3339
+    from tallymark_protocol.periods.instants import rfc3339
 
     return {
         "identifier": report.identifier,

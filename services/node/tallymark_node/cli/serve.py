@@ -8,29 +8,22 @@ addresses as `name=host:port`.
 from __future__ import annotations
 
 import os
-import signal
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from tallymark_node.cli.common import (
-    STATUS_REFUSED,
-    STATUS_UNAVAILABLE,
-    Failure,
-    current_options,
-    failure,
-    global_options,
-)
+from tallymark_node.cli.common import current_options, failure, global_options
+from tallymark_node.cli.launcher import print_progress, run_server, until
 from tallymark_protocol.limits import PARTITIONS_MAX
 
 if TYPE_CHECKING:
     import asyncio
 
     from tallymark_node.config import Settings
-    from tallymark_runtime.moving import MoveCatalog, Switch
+    from tallymark_runtime.cluster.move_switch import MoveCatalog, Switch
 
 _LAST_NEWS_S = (
     0.5  # a role waits so long after a move: other roles may follow a coordinator that its process embeds
@@ -50,7 +43,7 @@ _LAST_NEWS_S = (
     "--partitions",
     "partition_count",
     type=click.IntRange(1, PARTITIONS_MAX),
-    help="The number of partitions, set at the first start; `tallymark move` raises it. [default: 4, rounded up to a multiple of the processes]",
+    help="The number of partitions, set at the first start; `tallymark cluster move` raises it. [default: 4, rounded up to a multiple of the processes]",
 )
 @click.option(
     "--processes",
@@ -131,21 +124,21 @@ def demo(
     options = current_options(server, as_json, timeout)
     if server is not None:
         raise click.UsageError("the demo starts its own server and takes no --server")
-    from tallymark_node import demo as history_demo
-    from tallymark_node import demo_service
-    from tallymark_node.demo_server import ServerOptions
+    from tallymark_node.cli.demo import git_history as history_demo
+    from tallymark_node.cli.demo import service
+    from tallymark_node.cli.demo.server import ServerOptions
     from tallymark_protocol.errors import TallymarkError
 
     stay = sys.stdin.isatty() and sys.stdout.isatty()
     serving = ServerOptions(port=port, data_dir=data_dir, stay=stay, timeout=options.timeout)
     if path is None and limit is None:
-        run_server(None, lambda stop: demo_service.run(serving, stop, _report))
+        run_server(None, lambda stop: service.run(serving, stop, print_progress))
         return
     try:
         repository = history_demo.repository(path)
     except TallymarkError as error:
         raise failure(error) from error
-    run_server(None, lambda stop: history_demo.run(serving, repository, limit, stop, _report))
+    run_server(None, lambda stop: history_demo.run(serving, repository, limit, stop, print_progress))
 
 
 @click.command(context_settings={"ignore_unknown_options": True, "help_option_names": []})
@@ -166,10 +159,6 @@ def bench(arguments: tuple[str, ...]) -> None:
     sys.exit(measuring.main(list(arguments), prog_name="tallymark bench"))
 
 
-def _report(text: str) -> None:
-    click.echo(text, err=True)
-
-
 def _settings(config: Path | None, overrides: dict[str, Any]) -> Settings:
     from tallymark_node.config import load, unknown_variables
     from tallymark_protocol.errors import TallymarkError
@@ -179,118 +168,27 @@ def _settings(config: Path | None, overrides: dict[str, Any]) -> Settings:
     except TallymarkError as error:
         raise failure(error) from error
     for warning in unknown_variables(os.environ):
-        _report(f"warning: {warning}")
+        print_progress(f"warning: {warning}")
     return settings
-
-
-def run_server(
-    settings: Settings | None,
-    main: Callable[[asyncio.Event], Coroutine[Any, Any, int]],
-    *,
-    role: str | None = None,
-) -> None:
-    """Run `main(stop)` until it returns, and exit with its status. If it can't start, report why in one line.
-
-    `role` is the only one that runs; None: all.
-    """
-    _stop_early()
-    from tallymark_runtime.process import tune
-
-    tune()
-    import asyncio
-
-    from tallymark_core import CoreMissingError
-    from tallymark_protocol.errors import TallymarkError
-    from tallymark_runtime.disk import DiskError
-    from tallymark_runtime.loops import run as run_loop
-
-    try:
-        if settings is not None:
-            _check_port(settings.host, settings.port)
-        status = run_loop(main)
-    except CoreMissingError as error:
-        raise Failure(str(error), STATUS_REFUSED) from error
-    except TallymarkError as error:
-        problem = failure(error)
-        if problem.exit_code == STATUS_UNAVAILABLE and not error.retriable:
-            # The error's status is that of a client without a server. Here the server itself can't start, as its
-            # folder is in use.
-            problem = Failure(problem.message, STATUS_REFUSED)
-        raise problem from error
-    except (DiskError, OSError) as error:
-        raise Failure(_start_problem(error, settings, role), STATUS_REFUSED) from error
-    except asyncio.CancelledError:
-        raise Failure("stopped at once, at the second signal", 130) from None
-    sys.exit(status)
-
-
-def _check_port(host: str, port: int) -> None:
-    """Raise the OSError for a port that is in use, before anything is written."""
-    import contextlib
-    import errno
-    import socket
-
-    if not port:
-        return
-    # Other problems with the address are reported when the server listens.
-    with contextlib.suppress(socket.gaierror):
-        for family, kind, protocol, _, address in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM):
-            with socket.socket(family, kind, protocol) as probe:
-                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                try:
-                    probe.bind(address)
-                except OSError as error:
-                    if error.errno == errno.EADDRINUSE:
-                        raise
-
-
-def _stop_early() -> None:
-    """Let SIGTERM and Ctrl-C end the process with status 0 until the server starts."""
-
-    def stop(number: int, frame: object) -> NoReturn:  # noqa: ARG001
-        sys.exit(0)
-
-    signal.signal(signal.SIGTERM, stop)
-    signal.signal(signal.SIGINT, stop)
-
-
-def _start_problem(error: Exception, settings: Settings | None, role: str | None) -> str:
-    import errno
-    import socket
-
-    number = getattr(error, "errno", None)
-    path = getattr(error, "filename", None)
-    where = f"{settings.host}:{settings.port}" if settings is not None else "that port"
-    if number == errno.EADDRINUSE:
-        way = "with --port" if role is None else "by TALLYMARK_PORT, or `port` in the file of --config"
-        return f"{where} is in use: is another server running? choose another {way}, or stop that one"
-    if isinstance(error, socket.gaierror) or (
-        number in {errno.EADDRNOTAVAIL, errno.EACCES} and "bind" in str(error)
-    ):
-        return f"can't listen on {where}: {error}"
-    if settings is not None and number is not None and path is not None:
-        way = "with --data-dir" if role is None else "by TALLYMARK_DATA_DIR"
-        return f"can't keep data in {settings.data_dir}: {path}: {os.strerror(number)}; choose another folder {way}"
-    return f"can't start: {error}"
 
 
 async def _dev(settings: Settings, data_dir: Path, stop: asyncio.Event) -> int:
     from tallymark_node import dev as node_module
     from tallymark_node.data_folder import store_count
-    from tallymark_runtime.process import settle
+    from tallymark_runtime.system.process import settle
 
     if settings.processes or store_count(data_dir) > 1:
         from tallymark_node import processes
 
         if (count := processes.process_count(settings)) > 1:
-            async with processes.running(settings, count, _report) as server:
+            async with processes.running(settings, count, print_progress) as server:
                 click.echo(f"ready {server.addresses} data={data_dir}")
-                _end_once_moved(server.moving, _report)
+                _end_once_moved(server.moving, print_progress)
                 return await until(stop, server.failed)
-    async with node_module.running(settings, _report) as node:
+    async with node_module.running(settings, print_progress) as node:
         settle()
         click.echo(f"ready {node.addresses(settings)} data={data_dir}")
-        _end_once_moved(node.moving, _report)
+        _end_once_moved(node.moving, print_progress)
         return await until(stop, node.failed)
 
 
@@ -298,8 +196,8 @@ async def _role(role: str, settings: Settings, stop: asyncio.Event) -> int:
     import logging
 
     from tallymark_node import run as role_module
-    from tallymark_runtime import logs
-    from tallymark_runtime.process import settle
+    from tallymark_runtime.system import logs
+    from tallymark_runtime.system.process import settle
 
     # From here on messages go to the log, because a role runs as a service and machines read its output.
     handler = logs.configure(sys.stderr, fields={"node": settings.node_id, "role": role})
@@ -337,30 +235,3 @@ def _end_once_moved(moving: MoveCatalog, report: Callable[[str], object], after_
 
 def _telemetry(address: str) -> str:
     return f"telemetry={address} " if address else ""
-
-
-async def until(
-    stop: asyncio.Event, failed: tuple[asyncio.Event, ...], report: Callable[[str], object] = _report
-) -> int:
-    """Wait until one of the events is set. Return the exit status: 0 if it was `stop`."""
-    import asyncio
-
-    waiting = [asyncio.ensure_future(event.wait()) for event in (stop, *failed)]
-    done = asyncio.get_running_loop().create_future()
-
-    def end(_: object) -> None:
-        if not done.done():
-            done.set_result(None)
-
-    for task in waiting:
-        task.add_done_callback(end)
-    try:
-        await done
-    finally:
-        for task in waiting:
-            task.cancel()
-        await asyncio.gather(*waiting, return_exceptions=True)
-    if any(event.is_set() for event in failed):
-        report("the store failed; see above. All acknowledged events are on disk: start it again")
-        return 1
-    return 0

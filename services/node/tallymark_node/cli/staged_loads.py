@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tallymark_files.load_codes import LoadCodes
+from tallymark_files.ingestion.load_codes import LoadCodes
 from tallymark_node.cli.common import ask, tell
+from tallymark_protocol.definitions.loads import LoadState
 from tallymark_protocol.errors import NotAllowedError
-from tallymark_protocol.loads import LoadState
 from tallymark_protocol.messages import LoadsRequest
-from tallymark_protocol.periods import ALL_TIME
+from tallymark_protocol.periods.boundaries import ALL_TIME
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient

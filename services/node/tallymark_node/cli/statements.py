@@ -22,6 +22,7 @@ from tallymark_node.cli.common import (
 from tallymark_node.cli.corrections import period_options
 from tallymark_node.cli.effects import EffectShown
 from tallymark_node.cli.period import choose_period
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
 
 
 class _Statements(click.Group):
@@ -40,21 +41,20 @@ def statement() -> None:
     """
 
 
-@statement.command(short_help="List the open adjustments; also --difference.")
+@statement.command(short_help="List the open adjustments.")
 @click.option("--account", type=ACCOUNT, help="Only those of this account.")
 @click.option("--metric", "-m", "code", metavar="METRIC", help="Only those of this metric.")
 @click.option("--all", "settled", is_flag=True, help="The settled ones as well.")
 @client_command
 async def difference(options: Options, account: int | str | None, code: str | None, settled: bool) -> None:
     """List the open adjustments: each stands on the next open bill, unless a credit note settles it."""
-    from tallymark_api.invoice_lines import countable
+    from tallymark_documents.exports import countable
     from tallymark_node import output
-    from tallymark_protocol.features import OVERAGE_PREFIX
 
     async with connected(options) as client:
         schemas = await countable(client) if code is None else [await metric(client, code)]
         shown, found = await EffectShown.of(client), list[Any]()
-        overage = [one for one in shown.totals if one.startswith(OVERAGE_PREFIX) and code is None]
+        overage = [one for one in shown.totals if kind_of(one) is MetricKind.OVERAGE and code is None]
         for one in (*(schema.code for schema in schemas), *overage):
             found += await client.adjustments.list(one, account=account, settled=settled)
     if options.as_json:
@@ -84,7 +84,6 @@ async def settle(
 ) -> None:
     """Settle adjustments of METRIC, once: another document is refused, and no export has them any more."""
     from tallymark_node import output
-    from tallymark_protocol.features import OVERAGE_PREFIX
 
     if not ids and account is None:
         raise click.UsageError("name adjustments as `statement --difference` lists them, or an --account")
@@ -95,7 +94,7 @@ async def settle(
             code, ids or None, credit_note=credit_note, invoice=invoice, account=account
         )
         accounts = {one.change.account_id for one in found}
-        for other in [one for one in shown.totals if one.startswith(OVERAGE_PREFIX) and one != code]:
+        for other in [one for one in shown.totals if kind_of(one) is MetricKind.OVERAGE and one != code]:
             if any(
                 one.change.account_id in accounts
                 for one in await client.adjustments.list(other, account=account)
@@ -170,7 +169,7 @@ async def verify(options: Options, file: str, archive: Path | None, corrected: P
             async with connected(options) as client:
                 differences = await client.verify_statement(found)
         else:
-            from tallymark_node.archived_usage import differences_from_archive
+            from tallymark_node.cli.archived_usage import differences_from_archive
 
             differences = await asyncio.to_thread(
                 differences_from_archive, found.document, archive, corrected

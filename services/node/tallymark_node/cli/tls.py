@@ -32,8 +32,8 @@ def init(folder: Path, nodes: tuple[str, ...]) -> None:
     from tallymark_node import output
     from tallymark_node.certificates import make
     from tallymark_protocol.errors import TallymarkError
-    from tallymark_protocol.periods import from_ns
-    from tallymark_runtime.clock import RealClock
+    from tallymark_protocol.periods.boundaries import from_ns
+    from tallymark_runtime.system.clock import RealClock
 
     try:
         written = make(folder, nodes or ("localhost=127.0.0.1,::1",), from_ns(RealClock().now_ns()))

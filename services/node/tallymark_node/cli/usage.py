@@ -1,4 +1,4 @@
-"""`tallymark usage` and `tallymark top`: totals, breakdowns, series and rankings."""
+"""`tallymark usage` and `tallymark metrics top`: totals, breakdowns, series and rankings."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tallymark_node.cli.period import PERIODS_SHOWN, PeriodName, choose_period
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, MetricSchema, Period
-    from tallymark_protocol.zones import ZoneTable
+    from tallymark_protocol.periods.zones import ZoneTable
 
 CONSISTENCIES = ("leader", "stale", "quorum")
 TOP_LIMIT_MAX = 10_000
@@ -171,7 +171,7 @@ async def _name_bill(client: AsyncClient, account: int | str) -> None:
     if billing is not None:
         tell(
             f"this is the calendar month; the account's months begin on day {billing.day} ({billing.time_zone}): "
-            f"`tallymark bill {account} MONTH` shows what it is billed for"
+            f"`tallymark bills show {account} MONTH` shows what it is billed for"
         )
 
 

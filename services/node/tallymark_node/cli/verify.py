@@ -1,4 +1,4 @@
-"""`tallymark verify`: check a stopped server's files, and count its totals again."""
+"""`tallymark check data`: check a stopped server's files, and count its totals again."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tallymark_node.cli.common import STATUS_REFUSED, STATUS_USAGE, Failure, cur
 from tallymark_node.data_folder import holds_store, store_count, store_folder
 
 if TYPE_CHECKING:
-    from tallymark_runtime.cluster_records import Cluster
+    from tallymark_runtime.cluster.records import Cluster
     from tallymark_store.verify import Report
 
 _HALF = 0  # of the machine's memory may go to a recount
@@ -100,7 +100,7 @@ def verify_directory(data_dir: Path, dedup_window_seconds: int | None, progress:
     from tallymark_protocol.errors import UnavailableError
     from tallymark_protocol.limits import DEDUP_WINDOW_NS
     from tallymark_runtime.disk import DiskError, RealDisk
-    from tallymark_runtime.read_only_disk import ReadOnlyDisk
+    from tallymark_runtime.disk.read_only import ReadOnlyDisk
     from tallymark_store import memory_budget
     from tallymark_store.verify import Report, Scratch, StoreDirectory, advice
 
@@ -152,7 +152,7 @@ def verify_directory(data_dir: Path, dedup_window_seconds: int | None, progress:
 def _coordinator(folder: Path, report: Report) -> Cluster | None:
     """Return the cluster's constants from the embedded coordinator's state; None if there is none."""
     from tallymark_protocol.errors import RemoteProtocolError
-    from tallymark_runtime.cluster_records import CLUSTER, Cluster, decode_value
+    from tallymark_runtime.cluster.records import CLUSTER, Cluster, decode_value
     from tallymark_runtime.coordinator.local import DamagedStateError, read_image
     from tallymark_store.verify import advice
 

@@ -1,4 +1,4 @@
-"""`tallymark move`: a cluster's data goes to a new folder with more partitions, while the old cluster serves (ADR 32).
+"""`tallymark cluster move`: a cluster's data goes to a new folder with more partitions, while the old cluster serves (ADR 32).
 
 moving        the steps of a move, and how a move that was cut off goes on
 following     one old partition is copied and followed

@@ -10,9 +10,9 @@ from typing import Final, TypeVar
 from tallymark_node.backup.cuts import Loan
 from tallymark_protocol.errors import ErrorCode, NotFoundError, UnavailableError
 from tallymark_protocol.messages import BackupPlan, StoreBackup
-from tallymark_runtime.cluster_records import Leader, decode_value, leader_key
+from tallymark_runtime.cluster.records import Leader, decode_value, leader_key
 from tallymark_runtime.coordinator import Coordinator
-from tallymark_runtime.peer import PeerClient
+from tallymark_runtime.network.peer import PeerClient
 
 T = TypeVar("T")
 
@@ -95,7 +95,7 @@ class OldCluster:
             raise UnavailableError(f"nobody leads partition {number}", code=ErrorCode.NOT_LEADER)
         address = decode_value(Leader, item).address
         if address not in self._peers:
-            self._peers[address] = PeerClient(address, rng=self._rng, software="tallymark move")
+            self._peers[address] = PeerClient(address, rng=self._rng, software="tallymark cluster move")
         peer, token = self._peers[address], f"{self._rng.getrandbits(128):032x}"
         call = StoreBackup(number, token=token, log_from=log_from, is_last=is_last)
         plan = await peer.call(call, BackupPlan, timeout_s=self._timeout_s)

@@ -8,13 +8,8 @@ from typing import Final
 
 import msgspec
 
-from tallymark_protocol.access import EVERYTHING, Grants
-from tallymark_protocol.bill_lines import is_empty
-from tallymark_protocol.bill_periods import named_month
+from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import InvalidRequestError, NotAllowedError, UnavailableError
-from tallymark_protocol.identifiers import check_account_id
-from tallymark_protocol.instants import rfc3339
-from tallymark_protocol.joins import Joins
 from tallymark_protocol.messages import (
     BillInfo,
     BillsCall,
@@ -27,15 +22,20 @@ from tallymark_protocol.messages import (
     QueryStatement,
     View,
 )
-from tallymark_protocol.period_names import OWN_KINDS, to_spec
-from tallymark_protocol.periods import Period, PeriodSpec, resolve
-from tallymark_protocol.schema import MetricRecord
-from tallymark_query.bills.closing import Closing
+from tallymark_protocol.periods.bill_periods import named_month
+from tallymark_protocol.periods.boundaries import Period, PeriodSpec, resolve
+from tallymark_protocol.periods.instants import rfc3339
+from tallymark_protocol.periods.names import OWN_KINDS, to_spec
+from tallymark_protocol.rules.access import EVERYTHING, Grants
+from tallymark_protocol.rules.joins import Joins
+from tallymark_protocol.totals.bill_lines import is_empty
+from tallymark_protocol.values.identifiers import check_account_id
+from tallymark_query.bills.dependencies import Surroundings
+from tallymark_query.bills.month_close import Closing
 from tallymark_query.bills.reader import BillReader, Page
 from tallymark_query.bills.reviews import Reviews
-from tallymark_query.bills.surroundings import Surroundings
 from tallymark_query.statements import ClosedLine
-from tallymark_runtime.late_changes import changed
+from tallymark_runtime.cluster.late_changes import changed
 
 # The number of partitions, the version of the joins, the partition, and the account after which its page begins.
 _CURSOR: Final = re.compile(r"(\d{1,6})\.(\d{1,19})\.(\d{1,6})\.(-1|\d{1,20})")

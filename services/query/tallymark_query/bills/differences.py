@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from tallymark_protocol import int128
-from tallymark_protocol.aggregations import aggregation_of
-from tallymark_protocol.features import overage_metric
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.arithmetic.aggregations import aggregation_of
+from tallymark_protocol.definitions.features import overage_metric
 from tallymark_protocol.messages import (
     AdjustmentDetails,
     AdjustmentLine,

@@ -8,12 +8,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from tallymark_protocol import int128, limits
-from tallymark_protocol.account_months import MARGIN_NS
-from tallymark_protocol.bill_lines import GROUPS_MAX, is_used
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
-from tallymark_protocol.identifiers import partition_of
-from tallymark_protocol.joins import Joins, is_joinable
 from tallymark_protocol.messages import (
     AdjustmentLine,
     BillInfo,
@@ -32,14 +30,17 @@ from tallymark_protocol.messages import (
     UsageShare,
     View,
 )
-from tallymark_protocol.part_sums import sum_of_parts
-from tallymark_protocol.period_names import to_spec
-from tallymark_protocol.periods import Period
-from tallymark_protocol.schema import MetricRecord
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.account_months import MARGIN_NS
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.names import to_spec
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.rules.joins import Joins, is_joinable
+from tallymark_protocol.totals.bill_lines import GROUPS_MAX, is_used
+from tallymark_protocol.totals.part_sums import sum_of_parts
+from tallymark_protocol.values.identifiers import partition_of
 from tallymark_query import statements
 from tallymark_query.joined_reads import JoinedReads, Reading
-from tallymark_runtime.asking import Asking
+from tallymark_runtime.stores.requests import Asking
 
 
 class Others(NamedTuple):

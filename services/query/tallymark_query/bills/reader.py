@@ -7,11 +7,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from tallymark_protocol.bill_lines import has_usage, is_used
+from tallymark_protocol.definitions.features import overage_metric
+from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError, UnavailableError
-from tallymark_protocol.features import overage_metric
-from tallymark_protocol.identifiers import partition_of
-from tallymark_protocol.joins import Joins
 from tallymark_protocol.messages import (
     AdjustmentLine,
     BillInfo,
@@ -24,10 +22,12 @@ from tallymark_protocol.messages import (
     Unanswered,
     View,
 )
-from tallymark_protocol.schema import MetricRecord
+from tallymark_protocol.rules.joins import Joins
+from tallymark_protocol.totals.bill_lines import has_usage, is_used
+from tallymark_protocol.values.identifiers import partition_of
 from tallymark_query.bills.differences import total_of
 from tallymark_query.bills.joined_lines import JoinedLines, Others
-from tallymark_runtime.asking import Asking
+from tallymark_runtime.stores.requests import Asking
 
 
 class Page(NamedTuple):

@@ -14,10 +14,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from tallymark_protocol.bill_lines import joint_mark
-from tallymark_protocol.bill_periods import FIRST_MONTH, month_number, month_spec
 from tallymark_protocol.errors import UnavailableError
-from tallymark_protocol.joins import Joins
 from tallymark_protocol.messages import (
     AdjustmentLine,
     BillInfo,
@@ -33,11 +30,14 @@ from tallymark_protocol.messages import (
     StoreBills,
     View,
 )
+from tallymark_protocol.periods.bill_periods import FIRST_MONTH, month_number, month_spec
+from tallymark_protocol.rules.joins import Joins
+from tallymark_protocol.totals.bill_lines import joint_mark
+from tallymark_query.bills.dependencies import Surroundings
 from tallymark_query.bills.differences import due_adjustments
 from tallymark_query.bills.reader import BillReader, Page
 from tallymark_query.bills.senders import SentParts
-from tallymark_query.bills.surroundings import Surroundings
-from tallymark_runtime.server_connection import with_deadline
+from tallymark_runtime.server.connection import with_deadline
 
 _log = logging.getLogger(__name__)
 

@@ -7,10 +7,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from tallymark_protocol import int128, limits
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.metrics import MetricRecord
+from tallymark_protocol.definitions.senders import ledger_code, oldest_reportable
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.identifiers import partition_of
-from tallymark_protocol.joins import Joins
 from tallymark_protocol.messages import (
     AdjustmentDetails,
     AdjustmentLine,
@@ -23,11 +24,11 @@ from tallymark_protocol.messages import (
     StoreTotals,
     TotalsResult,
 )
-from tallymark_protocol.periods import hour_of
-from tallymark_protocol.schema import MetricRecord
-from tallymark_protocol.sent_usage import ledger_code, oldest_reportable
+from tallymark_protocol.periods.boundaries import hour_of
+from tallymark_protocol.rules.joins import Joins
+from tallymark_protocol.values.identifiers import partition_of
 from tallymark_query.bills.differences import difference_of
-from tallymark_runtime.asking import Asking
+from tallymark_runtime.stores.requests import Asking
 
 
 class SenderRecord(msgspec.Struct, frozen=True):

@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Final
 import numpy as np
 
 from tallymark_core.library import core
-from tallymark_protocol.identifiers import decode_event_id, encode_event_id, text_of_event_id
+from tallymark_protocol.chunks.payload import parse_properties
 from tallymark_protocol.messages import EventRecord
-from tallymark_protocol.payload import parse_properties
+from tallymark_protocol.values.identifiers import decode_event_id, encode_event_id, text_of_event_id
 from tallymark_store.queries.scan.archived_rows import IntArray
 from tallymark_store.queries.scan.equal_bytes import are_equal_to
 from tallymark_store.queries.scan.event_pages import text_value
 
 if TYPE_CHECKING:
-    from tallymark_store.archive.reading import OpenedFiles, RowGroups, Wanted
+    from tallymark_store.archive.reader import OpenedFiles, RowGroups, Wanted
 
 HITS: Final = 1_024  # events made in one step
 

@@ -15,9 +15,9 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from tallymark_runtime.clock import Clock
 from tallymark_runtime.disk import Disk, DiskError, DiskFullError
-from tallymark_runtime.process import release_memory
+from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.process import release_memory
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import merge_policy
 from tallymark_store.archive.archives import Archives
@@ -28,11 +28,11 @@ from tallymark_store.archive.local_files import LocalFiles
 from tallymark_store.archive.manifest import ArchiveError
 from tallymark_store.archive.partition_archive import Counters, PartitionArchive, Shared
 from tallymark_store.archive.pinned_files import PinnedFiles
-from tallymark_store.archive.reading import ReaderMemory
+from tallymark_store.archive.reader import ReaderMemory
 from tallymark_store.archive.snapshot_archives import SnapshotArchives
 from tallymark_store.archive.threads import StoreClosingError, Threads
 from tallymark_store.engine.disk_room import DiskReserve
-from tallymark_store.engine.pacing import Pace
+from tallymark_store.engine.poll_interval import Pace
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 

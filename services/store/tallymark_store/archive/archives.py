@@ -19,7 +19,7 @@ from tallymark_store.archive import incoming_archive
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive.manifest import ArchiveError, Manifest, UnreadableError
 from tallymark_store.archive.partition_archive import PartitionArchive, Shared
-from tallymark_store.archive.reading import ArchiveView
+from tallymark_store.archive.reader import ArchiveView
 from tallymark_store.partition.folder import folder
 from tallymark_store.replication.effects import Role
 

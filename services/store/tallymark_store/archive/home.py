@@ -19,7 +19,7 @@ import google_crc32c
 
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_runtime.disk import Disk, DiskError, FileMissingError
-from tallymark_runtime.objects import READ_BYTES, Target
+from tallymark_runtime.object_stores.targets import READ_BYTES, Target
 from tallymark_store.archive.merge import verify
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 

@@ -96,7 +96,7 @@ def is_sound(disk: Disk, name: str, file: ArchiveFile) -> bool:
 # ---------------------------------------------------------------- an archive made of two
 
 
-class Part(NamedTuple):
+class FileRange(NamedTuple):
     """Offsets [first, last) of a file of this copy's archive."""
 
     file: ArchiveFile
@@ -114,12 +114,12 @@ def holes(manifest: Manifest, offset: int) -> list[tuple[int, int]]:
     return manifests.subtract([(0, offset)], manifest.covered(offset))
 
 
-def own_parts(own: Manifest, offered: Manifest, offset: int) -> list[Part]:
+def own_parts(own: Manifest, offered: Manifest, offset: int) -> list[FileRange]:
     """Return the parts of this copy's archive that lie in the holes of an offered archive."""
     parts = []
     for low, high in holes(offered, min(offset, own.end_offset)):
         parts += [
-            Part(file, max(file.start_offset, low), min(file.end_offset, high))
+            FileRange(file, max(file.start_offset, low), min(file.end_offset, high))
             for file in own.files
             if file.start_offset < high and file.end_offset > low
         ]
@@ -141,7 +141,7 @@ def own_archive(disk: Disk, partition: int, copy_id: str) -> Manifest | None:
     return found if (found.partition, found.copy_id) == (partition, copy_id) else None
 
 
-def joined(offered: Manifest, own: Manifest | None, lost: Sequence[Part], offset: int) -> Manifest:
+def joined(offered: Manifest, own: Manifest | None, lost: Sequence[FileRange], offset: int) -> Manifest:
     """Return a manifest without files that says which offsets below `offset` are covered, and which events were dropped.
 
     Args:
@@ -190,7 +190,7 @@ def assemble(
             break
         file = msgspec.structs.replace(file, at_home=False)  # the sender's home is another one
         files += _offered_part(disk, offered.partition, file, offset, check)
-    lost: list[Part] = []
+    lost: list[FileRange] = []
     for part in () if own is None else own_parts(own, offered, offset):
         check()
         try:
@@ -222,7 +222,7 @@ def _offered_part(
     return [] if head is None else [head]
 
 
-def _own_part(disk: Disk, partition: int, part: Part, check: Callable[[], None]) -> list[ArchiveFile]:
+def _own_part(disk: Disk, partition: int, part: FileRange, check: Callable[[], None]) -> list[ArchiveFile]:
     """Return a part of this copy's archive as a file; nothing where it has no event. Raises ArchiveError."""
     file, first, last = part
     if part.is_whole and file.at_home:

@@ -11,18 +11,18 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from tallymark_runtime.clock import Clock
 from tallymark_runtime.disk import Disk, DiskFullError
-from tallymark_runtime.instruments import Histogram
-from tallymark_store.archive import blanking, merge_policy, retention
+from tallymark_runtime.monitoring.instruments import Histogram
+from tallymark_runtime.system.clock import Clock
 from tallymark_store.archive import manifest as manifests
+from tallymark_store.archive import merge_policy, redaction, retention
 from tallymark_store.archive.manifest import ArchiveError, Manifest
 from tallymark_store.archive.merge import merge_files
 from tallymark_store.archive.metric_names import MetricNames
 from tallymark_store.archive.name_column import AccountTexts
 from tallymark_store.archive.parquet_files import offsets_metadata
 from tallymark_store.archive.pinned_files import PinnedFiles
-from tallymark_store.archive.reading import ArchiveReader, ReaderMemory
+from tallymark_store.archive.reader import ArchiveReader, ReaderMemory
 from tallymark_store.archive.retention_plan import RetentionPlan
 from tallymark_store.archive.slices import plan_slice, write_slice
 from tallymark_store.archive.threads import Threads
@@ -266,7 +266,7 @@ class PartitionArchive:
         partition = self._shared.store.partitions.get(self.manifest.partition)
         if partition is None or not partition.fold.erased.end:
             return []
-        return [file for file in self.manifest.files if blanking.is_due(file, partition.fold.erased)]
+        return [file for file in self.manifest.files if redaction.is_due(file, partition.fold.erased)]
 
     async def blank(self, file: ArchiveFile) -> None:
         """Take the content of erased accounts out of a file, and note that in the manifest, in one step.
@@ -279,10 +279,10 @@ class PartitionArchive:
             return
         fold = shared.store.partitions[number].fold
         clean: ArchiveFile = await shared.threads.run(
-            blanking.blank,
+            redaction.blank,
             self.disk,
             file,
-            blanking.Blanking.of(fold.erased, fold.schemas),
+            redaction.Blanking.of(fold.erased, fold.schemas),
             offsets_metadata(number, file.start_offset, file.end_offset),
             shared.threads.check,
             shared.room,

@@ -7,7 +7,7 @@ from typing import Any
 
 from tallymark_protocol.errors import ErrorCode, UnavailableError
 from tallymark_store.engine.ports import Offload
-from tallymark_store.partition.freezing import to_the_end
+from tallymark_store.partition.freeze import to_the_end
 
 
 class StoreClosingError(UnavailableError):

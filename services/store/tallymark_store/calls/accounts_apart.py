@@ -8,10 +8,11 @@ from typing import Final
 
 import msgspec
 
-from tallymark_protocol import int128, limits
-from tallymark_protocol.account_sums import add_rows
-from tallymark_protocol.aggregations import Aggregation
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.arithmetic.aggregations import Aggregation
 from tallymark_protocol.messages import Row, StoreTotals
+from tallymark_protocol.totals.account_sums import add_rows
 
 _ACCOUNTS_A_TURN: Final = 16
 

@@ -12,12 +12,12 @@ from tallymark_protocol.messages import (
     StoreBackup,
     StoreBackupRead,
     StoreBills,
-    StoreBooks,
     StoreCorrections,
     StoreDigest,
     StoreEndRestore,
     StoreEntitlement,
     StoreErasureCall,
+    StoreFeatureUsage,
     StoreLevel,
     StoreMetric,
     StoreSources,
@@ -26,8 +26,8 @@ from tallymark_protocol.messages import (
     StoreVoid,
     StoreWithdraw,
 )
-from tallymark_runtime.cluster_records import sources_key
-from tallymark_runtime.metric_catalogs import SourceCatalog
+from tallymark_runtime.catalogs.metrics import SourceCatalog
+from tallymark_runtime.cluster.records import sources_key
 from tallymark_store.calls.bills.calls import BillCalls
 from tallymark_store.calls.entitlements import EntitlementCalls
 from tallymark_store.calls.erasures import ErasureCalls
@@ -37,9 +37,9 @@ from tallymark_store.calls.reads import ReadCalls, refuse_damaged
 from tallymark_store.calls.single_changes.calls import SingleChanges
 from tallymark_store.calls.status import StatusCalls
 from tallymark_store.calls.withdrawals import WithdrawalCalls
-from tallymark_store.copies.backups import Backups
-from tallymark_store.correcting.calls import CorrectionCalls
+from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.engine.store import Store
+from tallymark_store.replicas.backups import Backups
 from tallymark_store.wal import DamagedError
 
 
@@ -117,7 +117,7 @@ class Calls:
             return SourcesKnown(self._sources.revision)
         if isinstance(call, StoreMetric):
             return await self._commit_metrics(call)
-        if isinstance(call, StoreEntitlement | StoreBooks):
+        if isinstance(call, StoreEntitlement | StoreFeatureUsage):
             return await self._entitlements.answer(call)
         if isinstance(call, StoreBills):
             return await self._bills.answer(call)

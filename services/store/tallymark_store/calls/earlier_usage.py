@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from tallymark_protocol import limits
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.account_totals import period_stats
 from tallymark_store.partition.partition import Partition

@@ -12,8 +12,8 @@ from typing import Final
 
 import msgspec
 
-from tallymark_protocol import int128
-from tallymark_protocol.account_months import NO_BILLINGS, AccountMonths, base_of
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import EVERY, EVERY_ADDED, EVERY_DEFAULT
 from tallymark_protocol.errors import (
     BackpressureError,
     ErrorCode,
@@ -21,41 +21,41 @@ from tallymark_protocol.errors import (
     NotFoundError,
     UnavailableError,
 )
-from tallymark_protocol.features import EVERY, EVERY_ADDED, EVERY_DEFAULT
-from tallymark_protocol.instants import rfc3339
 from tallymark_protocol.messages import (
     BillingGet,
     BillingMonths,
     BillingResult,
     BillingSet,
-    BooksCall,
     EntitlementResult,
     FeatureMonths,
     FeatureMonthsList,
+    FeatureUsageCall,
     GrantBalance,
     Message,
     MonthsPage,
     RefusalList,
     RefusalsResult,
-    StoreBooks,
     StoreEntitlement,
+    StoreFeatureUsage,
 )
 from tallymark_protocol.model import Allowance, PeriodType
-from tallymark_protocol.period_names import OWN_KINDS, check_billing_day
-from tallymark_protocol.periods import Period, month_of, resolve
-from tallymark_protocol.zones import UTC, transitions
-from tallymark_runtime.lease import LeaseKeeper
+from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths, base_of
+from tallymark_protocol.periods.boundaries import Period, month_of, resolve
+from tallymark_protocol.periods.instants import rfc3339
+from tallymark_protocol.periods.names import OWN_KINDS, check_billing_day
+from tallymark_protocol.periods.zones import UTC, transitions
+from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_store.calls.bills.layouts import check_has_months
 from tallymark_store.calls.earlier_usage import may_have_usage, sealed_usage_until
 from tallymark_store.calls.partition_reads import PartitionReads
-from tallymark_store.correcting.calls import CorrectionCalls
-from tallymark_store.correcting.ledger_recounts import LedgerRecounts
+from tallymark_store.corrections.calls import CorrectionCalls
+from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import BILLS, PLANS
-from tallymark_store.partition.bookkeeping import billing_change
 from tallymark_store.partition.ledger.balances import Balance, balances_in_force
 from tallymark_store.partition.ledger.months import billed_months, months_of_account, months_with_usage
 from tallymark_store.partition.ledger_changes import SetBilling
+from tallymark_store.partition.ledger_records import billing_change
 from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition
 
@@ -89,7 +89,7 @@ class EntitlementCalls:
         self._store = store
         self._lease = lease
 
-    async def answer(self, call: StoreEntitlement | StoreBooks) -> Message:
+    async def answer(self, call: StoreEntitlement | StoreFeatureUsage) -> Message:
         """Answer a call.
 
         Raises:
@@ -118,7 +118,7 @@ class EntitlementCalls:
     def _now_ns(self, partition: Partition) -> int:
         return partition.judged.stamp(self._store.clock.now_ns())
 
-    async def _books(self, partition: Partition, call: BooksCall) -> Message:
+    async def _books(self, partition: Partition, call: FeatureUsageCall) -> Message:
         match call:
             case BillingSet():
                 await self._store.features.catch_up()

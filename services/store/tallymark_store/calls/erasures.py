@@ -6,9 +6,7 @@ import asyncio
 import logging
 from typing import Final
 
-from tallymark_protocol.account_names import encode_name, plain_number
 from tallymark_protocol.errors import TallymarkError, UnavailableError
-from tallymark_protocol.identifiers import partition_of
 from tallymark_protocol.messages import (
     AccountInfo,
     AccountsResult,
@@ -18,8 +16,10 @@ from tallymark_protocol.messages import (
     StoreErasureCall,
     StoreLeft,
 )
-from tallymark_runtime.erasures import ErasureCatalog, advance
-from tallymark_store.checkpoints.purging import Purger
+from tallymark_protocol.values.account_names import encode_name, plain_number
+from tallymark_protocol.values.identifiers import partition_of
+from tallymark_runtime.catalogs.erasures import ErasureCatalog, advance
+from tallymark_store.checkpoints.erasure_purge import Purger
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import ERASURES
 from tallymark_store.partition.account_names import NamesChange

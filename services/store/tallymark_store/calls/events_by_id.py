@@ -11,8 +11,8 @@ from typing import Final
 import msgspec
 
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError
-from tallymark_protocol.identifiers import decode_event_id
 from tallymark_protocol.messages import Consistency, StoreEvents
+from tallymark_protocol.values.identifiers import decode_event_id
 from tallymark_store.partition.dedup import IdFileError
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.remembered_ids import RememberedIds

@@ -10,7 +10,6 @@ from functools import partial
 from typing import Final
 
 from tallymark_protocol import limits
-from tallymark_protocol.account_names import encode_name
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, Reason, UnavailableError
 from tallymark_protocol.messages import (
     AccountInfo,
@@ -20,7 +19,8 @@ from tallymark_protocol.messages import (
     StoreNameList,
     StoreNames,
 )
-from tallymark_runtime.lease import LeaseKeeper
+from tallymark_protocol.values.account_names import encode_name
+from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import NAMES

@@ -13,7 +13,6 @@ from typing import Final, TypeVar
 import msgspec
 import numpy as np
 
-from tallymark_protocol.account_months import base_of, is_monthly
 from tallymark_protocol.errors import ErrorCode, NotFoundError
 from tallymark_protocol.messages import (
     AlertsResult,
@@ -28,13 +27,14 @@ from tallymark_protocol.messages import (
     StoreTotals,
     TotalsResult,
 )
-from tallymark_protocol.periods import current_period, period_of
-from tallymark_runtime.clock import Clock
-from tallymark_runtime.metric_catalogs import MetricCatalog
-from tallymark_store.archive.archiving import Archiving
+from tallymark_protocol.periods.account_months import base_of, is_monthly
+from tallymark_protocol.periods.boundaries import current_period, period_of
+from tallymark_runtime.catalogs.metrics import MetricCatalog
+from tallymark_runtime.system.clock import Clock
+from tallymark_store.archive.switch import Archiving
 from tallymark_store.calls.accounts_apart import with_accounts
 from tallymark_store.calls.events_by_id import check_event_ids, narrowed
-from tallymark_store.correcting.unsealed import unsealed
+from tallymark_store.corrections.unsealed import unsealed
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold

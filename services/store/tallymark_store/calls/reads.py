@@ -21,10 +21,10 @@ from tallymark_protocol.messages import (
     StoreRealtime,
     TotalsResult,
 )
-from tallymark_runtime.clock import Clock
-from tallymark_runtime.lease import LeaseKeeper
-from tallymark_runtime.loops import share
-from tallymark_runtime.metric_catalogs import MetricCatalog
+from tallymark_runtime.catalogs.metrics import MetricCatalog
+from tallymark_runtime.cluster.lease import LeaseKeeper
+from tallymark_runtime.system.clock import Clock
+from tallymark_runtime.system.loops import share
 from tallymark_store.calls.partition_reads import PartitionReads, Read
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition

@@ -9,7 +9,7 @@ import msgspec
 
 from tallymark_protocol.errors import ErrorCode, UnavailableError
 from tallymark_protocol.messages import PartitionStatus, StatusResult, StoreDigest
-from tallymark_runtime.assignments import NO_LEADER
+from tallymark_runtime.cluster.assignments import NO_LEADER
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.calls.reads import refuse_damaged
 from tallymark_store.checkpoints.checkpointer import Checkpointer

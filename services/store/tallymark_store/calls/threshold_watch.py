@@ -15,15 +15,15 @@ from typing import Final
 import msgspec
 
 from tallymark_core.layouts import Counters
-from tallymark_protocol import int128
-from tallymark_protocol.account_months import is_monthly
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.arithmetic.quotients import held_of
+from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import TallymarkError
-from tallymark_protocol.instants import DAY_S, SECOND_NS, Period
 from tallymark_protocol.messages import StoreTotals, TotalsResult
 from tallymark_protocol.model import MetricSchema
-from tallymark_protocol.quotients import held_of
-from tallymark_protocol.schema import MetricRecord
-from tallymark_protocol.timelines import unit_runs
+from tallymark_protocol.periods.account_months import is_monthly
+from tallymark_protocol.periods.instants import DAY_S, SECOND_NS, Period
+from tallymark_protocol.periods.timelines import unit_runs
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.cells import signed

@@ -11,15 +11,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from tallymark_protocol.chunk import encode_events
-from tallymark_protocol.errors import (
-    ErrorCode,
-    InvalidRequestError,
-    Reason,
-    UnavailableError,
-)
-from tallymark_protocol.messages import ChunkOutcome, StoreWithdraw, Withdrawn
-from tallymark_protocol.payload import (
+from tallymark_protocol.chunks.events import encode_events
+from tallymark_protocol.chunks.payload import (
     C_EVENTS,
     COLUMNS,
     OK,
@@ -28,6 +21,8 @@ from tallymark_protocol.payload import (
     place_payload,
     validate_payload,
 )
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, Reason, UnavailableError
+from tallymark_protocol.messages import ChunkOutcome, StoreWithdraw, Withdrawn
 from tallymark_store.engine.own_appends import append_own
 from tallymark_store.engine.store import Store
 from tallymark_store.partition import judge, withdrawn

@@ -112,7 +112,7 @@ def alerts_name(token: int, number: int) -> str:
 # ------------------------------------------------------------ containers
 
 
-def write_container(disk: Disk, name: str, parts: dict[str, container.Part]) -> None:
+def write_container(disk: Disk, name: str, parts: dict[str, container.Section]) -> None:
     """Write and sync a file of named parts."""
     file = disk.create(name)
     try:
@@ -125,7 +125,7 @@ def write_container(disk: Disk, name: str, parts: dict[str, container.Part]) -> 
         file.close()
 
 
-def read_container(disk: Disk, name: str) -> dict[str, container.Part]:
+def read_container(disk: Disk, name: str) -> dict[str, container.Section]:
     """Read a file of named parts.
 
     Raises:

@@ -19,10 +19,10 @@ from tallymark_store.replication.ports import Membership
 
 def judge_parts(
     partition: Partition, memberships: Sequence[Membership] = ()
-) -> tuple[Manifest, dict[str, container.Part]]:
+) -> tuple[Manifest, dict[str, container.Section]]:
     """Return a partition's state at its applied offset, but for event ids and totals, with the manifest to fill in."""
     offset, index = partition.applied, partition.index
-    parts: dict[str, container.Part] = {
+    parts: dict[str, container.Section] = {
         "windows": partition.judged.windows.entries(offset),
         "outcomes": partition.judged.outcomes.encode(offset),
         "times": partition.judged.times.below(index, offset),
@@ -49,7 +49,7 @@ def judge_parts(
     return manifest, parts
 
 
-def totals_parts(snapshot: Mapping[str, container.Part]) -> dict[str, container.Part]:
+def totals_parts(snapshot: Mapping[str, container.Section]) -> dict[str, container.Section]:
     """Return the parts of a state file that hold the fold's snapshot."""
     return {f"fold.{name}": part for name, part in snapshot.items()}
 

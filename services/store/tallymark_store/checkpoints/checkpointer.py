@@ -10,19 +10,19 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection
 
-from tallymark_runtime.clock import Clock
 from tallymark_runtime.disk import Disk, DiskError
-from tallymark_store.archive.archiving import Archiving
+from tallymark_runtime.system.clock import Clock
+from tallymark_store.archive.switch import Archiving
 from tallymark_store.checkpoints.id_budget import IdBudget
 from tallymark_store.checkpoints.id_damage import IdDamage
-from tallymark_store.checkpoints.id_merging import IdMerger
-from tallymark_store.checkpoints.id_spilling import IdSpilling
+from tallymark_store.checkpoints.id_merger import IdMerger
+from tallymark_store.checkpoints.id_spiller import IdSpilling
+from tallymark_store.checkpoints.log_recycler import Recycler
 from tallymark_store.checkpoints.manifests import Manifests
 from tallymark_store.checkpoints.partition_checkpoint import PartitionCheckpoints
 from tallymark_store.checkpoints.pins import Pins
-from tallymark_store.checkpoints.recycling import Recycler
-from tallymark_store.checkpoints.turns import Standing, due
-from tallymark_store.engine.pacing import Pace
+from tallymark_store.checkpoints.schedule import Standing, due
+from tallymark_store.engine.poll_interval import Pace
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition

@@ -26,7 +26,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-Part = npt.NDArray[Any] | bytes
+Section = npt.NDArray[Any] | bytes
 # Returns the bytes at a position, of a length; fewer only at the file's end.
 Read = Callable[[int, int], npt.NDArray[np.uint8]]
 
@@ -40,7 +40,7 @@ class ContainerError(Exception):
     """The bytes are not a whole, undamaged container; the message says what is wrong."""
 
 
-class _Entry(msgspec.Struct, array_like=True):
+class _SectionHeader(msgspec.Struct, array_like=True):
     name: str
     dtype: Any
     shape: list[int]
@@ -56,7 +56,7 @@ class StoredArray:
         dtype: of its elements.
     """
 
-    def __init__(self, read: Read, position: int, entry: _Entry) -> None:
+    def __init__(self, read: Read, position: int, entry: _SectionHeader) -> None:
         self.shape = tuple(entry.shape)
         self.dtype = _dtype(entry.dtype)
         if min(self.shape, default=0) < 0 or math.prod(self.shape) * self.dtype.itemsize != entry.length:
@@ -76,7 +76,7 @@ class StoredArray:
         _read_to(self._read, self._position, self._entry, _raw(out))
 
 
-def _raw(part: Part) -> npt.NDArray[np.uint8]:
+def _raw(part: Section) -> npt.NDArray[np.uint8]:
     if isinstance(part, bytes):
         return np.frombuffer(part, dtype=np.uint8)
     return np.ascontiguousarray(part).reshape(-1).view(np.uint8)
@@ -90,7 +90,7 @@ def _checksum_of(raw: bytes | npt.NDArray[np.uint8]) -> int:
     return int(crc)
 
 
-def encode(parts: dict[str, Part]) -> list[bytes | npt.NDArray[np.uint8]]:
+def encode(parts: dict[str, Section]) -> list[bytes | npt.NDArray[np.uint8]]:
     """Return the file's content as buffers to be written in order. Small parts are joined; large contiguous arrays are not copied."""
     entries = []
     buffers: list[bytes | npt.NDArray[np.uint8]] = []
@@ -100,7 +100,7 @@ def encode(parts: dict[str, Part]) -> list[bytes | npt.NDArray[np.uint8]]:
         else:
             described, shape = _described(part.dtype), list(part.shape)
             raw = part.tobytes() if part.nbytes <= _SMALL_BYTES else _raw(part)
-        entries.append(_Entry(name, described, shape, len(raw), _checksum_of(raw)))
+        entries.append(_SectionHeader(name, described, shape, len(raw), _checksum_of(raw)))
         buffers.append(raw)
     header = msgspec.msgpack.encode(entries)
     head = _HEAD.pack(_MAGIC, len(header), google_crc32c.value(header))
@@ -130,7 +130,7 @@ def _dtype(described: Any) -> np.dtype[Any]:
 
 def read_parts(
     read: Read, size: int, later: Collection[str] = ()
-) -> tuple[dict[str, Part], dict[str, StoredArray]]:
+) -> tuple[dict[str, Section], dict[str, StoredArray]]:
     """Return the parts of a container of `size` bytes, and the arrays that are named in `later`, which aren't read yet.
 
     Raises:
@@ -155,7 +155,7 @@ def check(read: Read, size: int) -> None:
         position += entry.length
 
 
-def _entries(read: Read, size: int) -> tuple[list[_Entry], int]:
+def _entries(read: Read, size: int) -> tuple[list[_SectionHeader], int]:
     """Return the parts' entries, and the position of the first part."""
     if size < _HEAD.size:
         raise ContainerError("the file is shorter than its header")
@@ -164,15 +164,15 @@ def _entries(read: Read, size: int) -> tuple[list[_Entry], int]:
     if magic != _MAGIC or len(header) != header_length or google_crc32c.value(header) != checksum:
         raise ContainerError("the file's header is damaged")
     try:
-        return msgspec.msgpack.decode(header, type=list[_Entry]), _HEAD.size + header_length
+        return msgspec.msgpack.decode(header, type=list[_SectionHeader]), _HEAD.size + header_length
     except msgspec.DecodeError as error:
         raise ContainerError(f"the file's header makes no sense: {error}") from None
 
 
 def _parts(
-    entries: list[_Entry], read: Read, size: int, position: int, later: Collection[str]
-) -> tuple[dict[str, Part], dict[str, StoredArray]]:
-    parts: dict[str, Part] = {}
+    entries: list[_SectionHeader], read: Read, size: int, position: int, later: Collection[str]
+) -> tuple[dict[str, Section], dict[str, StoredArray]]:
+    parts: dict[str, Section] = {}
     left: dict[str, StoredArray] = {}
     for entry in entries:
         if not 0 <= entry.length <= size - position:
@@ -193,7 +193,7 @@ def _parts(
     return parts, left
 
 
-def _read_to(read: Read, position: int, entry: _Entry, raw: npt.NDArray[np.uint8] | None) -> None:
+def _read_to(read: Read, position: int, entry: _SectionHeader, raw: npt.NDArray[np.uint8] | None) -> None:
     crc = 0
     for start in range(0, entry.length, _PIECE_BYTES):
         wanted = min(_PIECE_BYTES, entry.length - start)

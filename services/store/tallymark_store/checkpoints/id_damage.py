@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.checkpoints.id_files import Entry
-from tallymark_store.checkpoints.soundness import UnsoundError, check_ids, damage_in_use
+from tallymark_store.checkpoints.integrity import UnsoundError, check_ids, damage_in_use
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition

@@ -17,7 +17,7 @@ from tallymark_store.checkpoints import checkpoint, incoming_checkpoint
 from tallymark_store.checkpoints.pins import Pins
 from tallymark_store.engine.ports import Offload
 from tallymark_store.partition.folder import folder
-from tallymark_store.partition.freezing import to_the_end
+from tallymark_store.partition.freeze import to_the_end
 from tallymark_store.partition.partition import Partition
 
 

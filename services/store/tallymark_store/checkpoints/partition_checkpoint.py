@@ -21,12 +21,12 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_protocol.errors import UnavailableError
-from tallymark_store.archive.archiving import Archiving
-from tallymark_store.checkpoints import checkpoint, container, writing
+from tallymark_store.archive.switch import Archiving
+from tallymark_store.checkpoints import checkpoint, container, writer
 from tallymark_store.checkpoints.checkpoint_contents import judge_parts, totals_parts, without_resident_ids
-from tallymark_store.checkpoints.id_spilling import IdSpilling
+from tallymark_store.checkpoints.id_spiller import IdSpilling
 from tallymark_store.checkpoints.manifests import Manifests
-from tallymark_store.checkpoints.snapshot_publishing import publish_late
+from tallymark_store.checkpoints.snapshot_publisher import publish_late
 from tallymark_store.engine.ports import Offload
 from tallymark_store.engine.store import Store
 from tallymark_store.fold import Fold
@@ -49,7 +49,7 @@ class _State(NamedTuple):
     """A partition's state at one offset, but for its event ids."""
 
     manifest: checkpoint.Manifest  # without the names of files of state and ids
-    parts: dict[str, container.Part]
+    parts: dict[str, container.Section]
     id_floor: int  # ids of events below it have left the dedup window
     fold: Fold  # that the totals are from
 
@@ -161,7 +161,7 @@ class PartitionCheckpoints:
 
         async def write(previous: checkpoint.Manifest | None, ids: npt.NDArray[Any]) -> checkpoint.Manifest:
             written: checkpoint.Manifest = await self._offload(
-                writing.write,
+                writer.write,
                 self._manifests.folder(partition.partition),
                 previous,
                 manifest=state.manifest,

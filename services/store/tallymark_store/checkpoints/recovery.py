@@ -24,7 +24,7 @@ from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.archive import incoming_archive
 from tallymark_store.archive.manifest import ArchiveError
 from tallymark_store.checkpoints import checkpoint, incoming_checkpoint
-from tallymark_store.checkpoints.restoring import restore
+from tallymark_store.checkpoints.loader import restore
 from tallymark_store.checkpoints.wal_start import load_wal_start
 from tallymark_store.engine.logged_runs import replay
 from tallymark_store.engine.store import WAY_OUT

@@ -31,7 +31,9 @@ from tallymark_core.library import core
 from tallymark_framing.endpoint import Answering, AppendRequest
 from tallymark_framing.write_turns import turn_of
 from tallymark_protocol import limits
-from tallymark_protocol.codec import decode, encode
+from tallymark_protocol.chunks.layout import PAYLOAD_HEADER_BYTES
+from tallymark_protocol.chunks.payload import C_EVENTS, COLUMNS, OK, explain, metric_codes
+from tallymark_protocol.definitions.loads import is_part
 from tallymark_protocol.errors import (
     BackpressureError,
     ErrorCode,
@@ -41,19 +43,17 @@ from tallymark_protocol.errors import (
     UnavailableError,
     WireError,
 )
-from tallymark_protocol.features import GRANTS_PREFIX
-from tallymark_protocol.layout import PAYLOAD_HEADER_BYTES
-from tallymark_protocol.loads import is_part
 from tallymark_protocol.messages import Appended, AppendHeader, FrameType
-from tallymark_protocol.payload import C_EVENTS, COLUMNS, OK, explain, metric_codes
-from tallymark_runtime.instruments import count_in
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
+from tallymark_protocol.wire.codec import decode, encode
+from tallymark_runtime.monitoring.instruments import count_in
 from tallymark_store.engine.own_appends import with_new_usage
 from tallymark_store.engine.store_counters import StoreCounters
 from tallymark_store.fold.rules import FEATURES, version_for
 from tallymark_store.fold.schemas import PayloadMetrics
 from tallymark_store.partition import judge
-from tallymark_store.partition.counted_again import count_again
 from tallymark_store.partition.dedup import IdFileError
+from tallymark_store.partition.derived_events import count_again
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints, LoggedVerdicts, Prepared, as_array, as_columns
 from tallymark_store.partition.reused_ids import NewUsage, merged, new_usage
@@ -61,7 +61,7 @@ from tallymark_store.wal import DamagedError, Group, PartitionIndex, RecordKind,
 from tallymark_store.wal.format import batch_bytes_max, parse_batch
 
 if TYPE_CHECKING:
-    from tallymark_protocol.frames import Frame
+    from tallymark_protocol.wire.frames import Frame
     from tallymark_store.engine.ports import Offload, ThreadsFactory
     from tallymark_store.engine.store import Store
 
@@ -522,7 +522,7 @@ class Appends:
                 *metric_codes(placed.data, placed.columns),
                 *(c for _, c in self._second_metrics.of(placed.data, placed.columns)),
             ]
-            if request.kind == _TAKES or any(code.startswith(GRANTS_PREFIX) for code in codes):
+            if request.kind == _TAKES or any(kind_of(code) is MetricKind.GRANTS for code in codes):
                 await self._learn_features(partition.partition)
             for code in codes:
                 record = self._catalog.get(code)

@@ -13,9 +13,10 @@ import msgspec
 import numpy as np
 
 from tallymark_protocol import limits
-from tallymark_protocol.account_months import NO_BILLINGS, is_monthly
-from tallymark_protocol.aggregations import FIRST_AGGREGATIONS
-from tallymark_protocol.codec import encode
+from tallymark_protocol.arithmetic.aggregations import FIRST_AGGREGATIONS
+from tallymark_protocol.definitions.features import FeatureRecord, encode_feature
+from tallymark_protocol.definitions.loads import part_prefix
+from tallymark_protocol.definitions.metrics import MetricRecord, encode_record
 from tallymark_protocol.errors import (
     BackpressureError,
     ErrorCode,
@@ -23,9 +24,8 @@ from tallymark_protocol.errors import (
     TallymarkError,
     UnavailableError,
 )
-from tallymark_protocol.features import FeatureRecord, encode_feature
-from tallymark_protocol.loads import part_prefix
-from tallymark_protocol.schema import MetricRecord, encode_record
+from tallymark_protocol.periods.account_months import NO_BILLINGS, is_monthly
+from tallymark_protocol.wire.codec import encode
 from tallymark_store.fold import rules
 from tallymark_store.fold.correction_steps import CorrectionChange, encode_correction
 from tallymark_store.fold.parts import switched

@@ -3,7 +3,7 @@
 Others know of alerts and seals from the lost rest of such a log: receivers drop repeats of alerts by their ids, and
 subscribers have saved positions. So a leader writes a `BeginHistory` record before the first event that it takes, where
 
-- **the file RESTORED exists**. `tallymark restore` makes it; an operator may make it after putting a copy back by hand; the
+- **the file RESTORED exists**. `tallymark cluster restore` makes it; an operator may make it after putting a copy back by hand; the
   store makes it where the coordinator has noted a later start of this node than the disk. An operator has to end such a
   restore, and until then no period is sealed that was open at the log's end;
 - **the store hosts the coordinator itself**, and has the only copy. Nothing outside the data directory would tell that an

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from tallymark_protocol.payload import COLUMNS
+from tallymark_protocol.chunks.payload import COLUMNS
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes
 from tallymark_store.partition.record_runs import RUN_BODY_BYTES_MAX, RUN_BYTES_MAX, RUN_RECORDS_MAX

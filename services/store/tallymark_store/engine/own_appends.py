@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING
 
 import google_crc32c
 
-from tallymark_protocol.chunk import encode_events
+from tallymark_protocol.chunks.events import encode_events
+from tallymark_protocol.chunks.layout import FLAG_TOGETHER
+from tallymark_protocol.chunks.payload import payload_of_chunk
 from tallymark_protocol.errors import (
     InvalidRequestError,
     Reason,
@@ -18,10 +20,8 @@ from tallymark_protocol.errors import (
     error_from_wire,
     to_wire,
 )
-from tallymark_protocol.layout import FLAG_TOGETHER
 from tallymark_protocol.messages import Appended, AppendHeader, FrameType
 from tallymark_protocol.model import Event
-from tallymark_protocol.payload import payload_of_chunk
 from tallymark_store.partition.prepared import Prepared
 from tallymark_store.partition.reused_ids import NewUsage, merged
 

@@ -9,11 +9,12 @@ from typing import Any, Protocol
 
 import msgspec
 
-from tallymark_runtime.clock import Clock
+from tallymark_runtime.cluster.move_switch import STAYING, Moving
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.disk import Disk
-from tallymark_runtime.moving import STAYING, Moving
-from tallymark_runtime.objects import Target, open_target
+from tallymark_runtime.object_stores.targets import Target
+from tallymark_runtime.object_stores.urls import open_target
+from tallymark_runtime.system.clock import Clock
 from tallymark_store.engine.histories import Histories
 from tallymark_store.replication.wire import Transport
 from tallymark_store.wal import Group, Wal, WalThreads

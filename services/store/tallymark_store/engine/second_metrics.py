@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from tallymark_protocol.chunks.payload import C_METRIC_ENDS, C_PROPERTY_ENDS, metric_codes
 from tallymark_protocol.model import EventSource
-from tallymark_protocol.payload import C_METRIC_ENDS, C_PROPERTY_ENDS, metric_codes
 from tallymark_store.partition.prepared import Bytes, Ints
 
 _REMEMBERED_MAX: Final = 1_024  # metric tables of payloads

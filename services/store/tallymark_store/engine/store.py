@@ -15,21 +15,21 @@ import logging
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
+from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import BackpressureError, ErrorCode, UnavailableError, WireError, to_wire
-from tallymark_protocol.schema import MetricRecord
-from tallymark_runtime.metric_catalogs import FeatureCatalog, MetricCatalog, SourceCatalog
+from tallymark_runtime.catalogs.metrics import FeatureCatalog, MetricCatalog, SourceCatalog
 from tallymark_store.engine.alert_tail import Tail
 from tallymark_store.engine.appends import Appends
-from tallymark_store.engine.bookkeeper import Bookkeeper
 from tallymark_store.engine.control_records import ControlRecords
-from tallymark_store.engine.folding import Folding
+from tallymark_store.engine.fold_scheduler import Folding
 from tallymark_store.engine.histories import Histories
+from tallymark_store.engine.ledger_keeper import LedgerKeeper
 from tallymark_store.engine.ports import Ports
-from tallymark_store.engine.refolding import Refolding
+from tallymark_store.engine.rebuilds import Refolding
 from tallymark_store.engine.second_metrics import SecondMetrics
 from tallymark_store.engine.store_counters import StoreCounters
 from tallymark_store.fold.rules import HISTORIES, RaiseVersion
-from tallymark_store.partition.freezing import HOLDS_MAX, OwnThreads
+from tallymark_store.partition.freeze import HOLDS_MAX, OwnThreads
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replication.driver import Identity, Replicating, SnapshotPort
 from tallymark_store.replication.effects import Role
@@ -128,7 +128,7 @@ class Store:
         self.waiters: list[asyncio.Future[None]] = []  # for the next sync or commit
         self.appends = Appends(self, ports.threads)
         self.control_records = ControlRecords(self)
-        self.bookkeeper = Bookkeeper(self)
+        self.bookkeeper = LedgerKeeper(self)
         self.replicating = Replicating(
             wal,
             partitions,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 
-from tallymark_runtime.logs import LeadershipChange, leadership_changed
+from tallymark_runtime.system.logs import LeadershipChange, leadership_changed
 
 _log = logging.getLogger(__name__)
 

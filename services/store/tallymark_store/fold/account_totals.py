@@ -11,7 +11,7 @@ import numpy.typing as npt
 from tallymark_core.layouts import Cell, Merged
 from tallymark_core.library import core
 from tallymark_protocol.messages import GroupValue, Stats
-from tallymark_protocol.timelines import Changes
+from tallymark_protocol.periods.timelines import Changes
 from tallymark_store.fold.billings import OWN_MONTH
 from tallymark_store.fold.cell_stats import aggregation, cell_stats, group_table, moment_of, stats_of
 from tallymark_store.fold.cells import fired_thresholds, signed

@@ -13,9 +13,11 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.layouts import Alert, Counters
-from tallymark_protocol import int128, limits
-from tallymark_protocol.features import ALERTS_PREFIX, BELOW_CODE, UNLIMITED
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import BELOW_CODE, UNLIMITED
 from tallymark_protocol.messages import AlertRecord
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.model import AlertThreshold
 from tallymark_store.fold.alert_files import AlertFile, AlertFiles
 from tallymark_store.fold.alert_positions import AlertPositions
@@ -210,7 +212,7 @@ class AlertRecords:
         first_multiple = data[8 * Alert.FIRST_MULTIPLE_LO : 8 * Alert.FIRST_MULTIPLE_HI + 8]
         last_multiple = data[8 * Alert.LAST_MULTIPLE_LO : 8 * Alert.LAST_MULTIPLE_HI + 8]
         standing = None
-        if record.schema.code.startswith(ALERTS_PREFIX):
+        if kind_of(record.schema.code) is MetricKind.ALERTS:
             threshold, standing = _mark_of(row)
             first_multiple = last_multiple = int128.to_bytes(1)
         else:

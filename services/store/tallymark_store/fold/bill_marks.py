@@ -9,9 +9,9 @@ from collections.abc import Iterable
 
 import msgspec
 
-from tallymark_protocol.bill_lines import joint_mark
 from tallymark_protocol.messages import Mark, MarksClear
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.totals.bill_lines import joint_mark
 
 _NO_MARK = Mark(TIME_END_NS, TIME_END_NS)
 

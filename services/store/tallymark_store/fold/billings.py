@@ -15,10 +15,10 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.library import Structure, core
-from tallymark_protocol.account_months import NO_BILLINGS, AccountMonths, Billing
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.period_names import CYCLE_DAY_MAX
-from tallymark_protocol.zones import TIME_END_NS, ZoneTable
+from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths, Billing
+from tallymark_protocol.periods.names import CYCLE_DAY_MAX
+from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
 from tallymark_store.fold.growing_arrays import Arena
 from tallymark_store.fold.hash_index import Index
 from tallymark_store.fold.rules import LogRules

@@ -9,7 +9,6 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_protocol.bill_periods import month_bounds, month_name
 from tallymark_protocol.messages import (
     AdjustmentDetails,
     AdjustmentInfo,
@@ -20,8 +19,9 @@ from tallymark_protocol.messages import (
     Mark,
     Settlement,
 )
-from tallymark_protocol.periods import DAY_NS
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.bill_periods import month_bounds, month_name
+from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.bill_marks import Marks
 from tallymark_store.fold.closed_bills import ENTRY, ClosedBills, Closing, with_values
 from tallymark_store.fold.correction_steps import ClosedPage, Settle, Step

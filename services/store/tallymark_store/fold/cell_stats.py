@@ -6,8 +6,8 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.layouts import Cell
-from tallymark_protocol import int128
-from tallymark_protocol.aggregations import Aggregation, aggregation_of
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.arithmetic.aggregations import Aggregation, aggregation_of
 from tallymark_protocol.messages import Stats
 from tallymark_protocol.model import AggType
 from tallymark_store.fold.cells import fired_thresholds

@@ -19,7 +19,7 @@ from __future__ import annotations
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 
 Ints = npt.NDArray[np.int64]
 

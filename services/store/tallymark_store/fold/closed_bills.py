@@ -15,9 +15,9 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_protocol.account_months import MARGIN_NS
-from tallymark_protocol.bill_periods import BillPeriod, month_bounds
 from tallymark_protocol.messages import BillInfo, ClosingEnd, GroupValue, LineSource, Row, UsageLine
+from tallymark_protocol.periods.account_months import MARGIN_NS
+from tallymark_protocol.periods.bill_periods import BillPeriod, month_bounds
 from tallymark_store.fold.erased import ERASED_TEXT
 
 Entries = npt.NDArray[Any]

@@ -9,7 +9,7 @@ import numpy.typing as npt
 
 from tallymark_core.layouts import Counters
 from tallymark_core.library import core
-from tallymark_protocol.schema import encode_record
+from tallymark_protocol.definitions.metrics import encode_record
 from tallymark_store.fold.fold import Fold
 from tallymark_store.fold.rules import encode_rules
 from tallymark_store.fold.spilled_copies import spilled_copies

@@ -17,7 +17,7 @@ import numpy as np
 
 from tallymark_core.layouts import Cell, Counters, Dimension, DimensionCounters, DimensionValue
 from tallymark_protocol import limits
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import units
 from tallymark_store.fold.day_cells import everywhere
 from tallymark_store.fold.dimensions import C_CODES, VALUES, Dimensions

@@ -11,10 +11,7 @@ import numpy.typing as npt
 from tallymark_core.layouts import Batch, Cell, CountedMember, Counters, Reached
 from tallymark_core.library import core
 from tallymark_protocol import limits
-from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.loads import is_part
-from tallymark_protocol.messages import Mark
-from tallymark_protocol.payload import (
+from tallymark_protocol.chunks.payload import (
     C_ACCOUNT,
     C_EVENTS,
     C_METRIC_ENDS,
@@ -23,8 +20,11 @@ from tallymark_protocol.payload import (
     C_PROPERTY_ENDS,
     C_PROPERTY_SETS,
 )
-from tallymark_protocol.schema import MetricRecord, encode_record
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.definitions.loads import is_part
+from tallymark_protocol.definitions.metrics import MetricRecord, encode_record
+from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_protocol.messages import Mark
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.alert_files import AlertFiles
 from tallymark_store.fold.alert_positions import AlertPositions
 from tallymark_store.fold.alert_records import AlertRecords

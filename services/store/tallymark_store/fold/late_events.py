@@ -7,12 +7,12 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_protocol import layout as lay
-from tallymark_protocol.loads import is_part
+from tallymark_protocol.chunks import layout as lay
+from tallymark_protocol.chunks.single_events import account_numbers, metric_numbers, sent_times
+from tallymark_protocol.definitions.loads import is_part
+from tallymark_protocol.definitions.metrics import Part
 from tallymark_protocol.messages import Mark
-from tallymark_protocol.schema import Part
-from tallymark_protocol.single_events import account_numbers, metric_numbers, sent_times
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.bill_marks import Marks
 from tallymark_store.fold.schemas import SchemaTable
 

@@ -9,9 +9,9 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_protocol import layout as lay
-from tallymark_protocol.payload import C_ACCOUNT, C_EVENTS, C_PROPERTY_BYTES
-from tallymark_protocol.single_events import account_numbers, metric_numbers, sent_times
+from tallymark_protocol.chunks import layout as lay
+from tallymark_protocol.chunks.payload import C_ACCOUNT, C_EVENTS, C_PROPERTY_BYTES
+from tallymark_protocol.chunks.single_events import account_numbers, metric_numbers, sent_times
 from tallymark_store.fold.schemas import SchemaTable
 
 LEVEL: Final = "tallymark.level"  # the property of a change that has the level

@@ -12,8 +12,8 @@ from itertools import accumulate
 
 import msgspec
 
-from tallymark_protocol.schema import Part
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.definitions.metrics import Part
+from tallymark_protocol.periods.zones import TIME_END_NS
 
 
 def counts_at(part: Part, time_ns: int) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 
 
 class ReachedTotals(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -27,7 +27,7 @@ names and positions that no alert of the lost part had. After the restore of a b
 the restored log's end stay open until an operator ends the restore, so that applications can send again the events
 that they had sent after the backup.
 
-A partition that has come from a move to more partitions (`tallymark_protocol.partitioning`) has its predecessors among its rules. No
+A partition that has come from a move to more partitions (`tallymark_protocol.values.partitions`) has its predecessors among its rules. No
 record brings them: its log begins behind a checkpoint that has them.
 
 A partition keeps its rules twice, like its metrics: at the judge's offset, and at the fold's.
@@ -41,8 +41,8 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.features import FeatureRecord
 
 HISTORIES: Final = 2  # the first version that knows histories
 NAMES: Final = 3  # the first version that knows the names of accounts

@@ -34,16 +34,18 @@ import numpy.typing as npt
 
 from tallymark_core.layouts import Metric, Threshold
 from tallymark_core.library import ArrayGroup, Structure, core
-from tallymark_protocol import int128, limits, payload
-from tallymark_protocol.account_months import AccountMonths, is_monthly
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.chunks import payload
+from tallymark_protocol.definitions.loads import is_part
+from tallymark_protocol.definitions.metrics import MetricRecord, Part, check_thresholds_update
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError
-from tallymark_protocol.features import ALERTS_PREFIX, OVERAGE_PREFIX
-from tallymark_protocol.joins import is_joinable
-from tallymark_protocol.loads import is_part
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.model import AlertThreshold, MetricSchema, PeriodType
-from tallymark_protocol.periods import day_starts, period_starts
-from tallymark_protocol.schema import MetricRecord, Part, check_thresholds_update
-from tallymark_protocol.zones import TIME_END_NS, UTC, ZoneTable
+from tallymark_protocol.periods.account_months import AccountMonths, is_monthly
+from tallymark_protocol.periods.boundaries import day_starts, period_starts
+from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
+from tallymark_protocol.rules.joins import is_joinable
 from tallymark_store.fold.clock_changes import joined
 from tallymark_store.fold.parts import for_account
 
@@ -142,9 +144,9 @@ def _lengthened(array: npt.NDArray[Any], rows: int) -> npt.NDArray[Any]:
 
 
 def _role_of(code: str) -> int:
-    if code.startswith(ALERTS_PREFIX):
+    if kind_of(code) is MetricKind.ALERTS:
         return ROLE_ALERTS
-    return ROLE_OVERAGE if code.startswith(OVERAGE_PREFIX) else ROLE_USAGE
+    return ROLE_OVERAGE if kind_of(code) is MetricKind.OVERAGE else ROLE_USAGE
 
 
 def _months_of(schema: MetricSchema) -> int:

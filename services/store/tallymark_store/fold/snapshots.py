@@ -10,9 +10,9 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.layouts import Alert, Cell, Counters, Member
+from tallymark_protocol.definitions.metrics import shared_record
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.schema import shared_record
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.alert_files import AlertFile, AlertFiles
 from tallymark_store.fold.alert_positions import AlertPositions
 from tallymark_store.fold.alert_records import AlertRecords

@@ -1,6 +1,6 @@
 """The names of accounts that a partition has registered, and the records that change them.
 
-A partition is the home of all names whose numbers lie in it (`tallymark_protocol.account_names`). Its leader registers a name
+A partition is the home of all names whose numbers lie in it (`tallymark_protocol.values.account_names`). Its leader registers a name
 by a NAMES record, so every copy has the same names at the same offset. A number never changes hands: a forgotten name leaves a
 mark of its hash, which gives the name its number back when it returns, and the number to nobody else.
 
@@ -23,8 +23,8 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_protocol.account_names import numbers_of
 from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_protocol.values.account_names import numbers_of
 
 Words = npt.NDArray[np.uint64]
 Ends = npt.NDArray[np.int64]

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from tallymark_protocol.chunks.payload import parse_properties
+from tallymark_protocol.chunks.single_events import metric_numbers, read_event
+from tallymark_protocol.definitions.voids import voided_place
 from tallymark_protocol.errors import Reason
-from tallymark_protocol.payload import parse_properties
-from tallymark_protocol.single_events import metric_numbers, read_event
-from tallymark_protocol.voids import voided_place
 from tallymark_store.fold.corrections import are_among
 from tallymark_store.partition.prepared import Bytes, Ints
 

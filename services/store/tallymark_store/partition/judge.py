@@ -24,10 +24,8 @@ import numpy as np
 
 from tallymark_core.library import core
 from tallymark_protocol import limits
-from tallymark_protocol.errors import Reason
-from tallymark_protocol.layout import ABSENT, CHUNK_ENTRY_BYTES, COLUMN_ID, PAYLOAD_HEADER_BYTES, PLAIN
-from tallymark_protocol.messages import Appended, ChunkOutcome
-from tallymark_protocol.payload import (
+from tallymark_protocol.chunks.layout import ABSENT, CHUNK_ENTRY_BYTES, COLUMN_ID, PAYLOAD_HEADER_BYTES, PLAIN
+from tallymark_protocol.chunks.payload import (
     C_CHUNK_TABLE,
     C_CHUNKS,
     C_EVENTS,
@@ -36,6 +34,8 @@ from tallymark_protocol.payload import (
     COLUMNS,
     OK,
 )
+from tallymark_protocol.errors import Reason
+from tallymark_protocol.messages import Appended, ChunkOutcome
 from tallymark_store.fold.schemas import PayloadMetrics, SchemaArrays
 from tallymark_store.partition import inherited_chunks, late_events, repeats, sealed_changes, together
 from tallymark_store.partition.corrected_voids import refuse_corrected

@@ -11,11 +11,11 @@ import numpy as np
 
 from tallymark_core.library import Found, core
 from tallymark_protocol import limits
+from tallymark_protocol.chunks.layout import PLAIN
+from tallymark_protocol.chunks.payload import C_ID_ENCODING, COLUMNS
+from tallymark_protocol.definitions.features import FeatureRecord, decode_feature
+from tallymark_protocol.definitions.metrics import MetricRecord, shared_record
 from tallymark_protocol.errors import Reason, RemoteProtocolError
-from tallymark_protocol.features import FeatureRecord, decode_feature
-from tallymark_protocol.layout import PLAIN
-from tallymark_protocol.payload import C_ID_ENCODING, COLUMNS
-from tallymark_protocol.schema import MetricRecord, shared_record
 from tallymark_store.fold import Fold, SchemaTable, rules
 from tallymark_store.fold.correction_steps import Charges, CorrectionChange, Step, decode_correction, unpacked
 from tallymark_store.fold.digests import rules_digest_of

@@ -15,8 +15,8 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.library import core
-from tallymark_protocol import layout as lay
-from tallymark_protocol.payload import (
+from tallymark_protocol.chunks import layout as lay
+from tallymark_protocol.chunks.payload import (
     C_ACCOUNT,
     C_ACCOUNT_ENCODING,
     C_ID_BYTES,
@@ -32,13 +32,14 @@ from tallymark_protocol.payload import (
     metric_codes,
     parse_properties,
 )
-from tallymark_protocol.sent_usage import IMPERSONAL_KEYS, LEDGER_PREFIX
-from tallymark_protocol.single_events import (
+from tallymark_protocol.chunks.single_events import (
     account_numbers,
     metric_numbers,
     property_numbers,
     property_set_at,
 )
+from tallymark_protocol.definitions.senders import IMPERSONAL_KEYS
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_store.fold.erased import Erased
 from tallymark_store.partition.prepared import Bytes, Ints
 
@@ -78,7 +79,7 @@ def withheld(erased: Erased, payload: Bytes, columns: Ints) -> Withheld | None:
 
 def _of_ledgers(payload: Bytes, columns: Ints) -> Mask:
     """Return which events are entries of a sender's ledger that name no customer."""
-    is_ledger = np.array([code.startswith(LEDGER_PREFIX) for code in metric_codes(payload, columns)])
+    is_ledger = np.array([kind_of(code) is MetricKind.SENT for code in metric_codes(payload, columns)])
     found: Mask = is_ledger[metric_numbers(payload, columns)]
     sets = property_numbers(payload, columns)
     impersonal = [

@@ -7,8 +7,8 @@ from typing import Annotated
 import msgspec
 
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.period_names import CYCLE_DAY_MAX
-from tallymark_protocol.zones import ZoneTable
+from tallymark_protocol.periods.names import CYCLE_DAY_MAX
+from tallymark_protocol.periods.zones import ZoneTable
 
 
 class SetBilling(msgspec.Struct, frozen=True, tag="billing", forbid_unknown_fields=True, omit_defaults=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tallymark_protocol.messages import Mark
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
 from tallymark_store.partition.ledger_changes import LedgerChange, Recount, SetBilling
 

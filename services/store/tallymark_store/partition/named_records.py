@@ -7,7 +7,6 @@ from typing import TypeVar
 
 import msgspec
 
-from tallymark_protocol.account_names import NAMED_MIN
 from tallymark_protocol.messages import (
     AlertRecord,
     AlertsResult,
@@ -19,6 +18,7 @@ from tallymark_protocol.messages import (
     TotalChange,
     TotalsResult,
 )
+from tallymark_protocol.values.account_names import NAMED_MIN
 from tallymark_store.partition.account_names import AccountNames
 
 R = TypeVar("R", Row, EventRecord, AlertRecord, MonthRow, TotalChange)

@@ -29,7 +29,7 @@ _DUPLICATE = int(Reason.DUPLICATE)
 _ENTRY_BYTES = 200  # of memory, beside its arrays
 
 
-class _Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class _RecordOutcomes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A record with events that were not accepted."""
 
     base: int
@@ -44,9 +44,9 @@ class _Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return _ENTRY_BYTES + len(self.places) + len(self.reasons) + len(self.originals)
 
 
-class _Part(msgspec.Struct, frozen=True, array_like=True):
+class _SavedOutcomes(msgspec.Struct, frozen=True, array_like=True):
     floor: int
-    entries: list[_Entry]
+    entries: list[_RecordOutcomes]
 
 
 class Outcomes:
@@ -56,10 +56,10 @@ class Outcomes:
         self._bytes_max = bytes_max
         # Records below are not known; records above without an entry have accepted events only.
         self._floor = 0
-        self._entries: dict[int, _Entry] = {}  # by base offset
+        self._entries: dict[int, _RecordOutcomes] = {}  # by base offset
         # In log order: entries of folded records, and of records that may yet be truncated.
-        self._folded: deque[_Entry] = deque()
-        self._waiting: deque[_Entry] = deque()
+        self._folded: deque[_RecordOutcomes] = deque()
+        self._waiting: deque[_RecordOutcomes] = deque()
         self._folded_bytes = self._waiting_bytes = 0
 
     def note(self, base: int, append_ns: int, verdicts: Bytes | None, originals: Ints | None) -> None:
@@ -70,7 +70,7 @@ class Outcomes:
         if not len(places):
             return
         held = b"" if originals is None else originals.astype("<i8").tobytes()
-        entry = _Entry(
+        entry = _RecordOutcomes(
             base, append_ns, len(verdicts), places.astype("<u4").tobytes(), verdicts[places].tobytes(), held
         )
         self._entries[base] = entry
@@ -136,7 +136,7 @@ class Outcomes:
     def encode(self, end: int) -> bytes:
         """Return the outcomes of the records below `end` as bytes, for a checkpoint."""
         entries = [entry for part in (self._folded, self._waiting) for entry in part if entry.base < end]
-        return msgspec.msgpack.encode(_Part(min(self._floor, end), entries))
+        return msgspec.msgpack.encode(_SavedOutcomes(min(self._floor, end), entries))
 
     def digest(self, end: int) -> int:
         """Return a 128-bit digest of the outcomes below `end`, the applied offset."""
@@ -150,7 +150,7 @@ class Outcomes:
             RemoteProtocolError: the bytes can't be those of outcomes.
         """
         try:
-            part = msgspec.msgpack.decode(data, type=_Part)
+            part = msgspec.msgpack.decode(data, type=_SavedOutcomes)
         except (msgspec.DecodeError, TypeError) as error:
             raise RemoteProtocolError(f"malformed outcomes of records: {error}") from None
         outcomes = cls(bytes_max=bytes_max)

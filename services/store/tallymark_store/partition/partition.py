@@ -15,16 +15,16 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from tallymark_protocol import limits
+from tallymark_protocol.chunks.payload import C_EVENTS, OK, explain, place_payload
+from tallymark_protocol.definitions.metrics import MetricRecord, shared_record
 from tallymark_protocol.errors import Reason, RemoteProtocolError, WireError
-from tallymark_protocol.payload import C_EVENTS, OK, explain, place_payload
-from tallymark_protocol.schema import MetricRecord, shared_record
 from tallymark_store.fold import Fold, erased_values, rules
 from tallymark_store.fold.correction_steps import CorrectionChange, decode_correction
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.fold.reached_totals import ReachedTotals, decode_reached
 from tallymark_store.partition import record_runs
 from tallymark_store.partition.account_names import NamesChange, decode_names
-from tallymark_store.partition.freezing import TotalsHold
+from tallymark_store.partition.freeze import TotalsHold
 from tallymark_store.partition.judged_state import JudgedState
 from tallymark_store.partition.ledger_changes import LedgerChange, decode_ledger_change
 from tallymark_store.partition.ledger_marks import mark_ledger_change

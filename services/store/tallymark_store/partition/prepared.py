@@ -9,10 +9,10 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from tallymark_protocol.definitions.features import FeatureRecord
+from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import Reason
-from tallymark_protocol.features import FeatureRecord
 from tallymark_protocol.messages import Appended
-from tallymark_protocol.schema import MetricRecord
 from tallymark_store.fold.correction_steps import CorrectionChange
 from tallymark_store.fold.reached_totals import ReachedTotals
 from tallymark_store.fold.rules import Change

@@ -13,8 +13,8 @@ import numpy as np
 
 from tallymark_core.layouts import Batch, Chunk
 from tallymark_core.library import core
+from tallymark_protocol.chunks.payload import C_CHUNKS, C_EVENTS, COLUMNS, OK, explain
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.payload import C_CHUNKS, C_EVENTS, COLUMNS, OK, explain
 from tallymark_store.partition.prepared import Bytes, FoldItem, Ints, Words
 from tallymark_store.wal import RecordMeta
 from tallymark_store.wal.format import BATCH_PREFIX_BYTES, parse_batch

@@ -22,15 +22,15 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.library import core
-from tallymark_protocol.chunk import encode_events
+from tallymark_protocol.chunks.events import encode_events
+from tallymark_protocol.chunks.layout import TIME_ABSENT
+from tallymark_protocol.chunks.payload import metric_codes, payload_of_chunk
+from tallymark_protocol.chunks.single_events import account_numbers, metric_numbers, read_whole, sent_times
+from tallymark_protocol.definitions.voids import id_of_amended, id_of_next
 from tallymark_protocol.errors import Reason
-from tallymark_protocol.identifiers import encode_event_id
-from tallymark_protocol.layout import TIME_ABSENT
 from tallymark_protocol.messages import Appended, ChunkOutcome
 from tallymark_protocol.model import Event
-from tallymark_protocol.payload import metric_codes, payload_of_chunk
-from tallymark_protocol.single_events import account_numbers, metric_numbers, read_whole, sent_times
-from tallymark_protocol.voids import id_of_amended, id_of_next
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.fold import SchemaTable
 from tallymark_store.partition.judge import chunk_words, counts_of, ids_of
 from tallymark_store.partition.partition import Partition

@@ -11,14 +11,14 @@ from typing import Final
 import numpy as np
 
 from tallymark_protocol import limits
+from tallymark_protocol.chunks.layout import ABSENT, TIME_ABSENT
+from tallymark_protocol.chunks.payload import C_TIME_ENCODING, parse_properties
+from tallymark_protocol.chunks.single_events import SingleEvent, read_event, taking_columns
+from tallymark_protocol.definitions.features import UNLIMITED, hold_of, terms_of
 from tallymark_protocol.errors import Reason
-from tallymark_protocol.features import UNLIMITED, hold_of, terms_of
-from tallymark_protocol.layout import ABSENT, TIME_ABSENT
 from tallymark_protocol.messages import Appended, ChunkOutcome, RefusalRow
-from tallymark_protocol.payload import C_TIME_ENCODING, parse_properties
-from tallymark_protocol.periods import DAY_NS
-from tallymark_protocol.single_events import SingleEvent, read_event, taking_columns
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
 from tallymark_store.partition.ledger import Ledger, key_of
 from tallymark_store.partition.ledger.balances import PAST, PRESENT, Standing

@@ -12,8 +12,8 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from tallymark_protocol.chunks.layout import FLAG_TOGETHER
 from tallymark_protocol.errors import Reason
-from tallymark_protocol.layout import FLAG_TOGETHER
 from tallymark_store.partition.dedup import NEW
 from tallymark_store.partition.prepared import Bytes, Ints, Words
 

@@ -11,13 +11,13 @@ from typing import Final
 
 import numpy as np
 
-from tallymark_protocol.layout import TIME_ABSENT
+from tallymark_protocol.chunks.layout import TIME_ABSENT
+from tallymark_protocol.chunks.payload import metric_codes, parse_properties
+from tallymark_protocol.chunks.single_events import metric_numbers, read_event, read_time
+from tallymark_protocol.definitions.voids import copy_properties, id_of_copy
 from tallymark_protocol.model import Event
-from tallymark_protocol.payload import metric_codes, parse_properties
-from tallymark_protocol.single_events import metric_numbers, read_event, read_time
-from tallymark_protocol.voids import copy_properties, id_of_copy
 from tallymark_store.fold import SchemaTable
-from tallymark_store.partition.counted_again import PRODUCER
+from tallymark_store.partition.derived_events import PRODUCER
 from tallymark_store.partition.judge import chunk_words, counts_of
 from tallymark_store.partition.prepared import Bytes, Ints
 from tallymark_store.wal import RecordMeta

@@ -16,7 +16,7 @@ import numpy.typing as npt
 from tallymark_core.layouts import ScanRow
 from tallymark_core.library import core
 from tallymark_protocol import limits
-from tallymark_protocol.aggregations import aggregation_of
+from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.messages import GroupValue, Row, Stats, StoreTotals
 from tallymark_protocol.model import AggType
 from tallymark_store.fold.rules import LogRules

@@ -11,11 +11,8 @@ import numpy.typing as npt
 
 from tallymark_core.layouts import BucketPlan
 from tallymark_protocol import limits
-from tallymark_protocol.join_spans import clipped
-from tallymark_protocol.messages import (
-    StoreTotals,
-    TotalsResult,
-)
+from tallymark_protocol.definitions.join_spans import clipped
+from tallymark_protocol.messages import StoreTotals, TotalsResult
 from tallymark_store.fold import Fold
 from tallymark_store.fold.account_totals import day_rows, month_stats, period_stats
 from tallymark_store.fold.rules import NEVER
@@ -23,16 +20,9 @@ from tallymark_store.fold.schemas import DAY_NS, SlotPart
 from tallymark_store.queries.counted_parts import CountedPart, joined_rows, rows_by_part
 from tallymark_store.queries.questions import Question, Questions, filters_of_part
 from tallymark_store.queries.scan import bucket_plan as p
-from tallymark_store.queries.scan.raw_totals import (
-    TotalsScan,
-    too_many_rows,
-)
+from tallymark_store.queries.scan.raw_totals import TotalsScan, too_many_rows
 from tallymark_store.queries.scan.record_source import RecordSource
-from tallymark_store.queries.stepped_reads import (
-    AccountSums,
-    SteppedRead,
-    TotalsByGroup,
-)
+from tallymark_store.queries.stepped_reads import AccountSums, SteppedRead, TotalsByGroup
 
 IntArray = npt.NDArray[np.int64]
 

@@ -18,7 +18,7 @@ import numpy.typing as npt
 from tallymark_core.layouts import BucketPlan, Cell, ScanRow
 from tallymark_core.library import core
 from tallymark_protocol import limits
-from tallymark_protocol.aggregations import aggregation_of
+from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.messages import Row, StoreTotals, TotalsResult
 from tallymark_protocol.model import AggType
 from tallymark_store.fold import Fold

@@ -31,9 +31,8 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.join_spans import clipped
 from tallymark_protocol.errors import InvalidRequestError, Reason
-from tallymark_protocol.identifiers import OWN_PREFIX
-from tallymark_protocol.join_spans import clipped
 from tallymark_protocol.messages import (
     AlertsResult,
     EventRecord,
@@ -45,7 +44,8 @@ from tallymark_protocol.messages import (
     StoreTotals,
     TotalsResult,
 )
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.metric_kinds import is_internal
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
 from tallymark_store.fold.account_totals import period_stats
 from tallymark_store.fold.alert_records import AlertChoice
@@ -70,9 +70,7 @@ from tallymark_store.queries.scan.erased_events import (
 )
 from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.latest_events import LatestScan
-from tallymark_store.queries.scan.raw_totals import (
-    UNIQUES_MAX,
-)
+from tallymark_store.queries.scan.raw_totals import UNIQUES_MAX
 from tallymark_store.queries.scan.record_source import RecordSource
 from tallymark_store.queries.scan.refused_events import RefusedScan
 from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
@@ -404,7 +402,7 @@ class Reads:
 
         def shown(event: EventRecord) -> EventRecord | None:
             found = None if erased.offset_of(event.account_id) >= 0 else counted.shown(event)
-            if found is None or found.metric_code.startswith(OWN_PREFIX):
+            if found is None or is_internal(found.metric_code):
                 return None
             is_deleted = found.verdict == Reason.ACCEPTED and found.offset < first_offset(event.metric_code)
             return None if is_deleted else found

@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 import numpy as np
 
-from tallymark_protocol.loads import is_part
+from tallymark_protocol.definitions.loads import is_part
+from tallymark_protocol.definitions.metrics import Part
 from tallymark_protocol.messages import EventRecord
-from tallymark_protocol.schema import Part
 from tallymark_store.fold.corrections import Corrections, are_among
 from tallymark_store.fold.parts import counts_at
 from tallymark_store.fold.schemas import SchemaTable

@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from tallymark_protocol import int128
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.metrics import Part
 from tallymark_protocol.messages import GroupValue, Row, Stats
-from tallymark_protocol.schema import Part
 from tallymark_store.fold.rules import LogRules
 from tallymark_store.queries.row_order import in_order
 from tallymark_store.queries.scan.scanned_metric import GroupKey

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from tallymark_protocol.model import AlertThreshold
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.queries.held_accounts import AllChanges
 
 TOTAL_MAX: Final = 2**126 - 1  # that the core compares with thresholds

@@ -15,11 +15,12 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.layouts import ScanRow
-from tallymark_protocol import int128, limits
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.arithmetic.quotients import Held
 from tallymark_protocol.messages import GroupValue, Row, Stats, StoreTotals
-from tallymark_protocol.quotients import Held
-from tallymark_protocol.timelines import NO_TOTAL, Changes, Timeline, Total, plus
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.timelines import NO_TOTAL, Changes, Timeline, Total, plus
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.queries.account_rows import IntArray, is_behind, without
 from tallymark_store.queries.all_accounts import AccountsRead, AllAccountsRead
 from tallymark_store.queries.held_amounts import GroupTotals, Member, stats_of_total

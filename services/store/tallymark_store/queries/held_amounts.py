@@ -14,16 +14,17 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from tallymark_protocol import int128, limits
-from tallymark_protocol.account_months import NO_BILLINGS, is_monthly
-from tallymark_protocol.instants import DAY_S, SECOND_NS, Period
-from tallymark_protocol.join_spans import clipped
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.arithmetic.quotients import Held
+from tallymark_protocol.definitions.join_spans import clipped
+from tallymark_protocol.definitions.metrics import Part
 from tallymark_protocol.messages import GroupValue, Row, Stats, StoreTotals, TotalsResult
 from tallymark_protocol.model import PeriodType
-from tallymark_protocol.quotients import Held
-from tallymark_protocol.schema import Part
-from tallymark_protocol.timelines import ALWAYS, NO_TOTAL, Changes, Timeline, Total, plus, unit_runs
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.account_months import NO_BILLINGS, is_monthly
+from tallymark_protocol.periods.instants import DAY_S, SECOND_NS, Period
+from tallymark_protocol.periods.timelines import ALWAYS, NO_TOTAL, Changes, Timeline, Total, plus, unit_runs
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
 from tallymark_store.fold.account_totals import month_stats, period_stats, running_amount
 from tallymark_store.fold.cell_stats import ChangeStats

@@ -13,19 +13,14 @@ import numpy.typing as npt
 from tallymark_core.layouts import BucketPlan
 from tallymark_protocol import limits
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError
-from tallymark_protocol.messages import (
-    Filter,
-    StoreTotals,
-)
+from tallymark_protocol.messages import Filter, StoreTotals
 from tallymark_protocol.model import AggType
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
 from tallymark_store.fold.schemas import SchemaTable, SlotPart
 from tallymark_store.queries.scan import bucket_plan as p
 from tallymark_store.queries.scan.archived_rows import Archived, is_covered, usable
-from tallymark_store.queries.scan.raw_totals import (
-    offsets_in_log,
-)
+from tallymark_store.queries.scan.raw_totals import offsets_in_log
 from tallymark_store.queries.scan.record_source import RecordRows, RecordSource, rows_between
 from tallymark_store.queries.scan.scanned_metric import ScanDimension, ScanMetric
 

@@ -8,11 +8,12 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.layouts import Cell, ScanRow
-from tallymark_protocol import int128, limits
-from tallymark_protocol.account_sums import add_rows
-from tallymark_protocol.aggregations import aggregation_of
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.messages import Row, Stats
 from tallymark_protocol.model import AggType
+from tallymark_protocol.totals.account_sums import add_rows
 from tallymark_store.queries.scan.raw_totals import too_many_rows
 
 IntArray = npt.NDArray[np.int64]

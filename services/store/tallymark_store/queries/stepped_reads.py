@@ -13,13 +13,10 @@ from typing import Final, Generic, Protocol, TypeVar
 import msgspec
 
 from tallymark_core.layouts import ScanRow
-from tallymark_protocol import int128, limits
-from tallymark_protocol.aggregations import Aggregation
-from tallymark_protocol.messages import (
-    GroupValue,
-    Row,
-    Stats,
-)
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.arithmetic.aggregations import Aggregation
+from tallymark_protocol.messages import GroupValue, Row, Stats
 from tallymark_store.fold.cell_stats import ChangeStats, stats_of
 from tallymark_store.fold.event_order import is_later
 from tallymark_store.fold.rules import LogRules

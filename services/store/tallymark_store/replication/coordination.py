@@ -19,21 +19,21 @@ from typing import Final, NamedTuple, Protocol
 import msgspec
 
 from tallymark_protocol.errors import RemoteProtocolError, TallymarkError
-from tallymark_runtime.assignments import (
+from tallymark_runtime.cluster.assignments import (
     ASSIGNMENTS,
     COPIES,
     FOUNDING,
     Assignment,
-    Copy,
     Founding,
     Life,
+    ReplicaRecord,
     assignment_key,
     copy_key,
     founding_key,
     life_key,
 )
-from tallymark_runtime.catalog import Catalog
-from tallymark_runtime.cluster_records import (
+from tallymark_runtime.cluster.catalog import Catalog
+from tallymark_runtime.cluster.records import (
     EPOCH_BASE,
     LEADERS,
     EpochBase,
@@ -90,7 +90,7 @@ class Removal(NamedTuple):
     """A leader's mark on a registration of this node: the copy is to be discarded."""
 
     item: KeyValue
-    copy: Copy
+    copy: ReplicaRecord
     wish: (
         KeyValue | None
     )  # an assignment without this node, older than the mark; None: the mark does not stand
@@ -255,7 +255,7 @@ class Coordination:
 
     def _copy_put(self, partition: int, item: KeyValue) -> None:
         self.changed.set()
-        is_removed = decode_value(Copy, item).is_removed
+        is_removed = decode_value(ReplicaRecord, item).is_removed
         if is_removed and item.key == copy_key(partition, self._node_id):
             self.removed.set()
         self._note_copy(partition, item.key, is_there=not is_removed)
@@ -304,13 +304,13 @@ class Coordination:
         compares = [as_read(key, before)]
         if not is_founded:
             compares.append(absent(founding_key(partition)))
-        put = Put(key, msgspec.msgpack.encode(Copy(copy_id)))
+        put = Put(key, msgspec.msgpack.encode(ReplicaRecord(copy_id)))
         return (await self._coordinator.txn(compares, [put])).succeeded
 
     async def register_copy(self, partition: int, copy_id: str) -> None:
         """Register this node's copy. Raises TallymarkError."""
         key = copy_key(partition, self._node_id)
-        await self._coordinator.put(key, msgspec.msgpack.encode(Copy(copy_id)))
+        await self._coordinator.put(key, msgspec.msgpack.encode(ReplicaRecord(copy_id)))
 
     def register_copy_soon(self, partition: int, copy_id: str) -> None:
         """Register this node's copy in the background; try until that is done."""
@@ -352,7 +352,7 @@ class Coordination:
         for item in self._copies.items():
             if not item.key.startswith(prefix):
                 continue
-            copy = decode_value(Copy, item)
+            copy = decode_value(ReplicaRecord, item)
             if not copy.is_removed and item.key[len(prefix) :].decode("utf-8", "replace") not in staying:
                 mark = msgspec.structs.replace(copy, is_removed=True, removed_at=epoch)
                 compares.append(unchanged(item))
@@ -369,14 +369,14 @@ class Coordination:
             if self._node_id in self.registered(partition):
                 continue
             item = self._copies.item(copy_key(partition, self._node_id))
-            if item is not None and decode_value(Copy, item).is_removed:
+            if item is not None and decode_value(ReplicaRecord, item).is_removed:
                 found.append(partition)
         return found
 
     async def removal(self, partition: int) -> Removal | None:
         """Read the mark on this node's registration; None where there is none. Raises TallymarkError."""
         item = await self.registration(partition)
-        if item is None or not decode_value(Copy, item).is_removed:
+        if item is None or not decode_value(ReplicaRecord, item).is_removed:
             return None
         wish = await self._coordinator.get(assignment_key(partition))
         stands = (
@@ -385,7 +385,7 @@ class Coordination:
             and wish.mod_revision < item.mod_revision
             and self._node_id not in decode_value(Assignment, wish).nodes
         )
-        return Removal(item, decode_value(Copy, item), wish if stands else None)
+        return Removal(item, decode_value(ReplicaRecord, item), wish if stands else None)
 
     async def confirm_removal(self, removal: Removal) -> bool:
         """Return whether a mark still stands, and its assignment has not changed. Raises TallymarkError."""
@@ -397,7 +397,7 @@ class Coordination:
 
     async def take_back_removal(self, removal: Removal, copy_id: str) -> bool:
         """Register this copy in place of a mark that does not stand; return whether that was done. Raises TallymarkError."""
-        put = Put(removal.item.key, msgspec.msgpack.encode(Copy(copy_id)))
+        put = Put(removal.item.key, msgspec.msgpack.encode(ReplicaRecord(copy_id)))
         return (await self._coordinator.txn([unchanged(removal.item)], [put])).succeeded
 
     async def unregister_copy(self, removal: Removal) -> bool:

@@ -21,8 +21,8 @@ from tallymark_protocol.errors import (
     UnavailableError,
     WireError,
 )
-from tallymark_runtime.clock import Clock
 from tallymark_runtime.disk import DiskError
+from tallymark_runtime.system.clock import Clock
 from tallymark_store.fold.rules import VERSION as RULES_VERSION
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replication import wire

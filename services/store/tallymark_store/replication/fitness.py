@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from tallymark_runtime.clock import Clock
+from tallymark_runtime.system.clock import Clock
 from tallymark_store.fold.rules import VERSION as RULES_VERSION
 from tallymark_store.replication.effects import LEADING, Role
 from tallymark_store.replication.peer_states import PeerStates, differs, outvoted_by_ns, unfit_to_begin_by_ns

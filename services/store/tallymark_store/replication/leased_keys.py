@@ -15,12 +15,12 @@ from typing import Final, Protocol
 import msgspec
 
 from tallymark_protocol.errors import RemoteProtocolError, TallymarkError
-from tallymark_runtime.cluster_records import Leader, Node, epoch_of, leader_key, node_key
+from tallymark_runtime.catalogs.metrics import SourceCatalog
+from tallymark_runtime.cluster.epochs import create_leader_key
+from tallymark_runtime.cluster.lease import LeaseKeeper
+from tallymark_runtime.cluster.move_switch import Moving
+from tallymark_runtime.cluster.records import Leader, Node, epoch_of, leader_key, node_key
 from tallymark_runtime.coordinator import Compare, Coordinator, Delete, Target
-from tallymark_runtime.epochs import create_leader_key
-from tallymark_runtime.lease import LeaseKeeper
-from tallymark_runtime.metric_catalogs import SourceCatalog
-from tallymark_runtime.moving import Moving
 from tallymark_store.replication.background import Background
 from tallymark_store.replication.coordination import Coordination
 from tallymark_store.replication.driver import Identity

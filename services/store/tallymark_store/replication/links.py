@@ -13,7 +13,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from tallymark_framing.connecting import open_link
+from tallymark_framing.addresses import open_link
 from tallymark_framing.link import Link, LinkOptions, LinkOwner
 from tallymark_protocol.errors import LocalProtocolError, RemoteProtocolError, TallymarkError
 from tallymark_protocol.messages import PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, FrameType, Hello

@@ -33,7 +33,7 @@ def decode_members(data: bytes) -> tuple[Member, ...]:
     return tuple(Member(node, copy_id) for node, copy_id in pairs)
 
 
-class CopyView(NamedTuple):
+class ReplicaView(NamedTuple):
     """A node's copy, as the leader knows it."""
 
     copy_id: str  # "" while it was not heard of
@@ -42,7 +42,7 @@ class CopyView(NamedTuple):
 
 
 def next_membership(
-    membership: Membership, wish: tuple[str, ...], own_node: str, copies: Mapping[str, CopyView]
+    membership: Membership, wish: tuple[str, ...], own_node: str, copies: Mapping[str, ReplicaView]
 ) -> tuple[Member, ...] | None:
     """Return the members after the next change of one copy; None where no change is due, or safe now.
 
@@ -69,7 +69,7 @@ def next_membership(
     return None
 
 
-def _is_ready(member: Member, own_node: str, copies: Mapping[str, CopyView]) -> bool:
+def _is_ready(member: Member, own_node: str, copies: Mapping[str, ReplicaView]) -> bool:
     view = copies.get(member.node_id)
     return member.node_id == own_node or (
         view is not None and view.copy_id == member.copy_id and view.is_alive and view.has_caught_up
@@ -77,7 +77,7 @@ def _is_ready(member: Member, own_node: str, copies: Mapping[str, CopyView]) -> 
 
 
 def _if_safe(
-    members: tuple[Member, ...], own_node: str, copies: Mapping[str, CopyView]
+    members: tuple[Member, ...], own_node: str, copies: Mapping[str, ReplicaView]
 ) -> tuple[Member, ...] | None:
     ready = sum(_is_ready(member, own_node, copies) for member in members)
     return members if ready > len(members) // 2 else None

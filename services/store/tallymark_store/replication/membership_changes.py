@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tallymark_store.replication import waiting_times
 from tallymark_store.replication.effects import AppendMembership, Role
-from tallymark_store.replication.membership import CopyView, next_membership
+from tallymark_store.replication.membership import ReplicaView, next_membership
 from tallymark_store.replication.messages import HandOver, Rebuild
 from tallymark_store.replication.ports import Membership
 from tallymark_store.replication.progress import Progress
@@ -63,7 +63,7 @@ def is_settled(replica: ReplicaState, progress: Progress) -> bool:
 def consider_membership(replica: ReplicaState, now_ns: int) -> None:
     """Propose the next change of the members, if one is due and safe."""
     views = {
-        node: CopyView(
+        node: ReplicaView(
             progress.copy_id,
             is_alive(replica, progress, now_ns),
             not progress.is_probing and _has_caught_up(replica, progress),

@@ -42,7 +42,7 @@ class ReplicasFileError(Exception):
     """The file is damaged: no slot of it is whole."""
 
 
-class _Entry(msgspec.Struct, frozen=True, array_like=True):
+class _ReplicaPromise(msgspec.Struct, frozen=True, array_like=True):
     partition: int
     state: DurableState
     log_id: bytes
@@ -51,7 +51,7 @@ class _Entry(msgspec.Struct, frozen=True, array_like=True):
 class _Body(msgspec.Struct, frozen=True, array_like=True):
     log_id: bytes
     life: int
-    entries: list[_Entry]
+    entries: list[_ReplicaPromise]
 
 
 class ReplicasFile:
@@ -160,7 +160,7 @@ class ReplicasFile:
     def _write(self) -> None:
         self._sequence += 1
         entries = [
-            _Entry(partition, self.states[partition], self._log_ids[partition])
+            _ReplicaPromise(partition, self.states[partition], self._log_ids[partition])
             for partition in sorted(self.states)
         ]
         body = msgspec.msgpack.encode(_Body(self.log_id, self.life, entries))

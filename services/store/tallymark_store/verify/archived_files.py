@@ -19,12 +19,12 @@ import pyarrow.parquet as pq
 
 from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_store.archive import manifest as manifests
-from tallymark_store.archive.blanking import Blanking
 from tallymark_store.archive.event_columns import SORT_KEY, MalformedError, Slice, file_schema
 from tallymark_store.archive.manifest import ArchiveError, Manifest
 from tallymark_store.archive.metric_names import MetricNames
 from tallymark_store.archive.name_column import NAME_COLUMN
 from tallymark_store.archive.parquet_files import checksum, open_file
+from tallymark_store.archive.redaction import Blanking
 from tallymark_store.archive.retention import old_rows
 from tallymark_store.archive.slices import RUN_EVENTS, plan_slice
 from tallymark_store.fold.erased import NOBODY, Erased

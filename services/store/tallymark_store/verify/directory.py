@@ -17,9 +17,8 @@ import re
 from collections.abc import Callable
 
 from tallymark_protocol import limits
-from tallymark_runtime import reserved_disk
-from tallymark_runtime.cluster_records import Cluster
-from tallymark_runtime.disk import Disk, DiskError, FileMissingError
+from tallymark_runtime.cluster.records import Cluster
+from tallymark_runtime.disk import Disk, DiskError, FileMissingError, reserved
 from tallymark_store.checkpoints import checkpoint, wal_start
 from tallymark_store.engine.histories import NAME as RESTORED
 from tallymark_store.replication.promises import NAME as REPLICAS
@@ -32,11 +31,11 @@ from tallymark_store.verify.partition_check import PartitionCheck
 from tallymark_store.verify.scratch_room import Scratch
 from tallymark_store.wal import Wal, WalConfig, WalStart, open_wal
 from tallymark_store.wal.errors import LogVersionError
-from tallymark_store.wal.opening import MixedLogError, Recovery
+from tallymark_store.wal.recovery import MixedLogError, Recovery
 
 _CLUSTER_FILE = "CLUSTER"
 _CLUSTER_ID = re.compile(rb"[0-9a-f]{32}")
-_OWN = frozenset({REPLICAS, RESTORED, _CLUSTER_FILE, "LOCK", reserved_disk.NAME})
+_OWN = frozenset({REPLICAS, RESTORED, _CLUSTER_FILE, "LOCK", reserved.NAME})
 _SCRATCH_LOG = WalConfig(segment_bytes=1 << 20)  # of the segment that opening a log may begin, in memory
 
 

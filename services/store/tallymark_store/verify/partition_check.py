@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from tallymark_protocol.chunks.payload import COLUMNS
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.payload import COLUMNS
 from tallymark_runtime.disk import DiskError
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.checkpoints import checkpoint
-from tallymark_store.checkpoints.restoring import restore
+from tallymark_store.checkpoints.loader import restore
 from tallymark_store.fold.alert_files import AlertFile
 from tallymark_store.fold.unit_files import SpilledFile
 from tallymark_store.partition.folder import folder
@@ -19,7 +19,7 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.record_source import WalSource
 from tallymark_store.verify import advice
 from tallymark_store.wal import DamagedError, Wal
-from tallymark_store.wal.opening import Recovery
+from tallymark_store.wal.recovery import Recovery
 
 if TYPE_CHECKING:
     from tallymark_store.verify.archived_files import ArchiveFiles

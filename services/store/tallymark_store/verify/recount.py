@@ -18,7 +18,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from tallymark_core.layouts import Cell, Counters, Metric
-from tallymark_protocol.aggregations import aggregation_of
+from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.model import AggType
 from tallymark_store.fold import Fold
 from tallymark_store.fold import cells as c

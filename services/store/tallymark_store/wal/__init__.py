@@ -15,8 +15,8 @@ from tallymark_store.wal.errors import (
 )
 from tallymark_store.wal.format import RECORD_HEADER_BYTES, Position, RecordKind, RecordMeta
 from tallymark_store.wal.log import Wal, WalConfig, open_wal
-from tallymark_store.wal.opening import Recovery, WalStart
 from tallymark_store.wal.partition_index import PartitionIndex, Row
+from tallymark_store.wal.recovery import Recovery, WalStart
 from tallymark_store.wal.replay import Damage
 from tallymark_store.wal.threads import WalThreads
 from tallymark_store.wal.writer import Group, WalWriter

@@ -16,7 +16,7 @@ import msgspec
 import numpy as np
 
 from tallymark_runtime.disk import BytesLike, Disk, DiskError, DiskFullError, FileMissingError
-from tallymark_runtime.instruments import Histogram
+from tallymark_runtime.monitoring.instruments import Histogram
 from tallymark_store.wal.errors import DamagedError
 from tallymark_store.wal.format import (
     LOG_ID_BYTES,
@@ -31,8 +31,8 @@ from tallymark_store.wal.format import (
     salt_of,
     segment_name,
 )
-from tallymark_store.wal.opening import Recovered, Recovery, WalStart, recover
 from tallymark_store.wal.partition_index import PartitionIndex
+from tallymark_store.wal.recovery import Recovered, Recovery, WalStart, recover
 from tallymark_store.wal.segments import SegmentStore
 from tallymark_store.wal.writer import BUFFER_BYTES_MAX, Group, WalWriter
 

@@ -18,8 +18,8 @@ import queue
 import threading
 from collections.abc import Callable
 
-from tallymark_runtime.clock import Clock, RealClock
 from tallymark_runtime.disk import DiskFullError
+from tallymark_runtime.system.clock import Clock, RealClock
 from tallymark_store.wal.log import Wal
 from tallymark_store.wal.writer import Group
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.model import AggType
-from tallymark_runtime.clock import ManualClock
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_runtime.disk import DiskError, DiskFullError, MemoryDisk
+from tallymark_runtime.system.clock import ManualClock
 from tallymark_store.archive import archiver as module
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import merge_policy, slices

@@ -7,8 +7,8 @@ from typing import Any
 import pyarrow.parquet as pq
 import pytest
 
-from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.model import AggType, UniqueType
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.archive import parquet_files
 from tallymark_store.archive.merge import merge

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from tallymark_core.layouts import SetEntry
 from tallymark_core.library import core
-from tallymark_protocol.identifiers import encode_event_id, encode_text
 from tallymark_protocol.model import AggType, UniqueType
+from tallymark_protocol.values.identifiers import encode_event_id, encode_text
 from tallymark_runtime.disk import MemoryDisk, MemoryFile
 from tallymark_store.archive import event_columns, parquet_files, slices
 from tallymark_store.archive import merge as merging

@@ -13,9 +13,9 @@ import pytest
 
 from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import StoreEvents
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.disk import DiskError, MemoryDisk
-from tallymark_runtime.objects import FolderTarget, MemoryTarget
+from tallymark_runtime.object_stores.targets import FolderTarget, MemoryTarget
 from tallymark_store.archive import home_keeper as keeper_module
 from tallymark_store.archive import local_files, merge_policy, retention, slices
 from tallymark_store.archive import manifest as manifests
@@ -210,7 +210,7 @@ async def test_objects_at_home_are_verified(monkeypatch: pytest.MonkeyPatch) -> 
     """The manifest never lists a damaged object as being at home; reading an object that rots later is an error."""
     world, target = World(), MemoryTarget()
     homed(world, target)
-    commit = "tallymark_runtime.objects._MemoryWriter.commit"
+    commit = "tallymark_runtime.object_stores.targets._MemoryWriter.commit"
     with monkeypatch.context() as patch:
         patch.setattr(commit, lambda self: self._objects.update({self._name: bytes(len(self._data))}))
         await filled(world, 4)

@@ -11,20 +11,20 @@ import pytest
 
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.messages import StoreEvents
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.archive import incoming_archive, merge_policy, slices
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive.archives import Archives
-from tallymark_store.archive.archiving import Archiving
 from tallymark_store.archive.manifest import ArchiveError, Manifest
+from tallymark_store.archive.switch import Archiving
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.checkpoints import checkpoint, recovery
-from tallymark_store.copies.sending import Sending
 from tallymark_store.queries.answers import Reads
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError
 from tallymark_store.queries.scan.record_source import WalSource
+from tallymark_store.replicas.snapshot_sender import Sending
 from tallymark_store.replication.effects import OfferSnapshot
 from tallymark_store.wal import WalConfig
 

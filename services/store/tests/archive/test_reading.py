@@ -13,17 +13,18 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tallymark_protocol import int128
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.metrics import make_record
 from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.messages import EventRecord, StoreEvents, StoreTotals
 from tallymark_protocol.model import AggType
-from tallymark_protocol.periods import day_of
-from tallymark_protocol.schema import make_record
+from tallymark_protocol.periods.boundaries import day_of
 from tallymark_runtime.disk import MemoryDisk
-from tallymark_store.archive import archived_events, parquet_files, reading, slices
+from tallymark_store.archive import archived_events, parquet_files, slices
+from tallymark_store.archive import reader as reading
 from tallymark_store.archive.manifest import Manifest
 from tallymark_store.archive.merge import merge_files
-from tallymark_store.archive.reading import ArchiveReader
+from tallymark_store.archive.reader import ArchiveReader
 from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError, FileAwayError
 from tallymark_store.queries.scan.event_pages import EventsScan
 from tallymark_store.queries.scan.raw_totals import TotalsScan

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, Reason, UnavailableError
-from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.messages import (
     Appended,
     BackupPlan,
@@ -22,9 +21,10 @@ from tallymark_protocol.messages import (
     TotalsResult,
 )
 from tallymark_protocol.model import AggType, MetricSchema
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.archive.archiver import Archiver
-from tallymark_store.archive.archiving import Archiving
-from tallymark_store.checkpoints import recycling
+from tallymark_store.archive.switch import Archiving
+from tallymark_store.checkpoints import log_recycler
 from tallymark_store.wal import DamagedError, WalConfig
 
 from ..cluster_driver import Cluster
@@ -138,7 +138,7 @@ async def test_the_log_goes_when_the_archive_catches_up_after_the_last_event(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This needs no further event, and no further checkpoint."""
-    monkeypatch.setattr(recycling, "DROP_NS", 0)
+    monkeypatch.setattr(log_recycler, "DROP_NS", 0)
     await fill(cluster, 0, 24)
     node = cluster.nodes["a"]
     await node.store.wait_applied(node.store.partitions[0])
@@ -155,7 +155,7 @@ async def test_a_full_log_is_dropped_once_nobody_needs_it(
     is_killed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A full log takes no events, so none can trigger the drop."""
-    monkeypatch.setattr(recycling, "DROP_NS", 0)
+    monkeypatch.setattr(log_recycler, "DROP_NS", 0)
     small = WalConfig(segment_bytes=8_192, log_bytes_max=6 * 8_192)
     cluster = Cluster(("a",), replication_factor=1, **{**ARCHIVED, "wal": small})
     await cluster.create()

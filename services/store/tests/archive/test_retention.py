@@ -11,11 +11,11 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from tallymark_protocol.definitions.metrics import Part, update_record
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
 from tallymark_protocol.messages import StoreEvents, StoreTotals
 from tallymark_protocol.model import AggType, PeriodType
-from tallymark_protocol.schema import Part, update_record
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_runtime.disk import DiskError, DiskFullError, MemoryDisk
 from tallymark_store.archive import cut as cut_module
 from tallymark_store.archive import manifest as manifests

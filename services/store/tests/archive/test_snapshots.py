@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.messages import Appended
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_runtime.disk import DiskError, MemoryDisk
 from tallymark_store.archive import incoming_archive, merge_policy, slices
 from tallymark_store.archive import manifest as manifests
@@ -19,11 +19,11 @@ from tallymark_store.archive.manifest import ArchiveError, Manifest
 from tallymark_store.archive.parquet_files import open_file
 from tallymark_store.archive.snapshot_archives import SnapshotArchives
 from tallymark_store.checkpoints import checkpoint, incoming_checkpoint
-from tallymark_store.copies import snapshots
-from tallymark_store.copies.installing import Installer
-from tallymark_store.copies.sending import Sending
-from tallymark_store.copies.snapshots import Snapshots
 from tallymark_store.queries.scan.archived_files import ArchiveFile
+from tallymark_store.replicas import snapshots
+from tallymark_store.replicas.snapshot_installer import Installer
+from tallymark_store.replicas.snapshot_sender import Sending
+from tallymark_store.replicas.snapshots import Snapshots
 from tallymark_store.replication.effects import Role
 from tallymark_store.wal import WalConfig
 

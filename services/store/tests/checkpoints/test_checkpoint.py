@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from tallymark_runtime.disk import DiskError, DiskFullError, MemoryDisk
-from tallymark_store.checkpoints import checkpoint, container, wal_start, writing
+from tallymark_store.checkpoints import checkpoint, container, wal_start, writer
 from tallymark_store.checkpoints.id_files import open_ids, read_ids
 from tallymark_store.partition.dedup.id_index import ENTRY_DTYPE
 from tallymark_store.wal import PartitionIndex, Position, WalConfig, WalStart, open_wal
@@ -40,7 +40,7 @@ def take(
     """Write and publish a checkpoint at `offset`; its new ids are those since the checkpoint before."""
     since = previous.offset if previous else 0
     manifest = Manifest(checkpoint.FORMAT_VERSION, 3, offset, offset * 10)
-    written = writing.write(
+    written = writer.write(
         disk,
         previous,
         manifest=manifest,
@@ -204,7 +204,7 @@ def test_a_half_written_checkpoint_does_not_harm_the_next() -> None:
     disk = MemoryDisk()
     first = take(disk, None, 5)
     manifest = Manifest(checkpoint.FORMAT_VERSION, 3, 9, 90)
-    writing.write(
+    writer.write(
         disk, first, manifest=manifest, state={"x": np.arange(5_000)}, new_ids=ids(100, 900), id_floor=0
     )
     disk.crash(random.Random(1))
@@ -245,7 +245,7 @@ def test_a_newer_format_is_refused() -> None:
 
 
 @pytest.mark.parametrize("content", [{"manifest": b"\xc1"}, {"other": b""}, {"manifest": np.zeros(3)}])
-def test_a_file_that_is_no_manifest_is_refused(content: dict[str, container.Part]) -> None:
+def test_a_file_that_is_no_manifest_is_refused(content: dict[str, container.Section]) -> None:
     """The file is undamaged, but has other parts than a manifest."""
     disk = MemoryDisk()
     checkpoint.write_container(disk, "MANIFEST", content)

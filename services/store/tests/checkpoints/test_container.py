@@ -10,7 +10,7 @@ import pytest
 from tallymark_store.checkpoints import container
 from tallymark_store.partition.dedup.id_index import ENTRY_DTYPE
 
-PARTS: dict[str, container.Part] = {
+PARTS: dict[str, container.Section] = {
     "bytes": b"some bytes",
     "nothing": b"",
     "table": np.arange(12, dtype=np.int64).reshape(3, 4),
@@ -21,11 +21,11 @@ PARTS: dict[str, container.Part] = {
 }
 
 
-def encoded(parts: dict[str, container.Part] = PARTS) -> np.ndarray:
+def encoded(parts: dict[str, container.Section] = PARTS) -> np.ndarray:
     return np.frombuffer(b"".join(bytes(part) for part in container.encode(parts)), dtype=np.uint8)
 
 
-def decode(data: np.ndarray) -> dict[str, container.Part]:
+def decode(data: np.ndarray) -> dict[str, container.Section]:
     parts, _ = container.read_parts(lambda position, length: data[position : position + length], len(data))
     return parts
 

@@ -10,8 +10,7 @@ import pytest
 
 from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.messages import Appended
-from tallymark_runtime import reserved_disk
-from tallymark_runtime.disk import DiskError, DiskFullError, MemoryDisk
+from tallymark_runtime.disk import DiskError, DiskFullError, MemoryDisk, reserved
 from tallymark_store.wal import (
     Group,
     LogFailedError,
@@ -130,7 +129,7 @@ def test_the_logs_thread_waits_for_room(monkeypatch: pytest.MonkeyPatch) -> None
 
 async def test_a_store_starts_on_a_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """The store's first write would fail at every start, until somebody had made room."""
-    monkeypatch.setattr(reserved_disk, "RESTORE_S", 0.01)
+    monkeypatch.setattr(reserved, "RESTORE_S", 0.01)
     cluster = Cluster(("a",), replication_factor=1, wal=CONFIG)
     disk = cluster.disks["a"] = MemoryDisk(is_copy_on_write=True)
     one: list[dict[str, Any]] = [event(1, "sum", value=1)]
@@ -144,13 +143,13 @@ async def test_a_store_starts_on_a_full_disk(monkeypatch: pytest.MonkeyPatch) ->
             assert answer.code == ErrorCode.DISK_FULL
             assert await cluster.count("a", 1) == 100
             if life == 1:
-                await cluster.until(lambda: reserved_disk.NAME in disk.list())
+                await cluster.until(lambda: reserved.NAME in disk.list())
                 fill_up(disk)
             cluster.kill("a")
             await cluster.start()
         disk.capacity = None
         assert isinstance(await cluster.append_anywhere(one, (1, 1)), Appended)
         assert await cluster.count("a", 1) == 101
-        await cluster.until(lambda: reserved_disk.NAME in disk.list())
+        await cluster.until(lambda: reserved.NAME in disk.list())
     finally:
         await cluster.close()

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from tallymark_protocol.errors import UnavailableError
-from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.model import AggType
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_runtime.disk import Disk, DiskError, DiskFullError
 from tallymark_store.archive import merge_policy
-from tallymark_store.checkpoints import checkpoint, checkpointer, id_merging, recycling, writing
+from tallymark_store.checkpoints import checkpoint, checkpointer, id_merger, log_recycler, writer
 from tallymark_store.checkpoints.checkpointer import Checkpointer
 from tallymark_store.engine.disk_room import DiskReserve
 from tallymark_store.node import StoreNode
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.ci
 @pytest.fixture
 async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     """Yield the only store of a cluster, with two partitions, whose log is dropped where it may be."""
-    monkeypatch.setattr(recycling, "DROP_NS", 0)
+    monkeypatch.setattr(log_recycler, "DROP_NS", 0)
     monkeypatch.setattr(checkpointer, "POLL_S", 0.01)
     monkeypatch.setattr(checkpointer, "RETRY_S", 0.01)
     settings: dict[str, Any] = {**ARCHIVED, "partition_count": 2, "lease_ttl_s": 1.5}
@@ -139,7 +139,7 @@ async def test_rot_that_is_found_while_ids_are_merged_does_not_outlive_the_log(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Memory has the ids, too, and the next checkpoint writes them anew: a start without the log finds them there."""
-    monkeypatch.setattr(id_merging, "_SMALL_IDS", 1)
+    monkeypatch.setattr(id_merger, "_SMALL_IDS", 1)
     node, sequence = cluster.nodes["a"], 0
     for turn in range(6):
         if turn == 2:
@@ -255,7 +255,7 @@ async def test_a_checkpoint_that_always_fails_holds_up_no_others(cluster: Cluste
     for partition in node.store.partitions.values():
         await node.store.wait_applied(partition)
     node.store.partitions[0].needs_log = True
-    write = writing.write
+    write = writer.write
 
     def refuse(disk: Disk, *args: Any, manifest: checkpoint.Manifest, **fields: Any) -> checkpoint.Manifest:
         if manifest.partition == 0:
@@ -263,7 +263,7 @@ async def test_a_checkpoint_that_always_fails_holds_up_no_others(cluster: Cluste
         return write(disk, *args, manifest=manifest, **fields)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(writing, "write", refuse)
+        patch.setattr(writer, "write", refuse)
         patch.setattr(checkpointer, "COUNTED_AGAIN_NS", 0)
         taker(cluster)._interval_ns = 1
         await cluster.until(lambda: 1 in node.manifests)
@@ -384,7 +384,7 @@ async def test_a_merge_that_fails_touches_no_file_of_a_checkpoint(
 
     async def slow(call: Any, *args: Any) -> Any:
         nonlocal is_first
-        if call is id_merging._step and is_first:
+        if call is id_merger._step and is_first:
             is_first = False
             node.store.partitions[0].needs_log = True
             await taker(cluster).take([0])

@@ -13,13 +13,13 @@ import msgspec
 import numpy as np
 import pytest
 
-from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.messages import Appended, BackupPlan, StoreBackup, StoreBackupRead
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store import memory_budget
-from tallymark_store.checkpoints import checkpoint, id_merging
+from tallymark_store.checkpoints import checkpoint, id_merger
 from tallymark_store.checkpoints.id_budget import IdBudget, resident_from
-from tallymark_store.checkpoints.id_merging import MERGED_IDS_MAX, plan_merge
+from tallymark_store.checkpoints.id_merger import MERGED_IDS_MAX, plan_merge
 from tallymark_store.partition.dedup import DedupIndex
 from tallymark_store.wal import WalConfig
 
@@ -279,7 +279,7 @@ async def test_no_merge_begins_that_could_not_be_published(
     """The merger would merge the same files without an end."""
     await cluster.start()
     with monkeypatch.context() as patched:
-        patched.setattr("tallymark_store.checkpoints.id_merging.plan_merge", lambda _: -1)
+        patched.setattr("tallymark_store.checkpoints.id_merger.plan_merge", lambda _: -1)
         await checkpointed(cluster, range(5))
         node = cluster.nodes["a"]
         node.store.partitions[0].needs_log = True
@@ -361,7 +361,7 @@ async def test_a_checkpoint_during_a_merge_leaves_its_file(cluster: Cluster) -> 
 
     async def slow(call: Any, *args: Any) -> Any:
         nonlocal is_first
-        if call is id_merging._step and is_first:
+        if call is id_merger._step and is_first:
             is_first = False
             await checkpointed(cluster, range(4, 6))
         return await offload(call, *args)

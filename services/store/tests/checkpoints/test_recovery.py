@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from tallymark_protocol.errors import ErrorCode
-from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.model import AggType
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_runtime.disk import RealDisk
 from tallymark_store.checkpoints import checkpoint, recovery
 from tallymark_store.checkpoints.recovery import recover

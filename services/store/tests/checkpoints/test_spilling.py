@@ -20,21 +20,21 @@ from tallymark_runtime.disk import DiskError, DiskFullError, MemoryDisk
 from tallymark_store.checkpoints import (
     checkpoint,
     incoming_checkpoint,
-    spill_merging,
-    spill_writing,
+    spill_merger,
+    spill_writer,
     spilled_files,
 )
 from tallymark_store.checkpoints import checkpointer as checkpointer_module
-from tallymark_store.checkpoints import spilling as spilling_module
+from tallymark_store.checkpoints import spiller as spilling_module
 from tallymark_store.checkpoints.checkpointer import Checkpointer
-from tallymark_store.checkpoints.soundness import UnsoundError, check_files, damage_in_use
-from tallymark_store.copies.installing import Installer
+from tallymark_store.checkpoints.integrity import UnsoundError, check_files, damage_in_use
 from tallymark_store.fold import cold_units
 from tallymark_store.fold.spilled_copies import spilled_copies
 from tallymark_store.fold.units import BLOCK_BYTES
 from tallymark_store.memory_budget import cells_of
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
+from tallymark_store.replicas.snapshot_installer import Installer
 from tallymark_store.replication.effects import Role
 from tallymark_store.wal import DamagedError, WalConfig
 
@@ -454,7 +454,7 @@ async def test_damage_of_a_copy_that_is_gone_says_nothing_of_the_new_one(cluster
 def test_a_merge_that_fails_stops_nothing_else(monkeypatch: pytest.MonkeyPatch) -> None:
     """Cells and alerts go on leaving memory, smaller files are merged, and the merge is tried again later."""
     monkeypatch.setattr(spilled_files, "MERGED_FILES", 3)
-    monkeypatch.setattr(spill_merging, "RETRY_TURNS", 2)
+    monkeypatch.setattr(spill_merger, "RETRY_TURNS", 2)
     driver = filled()
     spilling = driver.spilling()
     real, tries = spilled_files.write_cells, []
@@ -466,7 +466,7 @@ def test_a_merge_that_fails_stops_nothing_else(monkeypatch: pytest.MonkeyPatch) 
         return real(disk, name, number, records, count, *args)
 
     turn = 1
-    monkeypatch.setattr(spill_writing, "write_cells", write)
+    monkeypatch.setattr(spill_writer, "write_cells", write)
     driver.send(3)
     driver.sync()
     fold = driver.partitions[0].fold

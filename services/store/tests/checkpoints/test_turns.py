@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from tallymark_store.checkpoints.turns import Standing, due
+from tallymark_store.checkpoints.schedule import Standing, due
 
 HOUR = 3_600 * 10**9
 

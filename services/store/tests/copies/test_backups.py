@@ -10,17 +10,11 @@ import google_crc32c
 import pytest
 
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
-from tallymark_protocol.identifiers import encode_event_id
-from tallymark_protocol.messages import (
-    Appended,
-    BackupPiece,
-    BackupPlan,
-    StoreBackup,
-    StoreBackupRead,
-)
+from tallymark_protocol.messages import Appended, BackupPiece, BackupPlan, StoreBackup, StoreBackupRead
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import merge_policy
-from tallymark_store.copies.backups import TERMS
+from tallymark_store.replicas.backups import TERMS
 from tallymark_store.wal import WalConfig
 
 from ..cluster_driver import Cluster

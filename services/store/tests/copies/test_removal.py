@@ -9,11 +9,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from tallymark_protocol.identifiers import encode_event_id
-from tallymark_runtime.assignments import Copy, copy_key
-from tallymark_runtime.cluster_records import Leader, decode_value, leader_key
+from tallymark_protocol.values.identifiers import encode_event_id
+from tallymark_runtime.cluster.assignments import ReplicaRecord, copy_key
+from tallymark_runtime.cluster.records import Leader, decode_value, leader_key
 from tallymark_runtime.coordinator import Delete, Put
-from tallymark_store.copies.hosting import Copies
+from tallymark_store.replicas.hosted import HostedReplicas
 from tallymark_store.replication import leased_keys
 from tallymark_store.replication.coordination import Coordination
 from tallymark_store.replication.effects import Discarded, Role
@@ -39,9 +39,9 @@ def ids(n: int, first: int = 0) -> list[dict[str, Any]]:
     return [event(1, "sum", value=i, id=encode_event_id(first + i)) for i in range(n)]
 
 
-def registration(cluster: Cluster, name: str) -> Copy | None:
+def registration(cluster: Cluster, name: str) -> ReplicaRecord | None:
     item = cluster.coordinator._state.get(copy_key(0, name))
-    return None if item is None else decode_value(Copy, item)
+    return None if item is None else decode_value(ReplicaRecord, item)
 
 
 def is_marked(cluster: Cluster, name: str) -> bool:
@@ -69,7 +69,7 @@ async def wait_members(cluster: Cluster, *names: str) -> None:
     await cluster.until(there)
 
 
-async def mark(cluster: Cluster, name: str, copy: Copy) -> None:
+async def mark(cluster: Cluster, name: str, copy: ReplicaRecord) -> None:
     await cluster.coordinator.put(copy_key(0, name), msgspec.msgpack.encode(copy))
 
 
@@ -94,13 +94,13 @@ async def test_a_copy_that_is_a_member_again_is_kept(
     leaving, staying, copy_id = await removed_while_down(cluster)
     await cluster.assign(0, *staying, leaving)
     may_settle = asyncio.Event()
-    settle = Copies._settle_removal
+    settle = HostedReplicas._settle_removal
 
-    async def late(self: Copies, number: int) -> bool:
+    async def late(self: HostedReplicas, number: int) -> bool:
         await may_settle.wait()
         return await settle(self, number)
 
-    monkeypatch.setattr(Copies, "_settle_removal", late)
+    monkeypatch.setattr(HostedReplicas, "_settle_removal", late)
     await cluster.start(leaving)
     replica = cluster.nodes[leaving].store.replicas[0]
     await wait_members(cluster, *staying, leaving)
@@ -108,7 +108,7 @@ async def test_a_copy_that_is_a_member_again_is_kept(
     assert is_marked(cluster, leaving)
     may_settle.set()
     await cluster.until(lambda: not is_marked(cluster, leaving))
-    assert registration(cluster, leaving) == Copy(copy_id)
+    assert registration(cluster, leaving) == ReplicaRecord(copy_id)
     assert cluster.nodes[leaving].store.replicas[0] is replica
     assert replica.copy_id == copy_id
     await cluster.until(lambda: 0 not in cluster.nodes["d"].store.replicas)
@@ -134,9 +134,9 @@ async def test_a_mark_of_an_earlier_leader_is_taken_back(cluster: Cluster) -> No
     replica = cluster.nodes[name].store.replicas[0]
     cluster.cut |= {(leader, name)}  # so that no later message of the leader changes what it knows
     await cluster.assign(0, *(other for other in "abc" if other != name))
-    await mark(cluster, name, Copy(replica.copy_id, True, replica.promised - 1))
+    await mark(cluster, name, ReplicaRecord(replica.copy_id, True, replica.promised - 1))
     await cluster.until(lambda: not is_marked(cluster, name))
-    assert registration(cluster, name) == Copy(replica.copy_id)
+    assert registration(cluster, name) == ReplicaRecord(replica.copy_id)
     assert cluster.nodes[name].store.replicas[0] is replica
 
 
@@ -190,7 +190,7 @@ async def test_a_copy_sends_nothing_while_its_removal_is_confirmed(
         return found and found._replace(wish=found.item)
 
     monkeypatch.setattr(cluster.nodes[name].coordination, "removal", removal)
-    await mark(cluster, name, Copy(replica.copy_id, True, replica.promised))
+    await mark(cluster, name, ReplicaRecord(replica.copy_id, True, replica.promised))
     await asked.wait()
     before = replica.log.log_end
     await cluster.append(leader, ids(10, 100), (1, 1))
@@ -208,7 +208,7 @@ async def test_only_the_leader_of_today_removes_copies(cluster: Cluster) -> None
     node = cluster.nodes[leader]
     replica = node.store.replicas[0]
     coordination = node.coordination
-    await mark(cluster, "d", Copy("fresh"))
+    await mark(cluster, "d", ReplicaRecord("fresh"))
     await cluster.until(lambda: coordination._copies.item(copy_key(0, "d")) is not None)
     await coordination.remove_copies(0, epoch=replica.epoch - 1, members=replica.membership)
     assert not is_marked(cluster, "d")
@@ -290,7 +290,7 @@ async def test_a_contending_copy_gives_up_before_it_is_removed(cluster: Cluster)
     await cluster.assign(0, *(other for other in "abc" if other != name))
     node.store.replicating.call(0, replica.key_created, replica.promised + 1)
     assert replica.role is Role.CANDIDATE
-    await mark(cluster, name, Copy(replica.copy_id, True, replica.promised))
+    await mark(cluster, name, ReplicaRecord(replica.copy_id, True, replica.promised))
     assert not await node.copies._settle_removal(0)
     assert replica.role is Role.FOLLOWER
     assert node.store.replicas[0] is replica

@@ -13,25 +13,25 @@ import google_crc32c
 import pytest
 
 from tallymark_protocol.errors import ErrorCode, Reason, RemoteProtocolError, UnavailableError
-from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.messages import Appended, StoreDigest, StoreEvents
-from tallymark_runtime.clock import ManualClock
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_runtime.disk import DiskError, DiskFullError, MemoryDisk
-from tallymark_store.archive.archiving import Archiving
+from tallymark_runtime.system.clock import ManualClock
+from tallymark_store.archive.switch import Archiving
 from tallymark_store.checkpoints import (
     checkpoint,
     incoming_checkpoint,
-    recycling,
-    soundness,
+    integrity,
+    log_recycler,
     wal_start,
-    writing,
+    writer,
 )
-from tallymark_store.copies import installing, loans
-from tallymark_store.copies import snapshots as snapshots_module
-from tallymark_store.copies.fetching import Fetcher
-from tallymark_store.copies.installing import Installer
-from tallymark_store.copies.sending import PIECE_BYTES, TERMS
-from tallymark_store.copies.transfers import WINDOW, GivenUpError, Place, Transfer
+from tallymark_store.replicas import loans, snapshot_installer
+from tallymark_store.replicas import snapshots as snapshots_module
+from tallymark_store.replicas.snapshot_fetcher import Fetcher
+from tallymark_store.replicas.snapshot_installer import Installer
+from tallymark_store.replicas.snapshot_sender import PIECE_BYTES, TERMS
+from tallymark_store.replicas.transfers import WINDOW, GivenUpError, Place, Transfer
 from tallymark_store.replication.effects import Role
 from tallymark_store.replication.messages import Offer, Piece
 from tallymark_store.replication.ports import ReplicaConfig
@@ -122,7 +122,7 @@ async def test_a_snapshot_that_could_not_be_prepared_keeps_no_log(
     tried = []
 
     def fail_once(*args: Any) -> None:
-        monkeypatch.setattr(loans, "check_files", soundness.check_files)
+        monkeypatch.setattr(loans, "check_files", integrity.check_files)
         tried.append(args)
         raise MemoryError
 
@@ -136,7 +136,7 @@ async def test_a_snapshot_that_could_not_be_prepared_keeps_no_log(
 
 async def test_a_discarded_copy_does_not_keep_the_log_full(monkeypatch: pytest.MonkeyPatch) -> None:
     """Where the log is full of the copy's records, it has no room for the record that says that they are gone."""
-    monkeypatch.setattr(recycling, "DROP_NS", 0)
+    monkeypatch.setattr(log_recycler, "DROP_NS", 0)
     cluster = Cluster(partition_count=2, recycle=True, wal=WalConfig(segment_bytes=8_192))
     try:
         await cluster.create()
@@ -540,7 +540,7 @@ async def test_a_checkpoint_publishes_an_unpublished_snapshot_first(
         raise DiskError("write", "state", errno.ENOSPC)
 
     with monkeypatch.context() as patch:
-        patch.setattr(writing, "write", write)
+        patch.setattr(writer, "write", write)
         await fill(cluster, sequence, batches=1)
         node = cluster.nodes[name]
         await cluster.until(lambda: node.store.partitions[0].applied > log_start(cluster, name))
@@ -562,7 +562,7 @@ async def test_a_snapshot_that_cannot_be_loaded_is_not_fetched_without_end(
         raise error
 
     with monkeypatch.context() as patch:
-        patch.setattr(installing, "restore", restore)
+        patch.setattr(snapshot_installer, "restore", restore)
         patch.setattr(snapshots_module, "BACK_OFF_NS", 10**15)
         patch.setattr(snapshots_module, "BACK_OFF_NS_MAX", 10**15)
         await cluster.start(name)

@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from tallymark_protocol.definitions.metrics import decode_record, encode_record, make_record, update_record
 from tallymark_protocol.model import AggType, AlertThreshold, MetricSchema, OperationType, PeriodType
-from tallymark_protocol.schema import decode_record, encode_record, make_record, update_record
-from tallymark_runtime.cluster_records import metric_key
+from tallymark_runtime.cluster.records import metric_key
 from tallymark_store.wal import RecordKind
 
 from ..cluster_driver import Cluster

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.metrics import make_record
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import AlertRecord, StoreAlerts
 from tallymark_protocol.model import AggType, AlertThreshold, MetricSchema
-from tallymark_protocol.schema import make_record
 from tallymark_store.fold import Fold
 from tallymark_store.fold.alert_records import AlertRecords
 from tallymark_store.queries import answers as reads_module

@@ -15,7 +15,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import BackpressureError, ErrorCode, InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import StoreTail, TailResult
 from tallymark_protocol.model import AggType, AlertThreshold, MetricSchema, PeriodType
-from tallymark_store.engine import folding
+from tallymark_store.engine import fold_scheduler
 from tallymark_store.engine.alert_tail import WAITING_MAX, Tail, share_out
 from tallymark_store.fold.alert_positions import POSITIONS_PER_S, AlertPositions
 from tallymark_store.partition.account_names import AccountNames
@@ -364,7 +364,7 @@ async def test_the_fold_does_not_delay_a_waiting_call(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Records are folded together some time after their commit, but at once if a call waits for their alerts."""
-    monkeypatch.setattr(folding, "FOLD_DELAY_S", 3_600.0)
+    monkeypatch.setattr(fold_scheduler, "FOLD_DELAY_S", 3_600.0)
     leader = await cluster.wait_leader()
     call = ask(cluster, leader, 0)
     await turns()

@@ -9,10 +9,10 @@ import msgspec
 import pytest
 
 from tallymark_protocol.errors import Reason, UnavailableError
-from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.messages import LeftResult, StoreErasable, StoreLeft
-from tallymark_runtime.erasures import Erasure, erasure_key
-from tallymark_store.checkpoints import purging
+from tallymark_protocol.values.identifiers import encode_event_id
+from tallymark_runtime.catalogs.erasures import Erasure, erasure_key
+from tallymark_store.checkpoints import erasure_purge
 from tallymark_store.fold import rules
 from tallymark_store.replication import fitness
 
@@ -25,8 +25,8 @@ ERASED, OTHER = 1, 2
 
 @pytest.fixture
 async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
-    monkeypatch.setattr(purging, "POLL_S", 0.02)
-    monkeypatch.setattr(purging, "REST_FIRST_S", 0.05)
+    monkeypatch.setattr(erasure_purge, "POLL_S", 0.02)
+    monkeypatch.setattr(erasure_purge, "REST_FIRST_S", 0.05)
     cluster = Cluster(("a", "b", "c", "d"))
     await cluster.create()
     yield cluster

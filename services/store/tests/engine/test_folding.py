@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from tallymark_store.engine import folding
-from tallymark_store.engine.folding import Folding
+from tallymark_store.engine import fold_scheduler
+from tallymark_store.engine.fold_scheduler import Folding
 from tallymark_store.partition.prepared import FoldItem
 
 MS = 1_000_000
@@ -82,7 +82,7 @@ async def test_awaited_records_are_folded_first():
     told.append("".join(order))
     while any(partition.fold_behind for partition in partitions):  # noqa: ASYNC110 - turns of the loop are what is tested
         await asyncio.sleep(0)
-    slice_, others = folding.FOLD_SLICE_NS // MS, folding.OTHERS_SLICE_NS // MS
+    slice_, others = fold_scheduler.FOLD_SLICE_NS // MS, fold_scheduler.OTHERS_SLICE_NS // MS
     assert told == ["b" * slice_ + "a" * others]
     assert "".join(order).startswith(2 * ("b" * slice_ + "a" * others))
     assert sorted(order) == sorted("abc" * 30)
@@ -126,11 +126,11 @@ async def test_events_that_reads_follow_are_folded_before_the_read():
 
     assert not await is_folded_at_once()
     assert made.catch_up(partition)
-    for _ in range(3 * folding.FOLLOWED_COMMITS):
+    for _ in range(3 * fold_scheduler.FOLLOWED_COMMITS):
         assert await is_folded_at_once()
         assert made.catch_up(partition)
-    assert [await is_folded_at_once() for _ in range(folding.FOLLOWED_COMMITS + 1)] == [
-        *[True] * folding.FOLLOWED_COMMITS,
+    assert [await is_folded_at_once() for _ in range(fold_scheduler.FOLLOWED_COMMITS + 1)] == [
+        *[True] * fold_scheduler.FOLLOWED_COMMITS,
         False,
     ]
     made.close()
@@ -156,7 +156,7 @@ async def test_other_records_go_on_gathering():
     made = folding_of(partitions, clock, awaited="b")
     made.awaited_soon()
     await asyncio.sleep(0)
-    assert "".join(order) == "b" * (folding.FOLD_SLICE_NS // MS)
+    assert "".join(order) == "b" * (fold_scheduler.FOLD_SLICE_NS // MS)
     while partitions[1].fold_behind:  # noqa: ASYNC110 - turns of the loop are what is tested
         await asyncio.sleep(0)
     for _ in range(10):
@@ -173,16 +173,16 @@ async def test_committed_records_are_folded_in_the_end():
     made._watched.clear()
     async with asyncio.timeout(30):
         while any(partition.fold_behind for partition in partitions):  # noqa: ASYNC110 - there is nothing else to ask
-            await asyncio.sleep(folding.FOLD_DELAY_S / 10)
+            await asyncio.sleep(fold_scheduler.FOLD_DELAY_S / 10)
     assert "".join(order) == "aabb"
     made._watched.clear()
-    made.committed(partitions[0], folding.FOLD_EVENTS)
+    made.committed(partitions[0], fold_scheduler.FOLD_EVENTS)
     partitions[0].left = 1
     for _ in range(2):
         await asyncio.sleep(0)
     assert "".join(order) == "aabba", "so many are not waited with"
     partitions[1].left = 1
-    partitions[1].high_watermark = folding.BEHIND_EVENTS
+    partitions[1].high_watermark = fold_scheduler.BEHIND_EVENTS
     made.committed(partitions[1], 1)
     for _ in range(2):
         await asyncio.sleep(0)
@@ -216,7 +216,7 @@ async def test_there_is_one_slice_in_a_turn():
         before = len(order)
         await asyncio.sleep(0)
         spent.append(len(order) - before)
-    assert max(spent) == folding.FOLD_SLICE_NS // MS
+    assert max(spent) == fold_scheduler.FOLD_SLICE_NS // MS
     made.close()
 
 
@@ -226,7 +226,7 @@ async def test_a_partition_that_is_counted_again_delays_no_other():
     partitions = [Pieces("a", clock, []), Pieces("b", clock, [], left=1)]
     made = folding_of(partitions, clock, pause_reading=paused.append)
     payload = np.empty(
-        folding.BACKLOG_HIGH_BYTES + 1, np.uint8
+        fold_scheduler.BACKLOG_HIGH_BYTES + 1, np.uint8
     )  # the memory is never touched, so it takes no room
     made.add(partitions[0], FoldItem(1, 0, 0, payload, None, None, None))
     made.soon()

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tallymark_store.engine import pacing
+from tallymark_store.engine import poll_interval
 
 
 @pytest.fixture
@@ -15,7 +15,7 @@ def steps(monkeypatch):
     async def sleep(seconds):
         waited.append(seconds)
 
-    monkeypatch.setattr(pacing, "asyncio", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(poll_interval, "asyncio", SimpleNamespace(sleep=sleep))
     return waited
 
 
@@ -32,7 +32,7 @@ def steps(monkeypatch):
 )
 async def test_work_events_or_a_full_log_end_a_pause(steps, partitions, work, events, is_full, wanted):
     store = SimpleNamespace(partitions=range(partitions), events_folded=0, wal=SimpleNamespace(full=False))
-    pace = pacing.Pace(store)
+    pace = poll_interval.Pace(store)
     await pace.pause(0.25, 0)
     assert steps == [0.25], "the first look comes soon"
     store.events_folded, store.wal.full = events, is_full

@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 import pytest
 
+from tallymark_protocol.chunks.payload import COLUMNS
 from tallymark_protocol.errors import Reason, RemoteProtocolError
-from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.model import AggType
-from tallymark_protocol.payload import COLUMNS
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.engine.backlog import Backlog
 from tallymark_store.partition.partition import Partition
 from tallymark_store.wal import RecordKind, RecordMeta

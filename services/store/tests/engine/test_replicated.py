@@ -11,10 +11,7 @@ import google_crc32c
 import msgspec
 import pytest
 
-from tallymark_protocol.codec import encode
 from tallymark_protocol.errors import ErrorCode, RemoteProtocolError, TallymarkError, UnavailableError
-from tallymark_protocol.frames import Frame
-from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.messages import (
     AppendHeader,
     Consistency,
@@ -24,12 +21,15 @@ from tallymark_protocol.messages import (
     StoreEndRestore,
     StoreRealtime,
 )
-from tallymark_runtime.assignments import Life, copy_key, life_key
-from tallymark_runtime.cluster_records import decode_value, leader_key, metric_key
-from tallymark_runtime.epochs import raise_base
+from tallymark_protocol.values.identifiers import encode_event_id
+from tallymark_protocol.wire.codec import encode
+from tallymark_protocol.wire.frames import Frame
+from tallymark_runtime.cluster.assignments import Life, copy_key, life_key
+from tallymark_runtime.cluster.epochs import raise_base
+from tallymark_runtime.cluster.records import decode_value, leader_key, metric_key
 from tallymark_store.checkpoints import partition_checkpoint
-from tallymark_store.copies import hosting
-from tallymark_store.engine import folding, histories
+from tallymark_store.engine import fold_scheduler, histories
+from tallymark_store.replicas import hosted as hosting
 from tallymark_store.replication.effects import Role
 from tallymark_store.replication.messages import Announce, HandOver
 from tallymark_store.replication.wire import Outgoing
@@ -218,14 +218,14 @@ async def test_a_running_total_is_answered_at_once_if_no_fold_is_due(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It counts all committed events; a copy that isn't surely the leader says so; other reads are left to `call`."""
-    monkeypatch.setattr(folding, "FOLD_DELAY_S", 3_600.0)  # only reads fold records
-    monkeypatch.setattr(folding, "FOLLOWED_COMMITS", 0)
+    monkeypatch.setattr(fold_scheduler, "FOLD_DELAY_S", 3_600.0)  # only reads fold records
+    monkeypatch.setattr(fold_scheduler, "FOLLOWED_COMMITS", 0)
     await cluster.start()
     leader = await cluster.wait_leader()
     node = cluster.nodes[leader]
     await cluster.append(leader, ids(10), (1, 0))
     await cluster.append(leader, ids(10, 50), (1, 1))
-    monkeypatch.setattr(folding, "CATCH_UP_NS", 10**12)  # no limit, however slow the machine is
+    monkeypatch.setattr(fold_scheduler, "CATCH_UP_NS", 10**12)  # no limit, however slow the machine is
     ask = StoreRealtime(0, "sum", 1)
     found = node._ready().calls.reads.answer_now(ask)
     assert isinstance(found, RealtimeResult)
@@ -240,7 +240,7 @@ async def test_a_running_total_is_answered_at_once_if_no_fold_is_due(
         assert node._ready().calls.reads.answer_now(other) is None
     await cluster.append(leader, ids(1, 100), (1, 2))
     with monkeypatch.context() as patched:
-        patched.setattr(folding, "CATCH_UP_NS", -1)
+        patched.setattr(fold_scheduler, "CATCH_UP_NS", -1)
         assert node._ready().calls.reads.answer_now(ask) is None  # the fold would take too long
         await asyncio.sleep(0)  # the time of this turn of the event loop is used up
     follower = next(name for name in sorted(cluster.nodes) if name != leader)

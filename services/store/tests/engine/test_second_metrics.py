@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.messages import (
     EventsResult,
     RealtimeResult,
@@ -20,8 +19,9 @@ from tallymark_protocol.messages import (
     StoreRealtime,
 )
 from tallymark_protocol.model import AggType, DimensionFilter, EventSource, MetricSchema
-from tallymark_protocol.zones import TIME_END_NS
-from tallymark_runtime.cluster_records import sources_key
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.values.identifiers import encode_event_id
+from tallymark_runtime.cluster.records import sources_key
 
 from ..cluster_driver import Cluster
 from ..payload_builder import event

@@ -12,9 +12,9 @@ from tallymark_protocol.model import AggType, AlertThreshold
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.checkpoints import spilled_files
 from tallymark_store.checkpoints.checkpoint import ALERT_FILES_MAX, CheckpointError
-from tallymark_store.checkpoints.spill_merging import merged_alerts
+from tallymark_store.checkpoints.spill_merger import merged_alerts
 from tallymark_store.checkpoints.spilled_files import mergeable, open_alerts, write_alerts
-from tallymark_store.checkpoints.spilling import HOT_ALERTS, hot_alerts
+from tallymark_store.checkpoints.spiller import HOT_ALERTS, hot_alerts
 from tallymark_store.fold import Fold
 from tallymark_store.fold.alert_files import AlertFile, AlertFiles, in_pieces
 from tallymark_store.fold.alert_records import AlertChoice

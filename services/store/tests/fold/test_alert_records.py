@@ -15,15 +15,9 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from tallymark_protocol import limits
-from tallymark_protocol.aggregations import aggregation_of
-from tallymark_protocol.model import (
-    AggType,
-    AlertThreshold,
-    MetricSchema,
-    OperationType,
-    PeriodType,
-)
-from tallymark_protocol.schema import MetricRecord, make_record, update_record
+from tallymark_protocol.arithmetic.aggregations import aggregation_of
+from tallymark_protocol.definitions.metrics import MetricRecord, make_record, update_record
+from tallymark_protocol.model import AggType, AlertThreshold, MetricSchema, OperationType, PeriodType
 from tallymark_store.fold import Fold
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of

@@ -5,9 +5,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tallymark_core.library import core
-from tallymark_protocol.instants import to_ns
-from tallymark_protocol.periods import ALL_TIME, DAY_NS, HOUR_NS
-from tallymark_protocol.zones import transitions
+from tallymark_protocol.periods.boundaries import ALL_TIME, DAY_NS, HOUR_NS
+from tallymark_protocol.periods.instants import to_ns
+from tallymark_protocol.periods.zones import transitions
 from tallymark_store.fold.billings import Billings
 
 BASE_NS = to_ns("2026-01-01T00:00:00Z")

@@ -10,15 +10,16 @@ import msgspec
 import numpy as np
 import pytest
 
-from tallymark_protocol import int128, limits
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.metrics import MetricRecord, Part, encode_record, make_record, update_zone
 from tallymark_protocol.messages import RealtimeResult, Stats, StoreRealtime, StoreTotals, TotalsResult
 from tallymark_protocol.model import AggType, AlertThreshold, DimensionFilter, MetricSchema, PeriodType
-from tallymark_protocol.periods import Period, period_of, to_ns
-from tallymark_protocol.schema import MetricRecord, Part, encode_record, make_record, update_zone
-from tallymark_protocol.zones import TIME_END_NS, ZoneTable, transitions
-from tallymark_runtime import zone_data
-from tallymark_runtime.cluster_records import metric_key
-from tallymark_runtime.zone_data import ZoneKeeper
+from tallymark_protocol.periods.boundaries import Period, period_of, to_ns
+from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable, transitions
+from tallymark_runtime.catalogs import zones as zone_data
+from tallymark_runtime.catalogs.zones import ZoneKeeper
+from tallymark_runtime.cluster.records import metric_key
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.clock_changes import joined
 from tallymark_store.fold.digests import digest_of

@@ -11,7 +11,8 @@ import pytest
 
 from tallymark_core.layouts import Batch
 from tallymark_core.library import core
-from tallymark_protocol.identifiers import encode_text
+from tallymark_protocol.chunks.payload import COLUMNS, OK
+from tallymark_protocol.definitions.metrics import make_record
 from tallymark_protocol.messages import Filter, StoreRealtime, StoreTotals
 from tallymark_protocol.model import (
     AggType,
@@ -21,8 +22,7 @@ from tallymark_protocol.model import (
     PeriodType,
     UniqueType,
 )
-from tallymark_protocol.payload import COLUMNS, OK
-from tallymark_protocol.schema import make_record
+from tallymark_protocol.values.identifiers import encode_text
 from tallymark_store.archive.parquet_files import open_file
 from tallymark_store.fold import Fold
 from tallymark_store.fold.digests import digest_of

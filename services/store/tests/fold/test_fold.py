@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tallymark_protocol.identifiers import encode_text
+from tallymark_protocol.definitions.metrics import MetricRecord, make_record, update_record
 from tallymark_protocol.model import (
     AggType,
     AlertThreshold,
@@ -18,8 +18,8 @@ from tallymark_protocol.model import (
     PeriodType,
     UniqueType,
 )
-from tallymark_protocol.periods import day_starts
-from tallymark_protocol.schema import MetricRecord, make_record, update_record
+from tallymark_protocol.periods.boundaries import day_starts
+from tallymark_protocol.values.identifiers import encode_text
 from tallymark_store.fold import Fold
 from tallymark_store.fold.account_totals import day_rows, period_stats
 from tallymark_store.fold.digests import digest_of

@@ -11,16 +11,16 @@ import pytest
 
 from tallymark_core.layouts import Dimension
 from tallymark_core.library import core
-from tallymark_protocol import int128
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.metrics import MetricRecord, make_record, update_record
 from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError
-from tallymark_protocol.identifiers import mix64
 from tallymark_protocol.messages import GroupValue
 from tallymark_protocol.model import AggType, AlertThreshold, DimensionFilter, MetricSchema, PeriodType
-from tallymark_protocol.periods import day_of, period_of
-from tallymark_protocol.schema import MetricRecord, make_record, update_record
-from tallymark_protocol.zones import UTC, ZoneTable
+from tallymark_protocol.periods.boundaries import day_of, period_of
+from tallymark_protocol.periods.zones import UTC, ZoneTable
+from tallymark_protocol.values.identifiers import mix64
 from tallymark_runtime.disk import DiskError
-from tallymark_store.checkpoints import checkpoint, restoring
+from tallymark_store.checkpoints import checkpoint, loader
 from tallymark_store.fold import Fold, SchemaTable
 from tallymark_store.fold.account_totals import day_rows, period_stats
 from tallymark_store.fold.cells import HEAD_KEY, PERIOD
@@ -574,7 +574,7 @@ def test_a_checkpoint_that_cannot_be_restored_is_replaced_by_a_recount(
         raise error
 
     with monkeypatch.context() as patch:
-        patch.setattr(restoring, "restore_fold", fail)
+        patch.setattr(loader, "restore_fold", fail)
         driver.crash()
     assert driver.partitions[0].error is None
     assert driver.partitions[0].digest() == before
@@ -599,7 +599,7 @@ def test_a_checkpoint_is_kept_if_the_disk_memory_or_log_fails(monkeypatch: pytes
             raise error
 
         with monkeypatch.context() as patch:
-            patch.setattr(restoring, "restore_fold", fail)
+            patch.setattr(loader, "restore_fold", fail)
             if isinstance(error, DamagedError):
                 driver.crash()
                 assert driver.partitions[0].error is not None

@@ -10,9 +10,9 @@ import pytest
 
 from tallymark_core.layouts import Cell
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.metrics import make_record
 from tallymark_protocol.model import AggType, AlertThreshold, DimensionFilter, MetricSchema, PeriodType
-from tallymark_protocol.periods import day_starts
-from tallymark_protocol.schema import make_record
+from tallymark_protocol.periods.boundaries import day_starts
 from tallymark_store.fold import Fold, cold_units
 from tallymark_store.fold import unit_files as spilled_module
 from tallymark_store.fold.account_totals import day_rows, period_stats
@@ -22,12 +22,7 @@ from tallymark_store.fold.file_headers import SpilledFileError
 from tallymark_store.fold.rankings import top_period
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 from tallymark_store.fold.spilled_copies import spilled_copies
-from tallymark_store.fold.unit_files import (
-    Piece,
-    SpilledFile,
-    encode,
-    merged_records,
-)
+from tallymark_store.fold.unit_files import Piece, SpilledFile, encode, merged_records
 from tallymark_store.fold.units import BLOCK_BYTES, BLOCK_RECORDS
 from tallymark_store.wal.errors import DamagedError
 

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tallymark_protocol import account_names as rules
 from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_protocol.values import account_names as rules
 from tallymark_store.partition import account_names
 from tallymark_store.partition.account_names import (
     AccountNames,

@@ -14,35 +14,36 @@ import numpy as np
 import pytest
 
 from tallymark.answers.results import alert_of
-from tallymark_protocol import int128, limits
-from tallymark_protocol.errors import Reason
-from tallymark_protocol.features import (
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import (
     FeatureRecord,
-    books_schemas,
     change_event,
     encode_feature,
     grant_event,
     grants_schema,
+    overage_and_alert_schemas,
 )
-from tallymark_protocol.identifiers import encode_event_id
+from tallymark_protocol.definitions.metrics import Part, make_record
+from tallymark_protocol.definitions.voids import copy_properties
+from tallymark_protocol.errors import Reason
 from tallymark_protocol.messages import CorrectionTerms, EventChoice, RefusalRow
 from tallymark_protocol.model import AggType, Allowance, Draw, Event, Feature
-from tallymark_protocol.period_names import current_billing_period, named_period, to_spec
-from tallymark_protocol.periods import ALL_TIME, cycle_of, day_of, from_ns, month_of
-from tallymark_protocol.schema import Part, make_record
-from tallymark_protocol.voids import copy_properties
-from tallymark_protocol.zones import TIME_END_NS, UTC, transitions
+from tallymark_protocol.periods.boundaries import ALL_TIME, cycle_of, day_of, from_ns, month_of
+from tallymark_protocol.periods.names import current_billing_period, named_period, to_spec
+from tallymark_protocol.periods.zones import TIME_END_NS, UTC, transitions
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.fold.account_totals import period_stats
 from tallymark_store.fold.billings import BILLING
 from tallymark_store.fold.correction_steps import Step, encode_correction, packed
 from tallymark_store.fold.rules import BILLS
 from tallymark_store.partition import judge
-from tallymark_store.partition.bookkeeping import billing_change, due_review, posting_record
 from tallymark_store.partition.ledger import ledger_digest, ledger_parts, restored_ledger
 from tallymark_store.partition.ledger.months import months_of_account, months_with_usage
 from tallymark_store.partition.ledger.postings import metric_keys
 from tallymark_store.partition.ledger.tables import number_of
 from tallymark_store.partition.ledger_changes import encode_ledger_change
+from tallymark_store.partition.ledger_records import billing_change, due_review, posting_record
 from tallymark_store.partition.refusals import Refusals
 from tallymark_store.wal import RecordKind
 
@@ -76,7 +77,10 @@ class Run:
         self.accounts = [model.Account(self.feature) for _ in ACCOUNTS]
         self.used = []  # events that can be voided, each with its offset, its append time and the model's note
         self.sequence = 0
-        books = [make_record(uid, schema) for uid, schema in enumerate(books_schemas(self.feature, None), 4)]
+        books = [
+            make_record(uid, schema)
+            for uid, schema in enumerate(overage_and_alert_schemas(self.feature, None), 4)
+        ]
         self.codes = {key: record.schema.code for key, record in enumerate(books)}
         voids = Part(VOIDS.uid, "", subtracts=True, spans=[0, TIME_END_NS])
         self.driver.raise_rules(0, BASE, version)

@@ -15,7 +15,7 @@ from tallymark_store.checkpoints import checkpoint
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.fold.snapshots import restore_fold
 from tallymark_store.partition.folder import folder
-from tallymark_store.partition.freezing import HOLDS_MAX, to_the_end
+from tallymark_store.partition.freeze import HOLDS_MAX, to_the_end
 
 from ..cluster_driver import Cluster
 from ..payload_builder import event

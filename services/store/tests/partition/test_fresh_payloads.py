@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from tallymark_protocol.identifiers import encode_event_id
+from tallymark_protocol.chunks.payload import COLUMNS
 from tallymark_protocol.limits import FRESH_CHUNKS_MAX, FRESH_EVENTS_MAX
 from tallymark_protocol.model import AggType, AlertThreshold, PeriodType
-from tallymark_protocol.payload import COLUMNS
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.partition import judge
 from tallymark_store.partition.prepared import Prepared, as_columns
 

@@ -10,11 +10,11 @@ import pytest
 
 from tallymark_core.library import core
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.metrics import make_record
 from tallymark_protocol.errors import Reason
-from tallymark_protocol.identifiers import encode_event_id, encode_text
 from tallymark_protocol.model import AggType, MetricSchema, PeriodType, UniqueType
-from tallymark_protocol.schema import make_record
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.values.identifiers import encode_event_id, encode_text
 from tallymark_store.fold.schemas import SchemaTable
 from tallymark_store.partition import judge
 from tallymark_store.partition.dedup import LOOK_UP_AND_REMEMBER

@@ -7,9 +7,9 @@ import random
 import numpy as np
 import pytest
 
-from tallymark_protocol.identifiers import encode_event_id, encode_text
-from tallymark_protocol.payload import COLUMNS, OK, validate_payload
-from tallymark_protocol.single_events import read_event
+from tallymark_protocol.chunks.payload import COLUMNS, OK, validate_payload
+from tallymark_protocol.chunks.single_events import read_event
+from tallymark_protocol.values.identifiers import encode_event_id, encode_text
 from tallymark_store.fold.erased import NOBODY
 from tallymark_store.partition.late_events import withheld
 

@@ -9,8 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from tallymark_protocol.errors import Reason
-from tallymark_protocol.features import (
+from tallymark_protocol.definitions.features import (
     UNLIMITED,
     FeatureRecord,
     change_event,
@@ -19,12 +18,13 @@ from tallymark_protocol.features import (
     grants_metric,
     grants_schema,
 )
-from tallymark_protocol.identifiers import encode_event_id
+from tallymark_protocol.definitions.metrics import Part, make_record
+from tallymark_protocol.definitions.voids import PLACE, STORED, copy_properties
+from tallymark_protocol.errors import Reason
 from tallymark_protocol.model import AggType, Allowance, Draw, Event, Feature
-from tallymark_protocol.periods import month_of, window_of
-from tallymark_protocol.schema import Part, make_record
-from tallymark_protocol.voids import PLACE, STORED, copy_properties
-from tallymark_protocol.zones import TIME_END_NS, transitions
+from tallymark_protocol.periods.boundaries import month_of, window_of
+from tallymark_protocol.periods.zones import TIME_END_NS, transitions
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.engine.backlog import Backlog
 from tallymark_store.engine.logged_runs import replay
 from tallymark_store.fold.rules import GIVING_BACK, VERSION

@@ -9,10 +9,11 @@ import msgspec
 import numpy as np
 import pytest
 
-from tallymark_protocol import int128, limits
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.errors import ErrorCode, Reason
-from tallymark_protocol.identifiers import encode_event_id, encode_text
 from tallymark_protocol.model import AggType, AlertThreshold, PeriodType, UniqueType
+from tallymark_protocol.values.identifiers import encode_event_id, encode_text
 from tallymark_runtime.disk import DiskError
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.engine.backlog import Backlog

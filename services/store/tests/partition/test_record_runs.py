@@ -9,12 +9,12 @@ import msgspec
 import numpy as np
 import pytest
 
+from tallymark_protocol.chunks.payload import C_CHUNK_TABLE, COLUMNS
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.model import AggType, AlertThreshold, DimensionFilter, UniqueType
-from tallymark_protocol.payload import C_CHUNK_TABLE, COLUMNS
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.engine import logged_runs
-from tallymark_store.engine.folding import Folding
+from tallymark_store.engine.fold_scheduler import Folding
 from tallymark_store.fold.digests import digest_of
 from tallymark_store.partition import record_runs
 from tallymark_store.partition.outcomes import Outcomes

@@ -6,19 +6,20 @@ import msgspec
 import pytest
 
 from tallymark.answers.results import alert_of
-from tallymark_protocol import int128, limits
-from tallymark_protocol.features import change_event, grant_event
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import change_event, grant_event
+from tallymark_protocol.definitions.voids import copy_properties
 from tallymark_protocol.model import Allowance, Draw, Event
-from tallymark_protocol.periods import cycle_of, from_ns, month_of
-from tallymark_protocol.voids import copy_properties
-from tallymark_protocol.zones import UTC
+from tallymark_protocol.periods.boundaries import cycle_of, from_ns, month_of
+from tallymark_protocol.periods.zones import UTC
 from tallymark_store.fold.account_totals import period_stats
 from tallymark_store.fold.rules import BILLS
-from tallymark_store.partition.bookkeeping import billing_change
 from tallymark_store.partition.ledger.notes import SealedMonth
 from tallymark_store.partition.ledger.replay import replay
 from tallymark_store.partition.ledger.usage_rows import UsageRow, usage_rows
 from tallymark_store.partition.ledger_changes import Recount
+from tallymark_store.partition.ledger_records import billing_change
 
 from .. import plans_model as model
 from ..store_driver import BASE, DAY

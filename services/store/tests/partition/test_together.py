@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from tallymark_protocol.chunks.layout import FLAG_TOGETHER
 from tallymark_protocol.errors import Reason
-from tallymark_protocol.layout import FLAG_TOGETHER
 from tallymark_protocol.model import AggType
 
 from ..payload_builder import build_payload, event

@@ -8,7 +8,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from tallymark_protocol import int128, limits
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.metrics import make_record
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError, UnavailableError
 from tallymark_protocol.messages import (
     Filter,
@@ -19,14 +21,8 @@ from tallymark_protocol.messages import (
     StoreRealtime,
     StoreTotals,
 )
-from tallymark_protocol.model import (
-    AggType,
-    DimensionFilter,
-    MetricSchema,
-    PeriodType,
-)
-from tallymark_protocol.periods import day_of, period_of
-from tallymark_protocol.schema import make_record
+from tallymark_protocol.model import AggType, DimensionFilter, MetricSchema, PeriodType
+from tallymark_protocol.periods.boundaries import day_of, period_of
 from tallymark_store.fold.account_totals import day_rows
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 from tallymark_store.queries.answers import Reads

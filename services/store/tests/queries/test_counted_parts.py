@@ -9,15 +9,21 @@ from typing import Any
 import msgspec
 import pytest
 
-from tallymark_protocol import int128
-from tallymark_protocol.aggregations import aggregation_of
-from tallymark_protocol.join_spans import clipped
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.arithmetic.aggregations import aggregation_of
+from tallymark_protocol.definitions.join_spans import clipped
+from tallymark_protocol.definitions.metrics import (
+    MetricRecord,
+    Part,
+    decode_record,
+    encode_record,
+    make_record,
+)
 from tallymark_protocol.messages import GroupValue, Stats, StoreRealtime, StoreTotals
 from tallymark_protocol.model import AggType, MetricSchema
-from tallymark_protocol.part_sums import sum_of_parts
-from tallymark_protocol.periods import period_of
-from tallymark_protocol.schema import MetricRecord, Part, decode_record, encode_record, make_record
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.boundaries import period_of
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.totals.part_sums import sum_of_parts
 from tallymark_store.fold.parts import switched
 from tallymark_store.fold.snapshots import restore_fold, snapshot_of
 from tallymark_store.queries.stepped_reads import empty_stats

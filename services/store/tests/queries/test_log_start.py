@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from tallymark_runtime.disk import MemoryDisk
+from tallymark_store.checkpoints.log_recycler import recycle_floor
 from tallymark_store.checkpoints.pins import Pins
-from tallymark_store.checkpoints.recycling import recycle_floor
 from tallymark_store.partition.dedup import STEPS, WindowTimes
 from tallymark_store.replication.memory_log import MemoryLog
 from tallymark_store.replication.messages import Record, Tail

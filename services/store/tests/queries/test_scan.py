@@ -11,8 +11,8 @@ import pytest
 
 from tallymark_core.layouts import ScanRow
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.identifiers import encode_text
 from tallymark_protocol.model import AggType
+from tallymark_protocol.values.identifiers import encode_text
 from tallymark_store.queries.scan.event_pages import EventsScan, parse_properties
 from tallymark_store.queries.scan.raw_totals import TotalsScan
 from tallymark_store.queries.scan.record_source import MemorySource

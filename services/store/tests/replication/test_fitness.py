@@ -10,13 +10,13 @@ from typing import Any
 import msgspec
 import pytest
 
+from tallymark_protocol.definitions.metrics import make_record
 from tallymark_protocol.errors import ErrorCode, UnavailableError
-from tallymark_protocol.identifiers import encode_event_id
 from tallymark_protocol.messages import Appended, Consistency, StoreDigest
-from tallymark_protocol.schema import make_record
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_runtime.disk import DiskError
 from tallymark_store.config import replica_config
-from tallymark_store.engine import backlog, folding, logged_runs
+from tallymark_store.engine import backlog, fold_scheduler, logged_runs
 from tallymark_store.replication.effects import Role
 from tallymark_store.replication.messages import Rebuild
 from tallymark_store.replication.ports import DurableState
@@ -329,7 +329,7 @@ async def test_calls_of_a_discarded_copy_are_refused(
     name = next(name for name in sorted(cluster.nodes) if name != leader)
     node = cluster.nodes[name]
     store = node.store
-    monkeypatch.setattr(folding, "FOLD_SLICE_NS", 0)
+    monkeypatch.setattr(fold_scheduler, "FOLD_SLICE_NS", 0)
     if not recount:
         monkeypatch.setattr(backlog, "RUN_RECORDS_MAX", 1)
         monkeypatch.setattr(logged_runs, "RUN_RECORDS_MAX", 1)

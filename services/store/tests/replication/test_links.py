@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from tallymark_protocol.frames import Frame
 from tallymark_protocol.messages import Welcome
-from tallymark_runtime.transport import FrameServer, HandlerBase, ServerConnection
+from tallymark_protocol.wire.frames import Frame
+from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, ServerConnection
 from tallymark_store.replication import links
 from tallymark_store.replication.links import Peers
 

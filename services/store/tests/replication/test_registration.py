@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from tallymark_protocol.errors import UnavailableError
-from tallymark_runtime.assignments import copy_key, founding_key
-from tallymark_runtime.cluster_records import leader_key, node_key
+from tallymark_runtime.cluster.assignments import copy_key, founding_key
+from tallymark_runtime.cluster.records import leader_key, node_key
 from tallymark_runtime.coordinator import Put
 from tallymark_store.replication.coordination import Coordination
 

@@ -14,7 +14,7 @@ import pyarrow as pa
 import pytest
 
 from tallymark_core.layouts import Cell
-from tallymark_protocol.schema import update_record
+from tallymark_protocol.definitions.metrics import update_record
 from tallymark_runtime.disk import MemoryDisk
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive import retention

@@ -7,7 +7,7 @@ import pytest
 from tallymark_runtime.disk import DiskError, MemoryDisk
 from tallymark_store.wal import DamagedError, RecordMeta, WalConfig, WalStart, open_wal
 from tallymark_store.wal.format import GROUP_HEADER_BYTES, RECORD_HEADER_BYTES, segment_name, segment_number
-from tallymark_store.wal.opening import MixedLogError
+from tallymark_store.wal.recovery import MixedLogError
 from tallymark_store.wal.writer import Group
 
 from ..payload_builder import event

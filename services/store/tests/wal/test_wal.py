@@ -6,8 +6,8 @@ import threading
 import numpy as np
 import pytest
 
-from tallymark_runtime.clock import ManualClock
 from tallymark_runtime.disk import DiskError, MemoryDisk, RealDisk
+from tallymark_runtime.system.clock import ManualClock
 from tallymark_store.wal import (
     DamagedError,
     LogBusyError,

@@ -7,12 +7,12 @@ from itertools import islice
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_protocol.account_months import AccountMonths
-from tallymark_protocol.bill_periods import BillPeriod, bill_periods, month_spec
 from tallymark_protocol.messages import AdjustmentLine
-from tallymark_protocol.periods import DAY_NS
-from tallymark_protocol.zones import TIME_END_NS
-from tallymark_store.correcting.calls import adjustment_line
+from tallymark_protocol.periods.account_months import AccountMonths
+from tallymark_protocol.periods.bill_periods import BillPeriod, bill_periods, month_spec
+from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.corrections.calls import adjustment_line
 from tallymark_store.fold import Fold
 from tallymark_store.partition.partition import Partition
 

@@ -8,7 +8,6 @@ from typing import Final
 import msgspec
 
 from tallymark_protocol import limits
-from tallymark_protocol.bill_periods import bill_at, line_ranges
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import (
     BillInfo,
@@ -29,15 +28,16 @@ from tallymark_protocol.messages import (
     StoredBills,
     View,
 )
-from tallymark_runtime.lease import LeaseKeeper
+from tallymark_protocol.periods.bill_periods import bill_at, line_ranges
+from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_store.calls.bills.adjustments import AccountAdjustments, last_closed
 from tallymark_store.calls.bills.layouts import Layouts, subjects_of, wanted_subjects
 from tallymark_store.calls.bills.pages import BillsPage
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.calls.reads import ReadCalls, refuse_damaged
 from tallymark_store.calls.single_changes.shifted_levels import ShiftedLevels
-from tallymark_store.correcting.calls import CorrectionCalls
-from tallymark_store.correcting.ledger_recounts import LedgerRecounts
+from tallymark_store.corrections.calls import CorrectionCalls
+from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.bills import without_free_values
 from tallymark_store.fold.closed_bills import page_of

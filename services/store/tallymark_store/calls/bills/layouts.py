@@ -6,8 +6,14 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from tallymark_protocol.account_months import MARGIN_NS, NO_BILLINGS, AccountMonths, Base, base_of
-from tallymark_protocol.bill_periods import (
+from tallymark_protocol.definitions.features import FeatureRecord, grants_metric, overage_metric
+from tallymark_protocol.definitions.metrics import MetricRecord
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError
+from tallymark_protocol.messages import BillsRead, LineSource, View
+from tallymark_protocol.metric_kinds import is_internal
+from tallymark_protocol.model import PeriodType
+from tallymark_protocol.periods.account_months import MARGIN_NS, NO_BILLINGS, AccountMonths, Base, base_of
+from tallymark_protocol.periods.bill_periods import (
     BillPeriod,
     bill_at,
     bill_periods,
@@ -15,15 +21,9 @@ from tallymark_protocol.bill_periods import (
     month_spec,
     named_month,
 )
-from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError
-from tallymark_protocol.features import FeatureRecord, grants_metric, overage_metric
-from tallymark_protocol.identifiers import OWN_PREFIX
-from tallymark_protocol.messages import BillsRead, LineSource, View
-from tallymark_protocol.model import PeriodType
-from tallymark_protocol.period_names import OWN_KINDS, PeriodKind
-from tallymark_protocol.periods import DAY_NS, Period, month_of, resolve
-from tallymark_protocol.schema import MetricRecord
-from tallymark_protocol.zones import UTC, ZoneTable
+from tallymark_protocol.periods.boundaries import DAY_NS, Period, month_of, resolve
+from tallymark_protocol.periods.names import OWN_KINDS, PeriodKind
+from tallymark_protocol.periods.zones import UTC, ZoneTable
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.billings import OWN_MONTH
 from tallymark_store.partition.partition import Partition
@@ -67,7 +67,7 @@ class Layout(NamedTuple):
 def subjects_of(store: Store, partition: Partition) -> list[Subject]:
     """Return all metrics, then all features with months."""
     records = sorted(store.catalog.all(), key=lambda record: record.schema.code)
-    found = [metric_subject(partition, one) for one in records if not one.schema.code.startswith(OWN_PREFIX)]
+    found = [metric_subject(partition, one) for one in records if not one.schema.is_internal]
     for feature in sorted(store.features.all(), key=lambda record: record.feature.code):
         overage = store.catalog.get(overage_metric(feature.feature.code))
         if feature.books is not None and overage is not None:
@@ -127,7 +127,7 @@ async def wanted_subjects(
         record = store.catalog.get(code) or await store.catalog.fetch(code)
         if record is None:
             raise NotFoundError(f"there is no metric {code!r:.80}", code=ErrorCode.UNKNOWN_METRIC)
-        if code.startswith(OWN_PREFIX):
+        if is_internal(code):
             if not read.asked.by_line:
                 raise InvalidRequestError(f"bills have no line of the metric {code!r}: ask for a feature")
             others.append(metric_subject(partition, record))
@@ -182,7 +182,7 @@ class Layouts:
         if read.asked.by_line and len(self._wanted) == 1:
             (subject,) = self._wanted
             month = named_month(self._spec, now_ns, subject.zone)
-            is_billed = subject.source.is_feature or not subject.source.code.startswith(OWN_PREFIX)
+            is_billed = subject.source.is_feature or not is_internal(subject.source.code)
             if month is not None and is_billed:
                 self._spec = month_spec(month)
             else:
@@ -254,7 +254,7 @@ class Layouts:
     def _of_range(self, months: AccountMonths, subject: Subject, period: Period) -> Layout:
         """Return the layout with one line, of the bill that has this line, or of none."""
         slots = [self._slot(months, subject, period)]
-        is_billed = subject.source.is_feature or not subject.source.code.startswith(OWN_PREFIX)
+        is_billed = subject.source.is_feature or not is_internal(subject.source.code)
         for shift_ns in (0, -MARGIN_NS, MARGIN_NS) if is_billed else ():
             bill = bill_at(months, period.end_ns - 1 + shift_ns)
             if period in (ranges := line_ranges(months, bill, subject.base, subject.zone)):

@@ -11,9 +11,8 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_core.library import core
-from tallymark_protocol import int128, limits
-from tallymark_protocol.account_months import MARGIN_NS, NO_BILLINGS, AccountMonths
-from tallymark_protocol.bill_lines import has_usage, is_used, keys_for, regrouped
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
     AdjustmentLine,
@@ -28,6 +27,8 @@ from tallymark_protocol.messages import (
     UsageLine,
     View,
 )
+from tallymark_protocol.periods.account_months import MARGIN_NS, NO_BILLINGS, AccountMonths
+from tallymark_protocol.totals.bill_lines import has_usage, is_used, keys_for, regrouped
 from tallymark_store.calls.bills.adjustments import AccountAdjustments, last_closed
 from tallymark_store.calls.bills.layouts import Layout, Layouts, Slot, Subject, is_wanted
 from tallymark_store.calls.bills.usage_lines import ROWS_MAX, UsageLines

@@ -9,9 +9,9 @@ from typing import Final
 import msgspec
 
 from tallymark_protocol import limits
-from tallymark_protocol.bill_lines import GROUPS_MAX, keys_for, total_of_groups
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import BillsRead, Row, Stats, StoreTotals, UsageLine, View
+from tallymark_protocol.totals.bill_lines import GROUPS_MAX, keys_for, total_of_groups
 from tallymark_store.calls.bills.layouts import Slot
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.account_totals import period_cell_stats

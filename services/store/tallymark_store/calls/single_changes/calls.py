@@ -11,17 +11,10 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import ErrorCode, NotFoundError
-from tallymark_protocol.messages import (
-    CallOrder,
-    EventFind,
-    LevelResult,
-    StoreLevel,
-    StoreVoid,
-    VoidResult,
-)
-from tallymark_protocol.schema import MetricRecord
-from tallymark_runtime.late_changes import changed
+from tallymark_protocol.messages import CallOrder, EventFind, LevelResult, StoreLevel, StoreVoid, VoidResult
+from tallymark_runtime.cluster.late_changes import changed
 from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.single_changes.levels import Levels
 from tallymark_store.calls.single_changes.stored_events import StoredEvents

@@ -18,7 +18,10 @@ import re
 from collections import Counter
 from typing import Final
 
-from tallymark_protocol import int128, limits
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.arithmetic.quotients import held_of
+from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import InvalidRequestError, Reason, UnavailableError, outcome_text
 from tallymark_protocol.messages import (
     CallOrder,
@@ -30,13 +33,11 @@ from tallymark_protocol.messages import (
     TotalsResult,
 )
 from tallymark_protocol.model import Event, MetricSchema
-from tallymark_protocol.periods import ALL_TIME, Period
-from tallymark_protocol.quotients import held_of
-from tallymark_protocol.schema import MetricRecord
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.boundaries import ALL_TIME, Period
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.single_changes.stored_events import StoredEvents
-from tallymark_store.correcting.choosing import id_text
+from tallymark_store.corrections.selection import id_text
 from tallymark_store.engine.own_appends import OwnEvents
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.account_totals import running_amount

@@ -9,11 +9,11 @@ from collections.abc import Awaitable, Callable
 from itertools import islice
 from typing import Final
 
+from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError, TallymarkError
 from tallymark_protocol.messages import StoreTotals
-from tallymark_protocol.schema import MetricRecord
-from tallymark_protocol.zones import TIME_END_NS
-from tallymark_runtime.loops import share
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_runtime.system.loops import share
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.level_marks import LevelsRestored

@@ -8,9 +8,9 @@ import msgspec
 
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
-from tallymark_protocol.identifiers import decode_event_id, encode_event_id
 from tallymark_protocol.messages import EventName, EventRecord, EventsResult, StoreEvents
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.values.identifiers import decode_event_id, encode_event_id
 from tallymark_store.calls.reads import ReadCalls
 
 

@@ -13,11 +13,19 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from tallymark_protocol import audit, limits
-from tallymark_protocol.correction_terms import sealed_change_error, sealed_error
+from tallymark_protocol import limits
+from tallymark_protocol.definitions.loads import BACKFILL_PREFIX
+from tallymark_protocol.definitions.metrics import MetricRecord
+from tallymark_protocol.definitions.voids import (
+    AMENDED,
+    REASON,
+    copy_properties,
+    id_of_amended,
+    id_of_copy,
+    id_of_next,
+    voided_properties,
+)
 from tallymark_protocol.errors import InvalidRequestError, Reason, UnavailableError, outcome_text
-from tallymark_protocol.identifiers import encode_event_id
-from tallymark_protocol.loads import BACKFILL_PREFIX
 from tallymark_protocol.messages import (
     Amendment,
     CorrectionTerms,
@@ -28,19 +36,12 @@ from tallymark_protocol.messages import (
     VoidResult,
 )
 from tallymark_protocol.model import Event, OperationType
-from tallymark_protocol.schema import MetricRecord
-from tallymark_protocol.voids import (
-    AMENDED,
-    REASON,
-    copy_properties,
-    id_of_amended,
-    id_of_copy,
-    id_of_next,
-    voided_properties,
-)
+from tallymark_protocol.rules import audit
+from tallymark_protocol.rules.corrections import sealed_change_error, sealed_error
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.calls.single_changes.levels import is_of_level
 from tallymark_store.calls.single_changes.stored_events import StoredEvents, place_of
-from tallymark_store.correcting.choosing import backfilled_offset, copies_in_second, id_text
+from tallymark_store.corrections.selection import backfilled_offset, copies_in_second, id_text
 from tallymark_store.engine.own_appends import OwnEvents
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.withdrawn import undeclared_in
@@ -49,7 +50,7 @@ _ATTEMPTS_MAX: Final = 8  # at an event that released SDKs or corrections change
 _RECORD_EVENTS_MAX: Final = (1 + limits.SOURCE_METRICS_MAX) * limits.APPEND_EVENTS_MAX
 
 
-class _Plan(NamedTuple):
+class _VoidRecords(NamedTuple):
     """What voids an event in its own metric, and in the metrics that count it as well."""
 
     subtracted: list[EventRecord]  # the events that get copies
@@ -216,8 +217,8 @@ class Void:
 
     # ------------------------------------------------------------ by copies
 
-    async def _plan_for_seconds(self, event: EventRecord, reason: str) -> _Plan:
-        plan = _Plan([], [])
+    async def _plan_for_seconds(self, event: EventRecord, reason: str) -> _VoidRecords:
+        plan = _VoidRecords([], [])
         originals = await self._stored_with(event, event.metric_code) if self._seconds else []
         for metric in self._seconds:
             code, aggregation = metric.schema.code, metric.schema.aggregation

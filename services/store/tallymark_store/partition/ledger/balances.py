@@ -8,9 +8,9 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from tallymark_protocol import limits
-from tallymark_protocol.features import EVERY_ADDED, EVERY_DEFAULT, UNLIMITED
-from tallymark_protocol.periods import Period
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.definitions.features import EVERY_ADDED, EVERY_DEFAULT, UNLIMITED
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.partition.ledger.tables import WHOLE_GRANT, Row
 from tallymark_store.partition.ledger.windows import NOTHING, GrantWindows, Window
 

@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 
 from tallymark_core.library import core
-from tallymark_protocol.features import decode_feature, encode_feature
+from tallymark_protocol.definitions.features import decode_feature, encode_feature
 from tallymark_store.partition.ledger.notes import Notes
 from tallymark_store.partition.ledger.openings import Openings
 from tallymark_store.partition.ledger.postings import Postings

@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from tallymark_core.library import core
-from tallymark_protocol import int128, limits
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
 from tallymark_store.fold.correction_steps import Charges, Ints, Step, Use, unpacked
 from tallymark_store.partition.ledger.given_back import Cost, Voided, is_forgotten
 from tallymark_store.partition.ledger.tables import number_of

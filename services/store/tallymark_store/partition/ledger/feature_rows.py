@@ -9,9 +9,9 @@ import msgspec
 import numpy as np
 
 from tallymark_core.layouts import Feature
-from tallymark_protocol.features import FeatureRecord
-from tallymark_protocol.periods import month_of
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.definitions.features import FeatureRecord
+from tallymark_protocol.periods.boundaries import month_of
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.cells import signed
 from tallymark_store.partition.ledger.versions import Versions
 from tallymark_store.partition.ledger.windows import NOTHING, DefaultAllowance, GrantWindows

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tallymark_protocol.periods import Period
+from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.partition.ledger.tables import Tables
 from tallymark_store.partition.ledger.windows import GrantWindows, Windows
 

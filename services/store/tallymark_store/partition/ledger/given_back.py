@@ -13,12 +13,13 @@ from typing import NamedTuple
 import numpy as np
 
 from tallymark_core.library import core
-from tallymark_protocol import int128, limits
-from tallymark_protocol.features import EVERY_ADDED, EVERY_DEFAULT, FeatureRecord
-from tallymark_protocol.identifiers import encode_event_id
-from tallymark_protocol.payload import parse_properties
-from tallymark_protocol.single_events import metric_numbers, read_event, read_time
-from tallymark_protocol.voids import VoidedPlace, id_of_amended, voided_place, voided_properties
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.chunks.payload import parse_properties
+from tallymark_protocol.chunks.single_events import metric_numbers, read_event, read_time
+from tallymark_protocol.definitions.features import EVERY_ADDED, EVERY_DEFAULT, FeatureRecord
+from tallymark_protocol.definitions.voids import VoidedPlace, id_of_amended, voided_place, voided_properties
+from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.cell_stats import aggregation
 from tallymark_store.partition.ledger.draws import event_cost

@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from tallymark_protocol.features import EVERY, EVERY_ADDED, UNLIMITED, FeatureRecord, terms_of
-from tallymark_protocol.payload import parse_properties
-from tallymark_protocol.periods import Period, window_of
-from tallymark_protocol.single_events import metric_numbers, property_numbers, property_set_at
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.chunks.payload import parse_properties
+from tallymark_protocol.chunks.single_events import metric_numbers, property_numbers, property_set_at
+from tallymark_protocol.definitions.features import EVERY, EVERY_ADDED, UNLIMITED, FeatureRecord, terms_of
+from tallymark_protocol.periods.boundaries import Period, window_of
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.partition.ledger.tables import WHOLE_GRANT, Rows
 from tallymark_store.partition.prepared import Bytes, Ints
 

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
-from tallymark_protocol.account_months import AccountMonths
-from tallymark_protocol.features import FeatureRecord
-from tallymark_protocol.loads import part_prefix
-from tallymark_protocol.schema import MetricRecord, Part
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.definitions.features import FeatureRecord
+from tallymark_protocol.definitions.loads import part_prefix
+from tallymark_protocol.definitions.metrics import MetricRecord, Part
+from tallymark_protocol.periods.account_months import AccountMonths
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.cell_stats import aggregation
 from tallymark_store.fold.parts import for_account

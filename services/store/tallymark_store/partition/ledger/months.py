@@ -8,11 +8,11 @@ from typing import Final
 import numpy as np
 
 from tallymark_core.library import core
-from tallymark_protocol import int128
-from tallymark_protocol.account_months import MARGIN_NS, NO_BILLINGS, AccountMonths
+from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.messages import MonthRow, MonthsPage
-from tallymark_protocol.periods import DAY_NS, Period, PeriodSpec
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.account_months import MARGIN_NS, NO_BILLINGS, AccountMonths
+from tallymark_protocol.periods.boundaries import DAY_NS, Period, PeriodSpec
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.partition.ledger.notes import SealedMonth
 from tallymark_store.partition.ledger.state import Ledger
 from tallymark_store.partition.ledger.tables import Row, number_of

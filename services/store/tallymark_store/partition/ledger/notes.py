@@ -10,7 +10,7 @@ from typing import TypeVar
 import msgspec
 
 from tallymark_protocol import limits
-from tallymark_protocol.features import UNLIMITED
+from tallymark_protocol.definitions.features import UNLIMITED
 
 
 class _Note(msgspec.Struct, frozen=True, array_like=True, gc=False):

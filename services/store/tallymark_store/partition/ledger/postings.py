@@ -14,10 +14,10 @@ from typing import Final
 import numpy as np
 
 from tallymark_core.layouts import LedgerCounters
-from tallymark_protocol import layout as lay
-from tallymark_protocol.chunk_sections import assemble, property_set, seal
-from tallymark_protocol.payload import payload_of_chunk
-from tallymark_protocol.periods import Period
+from tallymark_protocol.chunks import layout as lay
+from tallymark_protocol.chunks.payload import payload_of_chunk
+from tallymark_protocol.chunks.sections import assemble, property_set, seal
+from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.partition.ledger.tables import Row, Rows, Tables
 
 PRODUCER: Final = int.from_bytes(

@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from tallymark_protocol import int128, limits
-from tallymark_protocol.features import EVERY_DEFAULT, UNLIMITED
-from tallymark_protocol.periods import Period
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import EVERY_DEFAULT, UNLIMITED
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.partition.ledger.notes import SealedMonth
 from tallymark_store.partition.ledger.tables import number_of
 from tallymark_store.partition.ledger.terms import DEFAULT, AccountTerms, Counter, Source

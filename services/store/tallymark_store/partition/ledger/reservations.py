@@ -22,7 +22,7 @@ class Held(NamedTuple):
     expires_ns: int
 
 
-class Entry(NamedTuple):
+class ReservationRow(NamedTuple):
     """A reservation, with all that names it."""
 
     account: int
@@ -84,9 +84,9 @@ class Reservations:
         while self._changes and self._changes[-1][0] >= applied:
             self._set(*self._changes.pop()[1:])
 
-    def _entries(self) -> list[Entry]:
+    def _entries(self) -> list[ReservationRow]:
         return [
-            Entry(account, place, key, held)
+            ReservationRow(account, place, key, held)
             for (account, place), of_account in self._held.items()
             for key, held in of_account.items()
         ]

@@ -12,7 +12,16 @@ import numpy.typing as npt
 from tallymark_core.layouts import Feature, LedgerCounters
 from tallymark_core.library import core
 from tallymark_protocol import limits
-from tallymark_protocol.features import (
+from tallymark_protocol.chunks.layout import CHUNK_ENTRY, TIME_ABSENT
+from tallymark_protocol.chunks.payload import C_CHUNK_TABLE, C_EVENTS, parse_properties
+from tallymark_protocol.chunks.single_events import (
+    SingleEvent,
+    account_numbers,
+    metric_numbers,
+    read_event,
+    read_time,
+)
+from tallymark_protocol.definitions.features import (
     EVERY_DEFAULT,
     FeatureRecord,
     Terms,
@@ -20,17 +29,8 @@ from tallymark_protocol.features import (
     hold_of,
     terms_of,
 )
-from tallymark_protocol.layout import CHUNK_ENTRY, TIME_ABSENT
-from tallymark_protocol.payload import C_CHUNK_TABLE, C_EVENTS, parse_properties
-from tallymark_protocol.periods import Period, month_of
-from tallymark_protocol.single_events import (
-    SingleEvent,
-    account_numbers,
-    metric_numbers,
-    read_event,
-    read_time,
-)
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.boundaries import Period, month_of
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
 from tallymark_store.fold.billings import Billings
 from tallymark_store.fold.cell_stats import aggregation

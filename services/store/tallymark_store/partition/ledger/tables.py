@@ -15,8 +15,8 @@ import numpy.typing as npt
 
 from tallymark_core.layouts import LedgerCounters
 from tallymark_core.library import Structure, core
-from tallymark_protocol import int128
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.growing_arrays import Arena
 from tallymark_store.fold.hash_index import Index
 from tallymark_store.partition.prepared import Ints

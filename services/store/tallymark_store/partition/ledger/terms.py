@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from tallymark_protocol.features import EVERY_ADDED, EVERY_DEFAULT
-from tallymark_protocol.periods import Period
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.definitions.features import EVERY_ADDED, EVERY_DEFAULT
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.partition.ledger.notes import KeptWindow
 from tallymark_store.partition.ledger.tables import Row, Rows, number_of
 from tallymark_store.partition.ledger.windows import NOTHING, GrantWindows

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallymark_core.library import core
-from tallymark_protocol import int128
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import EVERY_DEFAULT
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.features import EVERY_DEFAULT
-from tallymark_protocol.periods import Period
+from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.partition.ledger.notes import SealedMonth
 from tallymark_store.partition.ledger.tables import HARD, Tables, number_of
 from tallymark_store.partition.ledger.terms import DEFAULT, AccountTerms

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from tallymark_protocol import limits
-from tallymark_protocol.features import FeatureRecord
+from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.messages import EventRecord
 from tallymark_protocol.model import Draw
 from tallymark_store.partition.ledger.draws import event_cost

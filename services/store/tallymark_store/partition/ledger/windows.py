@@ -9,12 +9,18 @@ from __future__ import annotations
 from functools import partial
 from typing import Final, NamedTuple
 
-from tallymark_protocol import int128
-from tallymark_protocol.account_months import NO_BILLINGS, AccountMonths, Base
-from tallymark_protocol.features import EVERY, EVERY_DEFAULT, UNLIMITED, FeatureRecord, overage_max_of
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import (
+    EVERY,
+    EVERY_DEFAULT,
+    UNLIMITED,
+    FeatureRecord,
+    overage_max_of,
+)
 from tallymark_protocol.model import Every, PeriodType
-from tallymark_protocol.periods import ALL_TIME, Period, period_of, window_of
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths, Base
+from tallymark_protocol.periods.boundaries import ALL_TIME, Period, period_of, window_of
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.partition.ledger.tables import Row, number_of
 
 NOTHING: Final = -2  # the amount of a feature without a default allowance

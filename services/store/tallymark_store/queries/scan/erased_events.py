@@ -12,7 +12,7 @@ import numpy as np
 
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import EventRecord, StoreEvents
-from tallymark_protocol.sent_usage import LEDGER_PREFIX
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_store.fold.erased import Erased, erased_string
 from tallymark_store.queries.scan.archived_rows import Columns, IntArray
 
@@ -24,7 +24,7 @@ def check_listable(erased: Erased, request: StoreEvents) -> None:
 
     A sender's ledger is listed without its erased entries, so that one account doesn't stop the sender's rounds.
     """
-    if not request.as_members and not (request.metric_code or "").startswith(LEDGER_PREFIX):
+    if not request.as_members and kind_of(request.metric_code or "") is not MetricKind.SENT:
         check_not_erased(erased, request.account_id)
 
 

@@ -20,8 +20,8 @@ import numpy.typing as npt
 from tallymark_core.layouts import EventParts, Record, ScanState
 from tallymark_core.library import core
 from tallymark_protocol import limits
+from tallymark_protocol.chunks.payload import parse_properties
 from tallymark_protocol.messages import EventRecord
-from tallymark_protocol.payload import parse_properties
 from tallymark_store.queries.scan import scan_fields as k
 from tallymark_store.queries.scan.archived_rows import (
     Archived,

@@ -13,11 +13,11 @@ import numpy as np
 from tallymark_core.layouts import EventParts, Record, ScanState
 from tallymark_core.library import core
 from tallymark_protocol import limits
+from tallymark_protocol.chunks.payload import parse_properties
 from tallymark_protocol.errors import Reason, TallymarkError
-from tallymark_protocol.identifiers import decode_event_id
 from tallymark_protocol.messages import EventRecord, StoreEvents
 from tallymark_protocol.model import OperationType
-from tallymark_protocol.payload import parse_properties
+from tallymark_protocol.values.identifiers import decode_event_id
 from tallymark_store.queries.scan import scan_fields as k
 from tallymark_store.queries.scan.event_pages import event_at, have_id
 from tallymark_store.queries.scan.raw_totals import METRIC_INDEXES, RUN_EVENTS

@@ -19,7 +19,7 @@ import numpy.typing as npt
 from tallymark_core.layouts import Counters, Record, ScanRequest, ScanRow, ScanState, ScanUnique, ScanValue
 from tallymark_core.library import Structure, core
 from tallymark_protocol import limits
-from tallymark_protocol.aggregations import Aggregation
+from tallymark_protocol.arithmetic.aggregations import Aggregation
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
 from tallymark_store.fold.corrections import NO_OFFSETS
 from tallymark_store.fold.erased import NOBODY, Erased

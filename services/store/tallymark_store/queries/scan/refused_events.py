@@ -12,7 +12,7 @@ import numpy as np
 
 from tallymark_core.layouts import Record
 from tallymark_core.library import core
-from tallymark_protocol.zones import TIME_END_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.queries.scan.raw_totals import METRIC_INDEXES, RUN_EVENTS
 from tallymark_store.queries.scan.record_source import (
     ByteArray,

@@ -16,7 +16,7 @@ from tallymark_core import layouts
 from tallymark_core.layouts import ScanValue
 from tallymark_core.library import core
 from tallymark_protocol import limits
-from tallymark_protocol.aggregations import Aggregation, aggregation_of
+from tallymark_protocol.arithmetic.aggregations import Aggregation, aggregation_of
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import AggType
 from tallymark_store.queries.scan import scan_fields as k

@@ -1,0 +1,149 @@
+"""The parts of a blocking client: `client.metrics` and the like."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+from tallymark.blocking.wrappers import BlockingCalls, blocking, iterating, like
+from tallymark.cluster.accounts import AsyncAccounts
+from tallymark.cluster.features import AsyncFeatures
+from tallymark.cluster.keys import AsyncKeys
+from tallymark.cluster.loads import AsyncLoads
+from tallymark.cluster.metrics import AsyncMetrics
+from tallymark.cluster.operations import AsyncOperations
+from tallymark.cluster.senders import AsyncSenders
+from tallymark.cluster.webhooks import AsyncWebhooks
+from tallymark.history.adjustments import AsyncAdjustments
+from tallymark.history.named_corrections import AsyncCorrections
+
+T = TypeVar("T")
+
+
+class Namespace(BlockingCalls):
+    """A part of a client. It makes its calls on the client's own thread."""
+
+    def __init__(self, client: BlockingCalls, part: object) -> None:
+        self._client = client
+        self._async = part
+
+    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+        return self._client._wait(work)
+
+    def _is_running(self) -> bool:
+        return self._client._is_running()
+
+
+class Metrics(Namespace):
+    """The metrics of a cluster: `client.metrics` of a `Client`."""
+
+    create = blocking(AsyncMetrics.create)
+    update = blocking(AsyncMetrics.update)
+    edit = blocking(AsyncMetrics.edit)
+    get = blocking(AsyncMetrics.get)
+    list = blocking(AsyncMetrics.list)
+    zones = blocking(AsyncMetrics.zones)
+    delete = blocking(AsyncMetrics.delete)
+
+
+class Features(Namespace):
+    """The features of a cluster: `client.features` of a `Client`."""
+
+    create = blocking(AsyncFeatures.create)
+    update = blocking(AsyncFeatures.update)
+    get = blocking(AsyncFeatures.get)
+    list = blocking(AsyncFeatures.list)
+    delete = blocking(AsyncFeatures.delete)
+
+
+class Accounts(Namespace):
+    """The accounts with names: `client.accounts` of a `Client`."""
+
+    list = iterating(AsyncAccounts.list)
+    page = blocking(AsyncAccounts.page)
+    forget = blocking(AsyncAccounts.forget)
+    erase = blocking(AsyncAccounts.erase)
+    erasure = blocking(AsyncAccounts.erasure)
+    erasures = blocking(AsyncAccounts.erasures)
+    join = blocking(AsyncAccounts.join)
+    separate = blocking(AsyncAccounts.separate)
+    joins = blocking(AsyncAccounts.joins)
+    set_billing = blocking(AsyncAccounts.set_billing)
+    billing = blocking(AsyncAccounts.billing)
+
+
+class BlockingLoads(Namespace):
+    """The loads of metrics: `client.loads` of a `Client`. `AsyncLoads` says what loads are."""
+
+    create = blocking(AsyncLoads.create)
+    begin = blocking(AsyncLoads.begin)
+    complete = blocking(AsyncLoads.complete)
+    apply = blocking(AsyncLoads.apply)
+    repeats = blocking(AsyncLoads.repeats)
+    revert = blocking(AsyncLoads.revert)
+    discard = blocking(AsyncLoads.discard)
+    get = blocking(AsyncLoads.get)
+    list = blocking(AsyncLoads.list)
+
+    @like(AsyncLoads.new_mark)
+    def new_mark(self) -> str:
+        return self._begin(AsyncLoads.new_mark)
+
+
+class Corrections(Namespace):
+    """The corrections of metrics: `client.corrections` of a `Client`. `AsyncCorrections` says what corrections are."""
+
+    preview = blocking(AsyncCorrections.preview)
+    apply = blocking(AsyncCorrections.apply)
+    revert = blocking(AsyncCorrections.revert)
+    get = blocking(AsyncCorrections.get)
+    list = blocking(AsyncCorrections.list)
+
+
+class Adjustments(Namespace):
+    """The changes of sealed totals: `client.adjustments` of a `Client`."""
+
+    list = blocking(AsyncAdjustments.list)
+    settle = blocking(AsyncAdjustments.settle)
+
+
+class Operations(Namespace):
+    """The audit log of a cluster: `client.operations` of a `Client`."""
+
+    list = iterating(AsyncOperations.list)
+
+
+class Webhooks(Namespace):
+    """The webhooks of a cluster: `client.webhooks` of a `Client`."""
+
+    create = blocking(AsyncWebhooks.create)
+    list = blocking(AsyncWebhooks.list)
+    get = blocking(AsyncWebhooks.get)
+    delete = blocking(AsyncWebhooks.delete)
+    dead_letters = blocking(AsyncWebhooks.dead_letters)
+    redeliver = blocking(AsyncWebhooks.redeliver)
+
+
+class Senders(Namespace):
+    """The senders of a cluster: `client.senders` of a `Client`."""
+
+    create = blocking(AsyncSenders.create)
+    list = blocking(AsyncSenders.list)
+    get = blocking(AsyncSenders.get)
+    pause = blocking(AsyncSenders.pause)
+    resume = blocking(AsyncSenders.resume)
+    delete = blocking(AsyncSenders.delete)
+    settle = blocking(AsyncSenders.settle)
+    set_customers = blocking(AsyncSenders.set_customers)
+    customers = blocking(AsyncSenders.customers)
+
+
+class BlockingKeys(Namespace):
+    """The keys of a cluster: `client.keys` of a `Client`. `AsyncKeys` says which rights the calls need."""
+
+    create = blocking(AsyncKeys.create)
+    list = blocking(AsyncKeys.list)
+    revoke = blocking(AsyncKeys.revoke)
+    require = blocking(AsyncKeys.require)
+    token = blocking(AsyncKeys.token)
+    renew_tokens = blocking(AsyncKeys.renew_tokens)

@@ -1,0 +1,68 @@
+"""Changes that rely on what was read before them.
+
+Such a change names the state that it was made for, and the service refuses it on any other. So a call that its caller has given up, and that
+arrives late, undoes nothing newer. While the caller waits, the change is made again for the newer state: of two changes at once, one comes
+after the other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
+
+from tallymark.connections.calls import AsyncCalls
+from tallymark.connections.gateways import Role, backoff_seconds, details_repeated
+from tallymark_protocol.errors import ErrorCode, NotFoundError, TallymarkError, UnavailableError
+from tallymark_protocol.messages import Message
+
+T = TypeVar("T")
+Ask = Callable[[Message, type[Any]], Awaitable[Any]]
+"""Sends a call within the change's timeout, and returns the answer."""
+
+
+async def change(
+    client: AsyncCalls,
+    attempt: Callable[[Ask], Awaitable[T]],
+    timeout: float | None,
+    *,
+    role: Role = "ingest",
+) -> T:
+    """Carry out a change; again, where somebody else has changed meanwhile what `attempt` has read.
+
+    Raises:
+        UnavailableError: others kept changing it until the timeout.
+    """
+    loop = client._ready()
+    deadline = client._deadline(timeout)
+
+    async def ask(message: Message, kind: type[Any]) -> Any:
+        return await client._gateways.call(message, kind, deadline, role=role)
+
+    changed: TallymarkError | None = None  # the answer to the try before
+    for tries in itertools.count(1):
+        try:
+            return await attempt(ask)
+        except TallymarkError as error:
+            pause = backoff_seconds(tries, client._rng)
+            if changed is not None and error.code == ErrorCode.TIMEOUT:
+                # The deadline cut this try short, and doesn't hide why there was one.
+                message = f"{error.message}: {changed.message}"
+                raise UnavailableError(message, code=ErrorCode.TIMEOUT) from error
+            if error.code != ErrorCode.CHANGED:
+                raise
+            changed = error
+            if loop.time() + pause >= deadline:
+                raise UnavailableError(error.message, code=ErrorCode.CHANGED) from error
+        await asyncio.sleep(pause)
+    raise AssertionError("the loop ends by itself")
+
+
+async def delete(ask: Ask, message: Message, kind: type[Any]) -> None:
+    """Send a deletion. It is no error where an earlier try took effect, and its answer was lost."""
+    try:
+        await ask(message, kind)
+    except NotFoundError as error:
+        if not details_repeated(error):
+            raise

@@ -1,0 +1,207 @@
+"""What every call of a client needs: a connection to the cluster, a deadline, and the numbers of accounts.
+
+Each room above adds its calls to the class of a room below it, up to `AsyncClient`, which makes the objects that the
+classes refer to.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Collection, Iterable, Sequence
+from numbers import Real
+from typing import Any, Final, Protocol, TypeVar
+
+from tallymark.connections.account_numbers import Account, NameCache
+from tallymark.connections.gateways import Gateways, Role, backoff_seconds
+from tallymark_protocol.errors import (
+    ErrorCode,
+    InvalidRequestError,
+    NotFoundError,
+    TallymarkError,
+    UnavailableError,
+)
+from tallymark_protocol.messages import AccountNumbers, AccountNumbersResult, CallOrder, Message
+from tallymark_protocol.values.identifiers import check_account_id, partition_of
+
+T = TypeVar("T")
+TIMEOUT_SECONDS_MAX: Final = 86_400.0
+_NUMBERS: Final = (float, int, Real)  # the abstract class is slow to ask
+
+
+class Follower(Protocol):
+    """The reader of a subscription, which its client stops."""
+
+    def stop(self, end: TallymarkError) -> None:
+        """Stop reading."""
+
+    async def stopped(self) -> None:
+        """Wait until the reader has ended."""
+
+
+class AsyncCalls:
+    """A client, as its calls see it."""
+
+    _gateways: Gateways
+    _names: NameCache
+    _rng: random.Random
+    _loop: asyncio.AbstractEventLoop | None  # None before connect, and after a fork
+    _timeout: float  # the default of all calls, in seconds
+    _how_to_connect: str
+    _closed: bool
+    _forked: bool
+    _readers: set[Follower]  # of the open subscriptions
+    _order = CallOrder()  # of the last void or level
+
+    def _open(self) -> None:
+        """Start connecting, on the running loop."""
+        raise NotImplementedError
+
+    def _ready(self) -> asyncio.AbstractEventLoop:
+        """Check that the client can be used, and return its loop."""
+        loop = asyncio.get_running_loop()
+        if self._closed:
+            raise closed()
+        if self._loop is None:
+            if not self._forked:
+                raise InvalidRequestError(f"the client isn't connected: {self._how_to_connect}")
+            self._open()  # each call waits for a connection within its timeout, as after a lost one
+        elif self._loop is not loop:
+            raise InvalidRequestError("the client belongs to another event loop: make one per loop")
+        return loop
+
+    def _deadline(self, timeout: float | None) -> float:
+        """Check that the client can be used, and return when a call that begins now has to end, on the loop's clock."""
+        loop = self._loop
+        if self._closed or loop is not asyncio.get_running_loop():
+            loop = self._ready()
+        seconds = self._timeout if timeout is None else timeout
+        if not isinstance(seconds, _NUMBERS) or not seconds >= 0:  # NaN is no number from 0
+            raise InvalidRequestError(f"timeout must be a number of seconds from 0, not {seconds!r:.40}")
+        return loop.time() + min(seconds, TIMEOUT_SECONDS_MAX)
+
+    def _server_ns(self) -> int:
+        return self._gateways.now_ns()
+
+    async def account_number(
+        self, account: Account, *, timeout: float | None = None, registers: bool = False
+    ) -> int:
+        """Return the number under which an account's usage lies. A name that has no usage has one, too.
+
+        Args:
+            account: a number, which is returned, or a name.
+            timeout: seconds, retries included.
+            registers: whether to register a new name, so that it is listed.
+
+        Raises:
+            InvalidRequestError: the account is neither a number nor a name.
+            UnavailableError: no answer within the timeout; call again.
+        """
+        if not isinstance(account, str):
+            return check_account_id(account)
+        loop = self._ready()
+        deadline = self._deadline(timeout)
+        attempt = 0
+        earlier: TallymarkError | None = None
+        while True:
+            try:
+                return await self._names.number_of(account, deadline, registers=registers, earlier=earlier)
+            except TallymarkError as error:
+                earlier = error
+                attempt += 1
+                pause = backoff_seconds(attempt, self._rng)
+                if not error.retriable or loop.time() + pause >= deadline:
+                    raise
+            await asyncio.sleep(pause)
+
+    async def _number_of(self, account: Account, timeout: float | None) -> int:
+        if not isinstance(account, str):
+            return check_account_id(account)
+        return await self.account_number(account, timeout=timeout)
+
+    async def _registered_number(self, account: Account, timeout: float | None) -> int:
+        """Return an account's number. Raises NotFoundError for a name that no account has: it may be misspelt."""
+        number = await self.account_number(account, timeout=timeout)
+        is_name = isinstance(account, str) and not account.isdecimal()
+        if (
+            is_name
+            and (await self._call(AccountNumbers([str(account)]), AccountNumbersResult, timeout)).unregistered
+        ):
+            raise NotFoundError(f"no account has the name {account!r:.80}")
+        return number
+
+    async def _partitions(self, account: int | None, timeout: float | None) -> Sequence[int]:
+        """Return the partition of an account; for None, all partitions."""
+        await self._gateways.wait_up(self._deadline(timeout))
+        topology = self._gateways.topology
+        assert topology is not None, "a gateway has answered"
+        count = topology.partition_count
+        return range(count) if account is None else [partition_of(account, count)]
+
+    async def _check_unmoved(
+        self, partitions: Sequence[int], account: int | None, timeout: float | None
+    ) -> None:
+        """See that `_partitions` is still the same, after these were asked: else their answers lack accounts, or have some twice."""
+        if await self._partitions(account, timeout) != partitions:
+            raise UnavailableError(
+                "the cluster has moved to more partitions meanwhile: begin again", code=ErrorCode.CHANGED
+            )
+
+    async def _registered(self, names: Collection[str], timeout: float | None) -> dict[str, int]:
+        """Register names of accounts, and return their numbers."""
+        refused, error = await self._names.learn(names, self._deadline(timeout))
+        if error is not None:
+            raise error
+        if refused:
+            raise InvalidRequestError(next(iter(refused.values())).message)
+        return {name: self._names.numbers[name] for name in names}
+
+    async def _call(self, message: Message, kind: type[Any], timeout: float | None) -> Any:
+        return await self._gateways.call(message, kind, self._deadline(timeout))
+
+    async def _call_new(
+        self, message: Message, kind: type[Any], timeout: float | None, role: Role = "ingest"
+    ) -> Any:
+        """Make a call that servers of older releases don't know."""
+        try:
+            return await self._gateways.call(message, kind, self._deadline(timeout), role=role)
+        except InvalidRequestError as error:
+            if error.code != ErrorCode.MALFORMED:
+                raise
+            text = f"the server is too old for this call ({message.__struct_config__.tag}): update the server"
+            raise InvalidRequestError(text, code=ErrorCode.UNSUPPORTED_VERSION) from error
+
+    def _next_order(self) -> CallOrder:
+        self._order = CallOrder(self._order.client or self._rng.getrandbits(63), self._order.sequence + 1)
+        return self._order
+
+    async def _call_alerts(self, message: Message, kind: type[Any], timeout: float | None) -> Any:
+        return await self._gateways.call(message, kind, self._deadline(timeout), role="alerts")
+
+    async def _call_until(
+        self, message: Message, kind: type[Any], deadline: float, earlier: TallymarkError | None
+    ) -> Any:
+        return await self._gateways.call(message, kind, deadline, earlier=earlier)
+
+
+async def some_at_once(calls: Iterable[Awaitable[T]], most: int = 4) -> list[T]:
+    """Return the answers to calls, of which a few are under way at a time. No call is begun after one has failed."""
+    waiting, answers = iter(enumerate(calls)), {}
+    errors: list[Exception] = []
+
+    async def work() -> None:
+        while not errors and (found := next(waiting, None)) is not None:
+            try:
+                answers[found[0]] = await found[1]
+            except Exception as error:
+                errors.append(error)
+
+    await asyncio.gather(*(work() for _ in range(most)))
+    if errors:
+        raise errors[0]
+    return [answers[number] for number in sorted(answers)]
+
+
+def closed() -> UnavailableError:
+    """Return the error for a closed client."""
+    return UnavailableError("the client is closed", code=ErrorCode.CLOSED, retriable=False)

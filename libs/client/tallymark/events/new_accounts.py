@@ -1,0 +1,71 @@
+"""Events of accounts whose numbers the client doesn't know yet.
+
+Such an event has no chunk. Several calls may stand for it all the same: a failed call's `retry()`, and a call that was passed the
+event again. These calls share one `Newcomers`, as they would share a flight, so the event gets one flight whichever call learns
+its number.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
+
+from tallymark.connections.account_numbers import Refusal
+from tallymark.events.sender import Flight
+from tallymark_protocol.chunks.events import Body, prepare_events
+from tallymark_protocol.chunks.invalid_events import BadEvent, at_index
+from tallymark_protocol.model import Event
+
+_EVENT_BYTES: Final = 32  # of an event in a chunk, roughly
+
+
+class Newcomers:
+    """The unnamed events of one call. An event's **position** is its index in that call.
+
+    Attributes:
+        size: roughly the bytes that the events will have in chunks.
+        flights: each with the positions of its chunk's events.
+        bad: the events that no chunk can hold, by position.
+    """
+
+    __slots__ = ("_waiting", "bad", "flights", "size")
+
+    def __init__(self, events: Mapping[int, Event]) -> None:
+        self.size = _EVENT_BYTES * len(events)
+        self.flights: list[tuple[Flight, list[int]]] = []
+        self.bad: dict[int, BadEvent] = {}
+        self._waiting = dict(events)  # without a flight, by position
+
+    def place(
+        self,
+        positions: Iterable[int],
+        numbers: Mapping[str, int],
+        refused: Mapping[str, Refusal],
+        flight_of: Callable[[Body], Flight],
+    ) -> None:
+        """Give flights to the events at some positions, as far as they have none, and their accounts' numbers are known.
+
+        Args:
+            positions: of the caller's events.
+            numbers: of accounts, by name.
+            refused: the names that get no number.
+            flight_of: makes the flight of a chunk.
+        """
+        waiting, chosen = self._waiting, []
+        for position in sorted(waiting.keys() & positions):
+            refusal = refused.get(str(waiting[position].account_id))
+            if refusal is None:
+                chosen.append(position)
+            else:
+                self.bad[position] = BadEvent(
+                    position, refusal.reason, f"event {position}: {refusal.message}"
+                )
+                del waiting[position]
+        prepared = prepare_events([waiting[position] for position in chosen], numbers)
+        self.bad.update((chosen[bad.index], at_index(bad, chosen[bad.index])) for bad in prepared.bad)
+        self.flights += [
+            (flight_of(body), [chosen[index] for index in body.indices]) for body in prepared.bodies
+        ]
+        for index, position in enumerate(chosen):
+            if index not in prepared.unnamed:
+                del waiting[position]

@@ -1,0 +1,138 @@
+"""Bills of the asynchronous client."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+
+from tallymark.answers.bills import Bill, Closed, account_totals, bills_of, name_of
+from tallymark.answers.results import AccountTotal, PeriodLike, months_of_argument
+from tallymark.cluster.cluster_calls import AsyncClusterCalls
+from tallymark.connections.account_numbers import Account
+from tallymark.reading.bill_pages import bill_page, bill_pages
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.messages import CloseRequest, ClosingResult, QueryBills
+from tallymark_protocol.periods.bill_periods import named_month
+from tallymark_protocol.periods.instants import rfc3339
+from tallymark_protocol.wire.codec import decode
+
+
+class AsyncBillCalls(AsyncClusterCalls):
+    """The calls of an `AsyncClient` about what accounts are billed for."""
+
+    async def bill(
+        self,
+        account: Account,
+        period: PeriodLike | str = "current",
+        *,
+        group_by: Sequence[str] | str = (),
+        timeout: float | None = None,
+    ) -> Bill:
+        """Return an account's bill: its usage by metric, its use of features, and adjustments of earlier bills.
+
+        Args:
+            account: its number or its name.
+            period: "current" or "last", or a month such as "2026-11": the account's period whose last instant lies in it.
+            group_by: keys of dimensions. The line of each metric has groups by those that the metric has.
+            timeout: seconds, retries included.
+
+        Raises:
+            NotFoundError: no account has the name.
+            InvalidRequestError: no period of the account ends in the month, or two do: `bills` returns both.
+        """
+        number = await self._registered_number(account, timeout)
+        asked = QueryBills(months_of_argument(period), number, group_by=_listed(group_by))
+        found = list(bills_of(await bill_page(self, asked, timeout)))
+        if not found:
+            raise InvalidRequestError("no month of the account ends in this period")
+        if len(found) > 1:
+            periods = " and ".join(
+                f"{rfc3339(one.period.start_ns)} to {rfc3339(one.period.end_ns)}" for one in found[:2]
+            )
+            raise InvalidRequestError(
+                f"{len(found)} bills of the account end in this period, such as {periods}: `bills` returns all of them"
+            )
+        return found[0]
+
+    async def bills(
+        self,
+        period: PeriodLike | str,
+        *,
+        account: Account | None = None,
+        metrics: Sequence[str] | None = None,
+        features: Sequence[str] | None = None,
+        group_by: Sequence[str] | str = (),
+        timeout: float | None = None,
+    ) -> AsyncIterator[Bill]:
+        """Iterate over the bills whose last instants lie in a period: those of an `account`, or all that have a line or an adjustment.
+
+        `metrics` and `features` choose lines; None stands for all. `timeout` is for each page.
+
+        Raises:
+            UnavailableError: with the code `CHANGED`: a load was applied or reverted meanwhile, or accounts were joined, so begin again.
+            InvalidRequestError: after all other bills, where the bills of some accounts can't be made. The message names them.
+        """
+        asked = QueryBills(
+            months_of_argument(period),
+            None if account is None else await self._registered_number(account, timeout),
+            None if metrics is None else _listed(metrics),
+            None if features is None else _listed(features),
+            _listed(group_by),
+        )
+        async for page in bill_pages(self, asked, timeout):
+            for bill in bills_of(page):
+                yield bill
+
+    async def close_bills(
+        self, month: str, *, account: Account | None = None, timeout: float | None = None
+    ) -> Closed:
+        """Close the bills of a month, such as "2026-11" or "last-month", that have ended: those of all accounts, or of one.
+
+        A closed bill never changes: whatever comes later is an adjustment on a later bill. This is an operation: it goes on after a
+        timeout, and can be repeated.
+
+        Raises:
+            InvalidRequestError: no bill of the month has ended, or that of the `account` hasn't.
+        """
+        number = None if account is None else await self._registered_number(account, timeout)
+        await self._partitions(None, timeout)  # the server's clock is known then
+        named = named_month(months_of_argument(month), self._server_ns())
+        if named is None:
+            raise InvalidRequestError(
+                f"bills are closed by month, such as 2026-11 or last-month, not by {month!r:.40}"
+            )
+        found = decode(
+            ClosingResult, (await self.operations._run(CloseRequest(named, number), timeout)).result
+        )
+        return Closed(
+            closed=found.closed,
+            closed_before=found.closed_before,
+            running=found.running,
+            unanswered={name_of(one): one.reason for one in found.unanswered},
+        )
+
+    async def list_billed(
+        self,
+        metric_code: str,
+        period: PeriodLike | str,
+        *,
+        group_by: Sequence[str] | str = (),
+        timeout: float | None = None,
+    ) -> AsyncIterator[AccountTotal]:
+        """Iterate over one metric's lines on the bills of a period, without adjustments. It waits for operations on the metric.
+
+        A line whose groups aren't known is one total without a `group`. Raises as `bills`.
+        """
+        asked = QueryBills(
+            months_of_argument(period), None, [metric_code], [], _listed(group_by), by_line=True
+        )
+        async with self.operations._reading([metric_code], timeout):
+            async for page in bill_pages(self, asked, timeout):
+                sources = {source.uid: source for source in page.sources}
+                for bill in page.bills:
+                    for line in bill.usage:
+                        for total in account_totals(bill, line, sources[line.uid]):
+                            yield total
+
+
+def _listed(texts: Sequence[str] | str) -> list[str]:
+    return [texts] if isinstance(texts, str) else list(texts)

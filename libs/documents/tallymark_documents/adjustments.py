@@ -1,0 +1,63 @@
+"""The JSON documents of an adjustment, and of a total that a correction changes."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import Adjustment, TotalChange
+from tallymark_documents import values
+from tallymark_documents.periods import interval
+from tallymark_documents.usage import Interval
+
+
+class ChangeOut(msgspec.Struct, frozen=True, kw_only=True):
+    """An account's total in a billing period, without and with a correction."""
+
+    account: str
+    metric: str
+    period: Interval
+    before: str | None
+    after: str | None
+    difference: str
+    events: Annotated[int, Meta(description="By how many events the total grows.")]
+    is_sealed: Annotated[
+        bool, Meta(description="True: the line is closed or sealed, so the change is an adjustment.")
+    ]
+
+
+class AdjustmentOut(ChangeOut, frozen=True, kw_only=True):
+    """A change of a closed line."""
+
+    id: str
+    correction: str
+    is_revert: bool
+    created_at: str | None
+    settled_by: Annotated[
+        str | None, Meta(description="`bill`, `sender`, `credit_note` or `invoice`; null: it is open.")
+    ]
+    reference: str | None
+
+
+def change_fields(change: TotalChange, decimals: int | None) -> dict[str, Any]:
+    """Return the fields of `ChangeOut`."""
+    totals = {"before": change.before, "after": change.after, "difference": change.difference}
+    return (
+        {name: values.shown_amount(total, decimals) for name, total in totals.items()}
+        | {"account": change.account, "metric": change.metric_code, "period": interval(change.period)}
+        | {"events": change.events, "is_sealed": change.is_sealed}
+    )
+
+
+def adjustment_fields(one: Adjustment, decimals: int | None) -> dict[str, Any]:
+    """Return the fields of `AdjustmentOut`."""
+    return change_fields(one.change, decimals) | {
+        "id": one.id,
+        "correction": one.correction,
+        "is_revert": one.is_revert,
+        "created_at": values.shown_instant(one.created_at),
+        "settled_by": one.settled_by,
+        "reference": one.reference or None,
+    }

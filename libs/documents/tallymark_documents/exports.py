@@ -1,0 +1,362 @@
+"""The lines of an export: the lines of a period's bills as rows, for the command and for `GET /v1/export`."""
+
+from __future__ import annotations
+
+import contextlib
+import csv
+import re
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from decimal import Decimal
+from functools import lru_cache, partial
+from operator import methodcaller
+from typing import IO, Any, Final, NamedTuple
+
+from tallymark import OTHER, AggType, AsyncClient, MetricSchema, Period
+from tallymark.answers.bills import name_of, total_decimals
+from tallymark.answers.corrections import change_of
+from tallymark.answers.results import Other, group_of, period_of_argument, wide
+from tallymark.history.adjustments import SETTLED_MAX
+from tallymark.reading.bill_pages import bill_pages
+from tallymark_protocol.arithmetic.aggregations import aggregation_of
+from tallymark_protocol.definitions.features import grants_metric, overage_metric
+from tallymark_protocol.errors import ErrorCode, UnavailableError
+from tallymark_protocol.messages import (
+    AdjustmentLine,
+    BillsPage,
+    LineSource,
+    QueryBills,
+    Settlement,
+    SettleRequest,
+    UsageLine,
+)
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
+from tallymark_protocol.periods.bill_periods import named_month
+from tallymark_protocol.periods.instants import rfc3339
+from tallymark_protocol.periods.names import PeriodKind
+from tallymark_protocol.rules.corrections import check_settlement
+from tallymark_protocol.values.scale import in_units
+
+METRIC_COLUMNS: Final = ("account", "account_id", "metric", "from", "to", "total", "events")
+FEATURE_COLUMNS: Final = ("account", "account_id", "feature", "from", "to", "used", "included", "over")
+HARD_COLUMN: Final = "over_hard_limit"  # on request, behind these
+TOTAL: Final = 5  # the place of the total, which may begin with a minus, as the numbers behind it may
+_ROWS: Final = 10_000  # written at once
+_ATTEMPTS_MAX: Final = 5  # where loads are applied meanwhile
+_NEGATIVE: Final = re.compile(r"-[0-9.]+")
+_FORMULAS: Final = ("=", "+", "-", "@", "\t", "\r")
+_is_formula: Final = methodcaller("startswith", _FORMULAS)
+
+# A line has the cells before its period, the start and the end, and the cells behind it.
+Line = tuple[list[str], int, int, list[str]]
+Lines = AsyncIterator[list[Line]]
+# A writer yields a function that writes rows, and drops the rows if an error ends it.
+Writer = Callable[[], contextlib.AbstractContextManager[Callable[[list[list[str]]], None]]]
+
+
+class Written(NamedTuple):
+    """The lines that an export has."""
+
+    lines: int
+    running: int  # lines of periods that haven't ended
+    ends: set[str]  # of all periods
+
+
+async def write_lines(
+    client: AsyncClient, codes: Sequence[str], sources: Sequence[Callable[[], Lines]], writer: Writer
+) -> Written:
+    """Write the rows of some metrics, or of the features with these grants. Nothing is written unless all are there."""
+    for _ in range(_ATTEMPTS_MAX - 1):
+        try:
+            return await _write(client, codes, sources, writer)
+        except UnavailableError as error:
+            # A load or an operation has come in between, and only some accounts would have it.
+            if error.code != ErrorCode.CHANGED:
+                raise
+    return await _write(client, codes, sources, writer)
+
+
+async def _write(
+    client: AsyncClient, codes: Sequence[str], sources: Sequence[Callable[[], Lines]], writer: Writer
+) -> Written:
+    text_of = lru_cache(maxsize=4_096)(rfc3339)
+    lines = running = 0
+    ends: set[int] = set()
+    now_ns = client._server_ns()
+    with writer() as write:
+        rows: list[list[str]] = []
+        async with client.operations._reading(codes, None):
+            for source in sources:
+                async for some in source():
+                    rows += [
+                        [*names, text_of(start), text_of(end), *cells] for names, start, end, cells in some
+                    ]
+                    ends.update(line[2] for line in some)
+                    lines, running = lines + len(some), running + sum(line[2] > now_ns for line in some)
+                    if len(rows) >= _ROWS:
+                        write(rows)
+                        rows = []
+        if rows:
+            write(rows)
+    return Written(lines, running, {*map(text_of, ends)})
+
+
+async def countable(client: AsyncClient) -> list[MetricSchema]:
+    """Return all metrics, without those of features and the ledgers of senders."""
+    usage = MetricKind.USAGE, MetricKind.RESERVED  # an earlier release let users take any reserved code
+    return [schema for schema in await client.metrics.list() if kind_of(schema.code) in usage]
+
+
+class Rows:
+    """Makes the rows of one export.
+
+    Args:
+        client: of the cluster.
+        period: of the bills.
+        by: the keys of dimensions that have columns.
+        has_ids: whether the last column is for the ids of adjustments.
+        has_hard: whether features have the `HARD_COLUMN`.
+
+    Attributes:
+        states: of the bills so far.
+        hard_lines: how many lines so far have overage under a hard limit.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        period: Any,
+        by: Sequence[str] = (),
+        *,
+        has_ids: bool = False,
+        has_hard: bool = False,
+    ) -> None:
+        self.states: set[str] = set()
+        self._client = client
+        self._period = period
+        self._by = by
+        self._has_ids = has_ids
+        self._has_hard = has_hard
+        self.hard_lines = 0
+
+    async def of_metrics(self, schemas: Sequence[MetricSchema], *, are_all: bool = False) -> Lines:
+        """Yield the lines of some metrics, and their adjustments on closed bills. `are_all` has those of deleted metrics as well."""
+        if isinstance(self._period, Period):  # all time, which no bill has
+            for schema in schemas:
+                keys = self._keys(schema)
+                async for item in self._client.list_totals(schema.code, self._period, group_by=keys):
+                    total = "" if item.value.total is None else f"{Decimal(item.value.total):f}"
+                    cells = [
+                        total,
+                        str(item.value.count),
+                        *self._values(item.group, keys),
+                        *[""] * self._has_ids,
+                    ]
+                    yield [([item.account, str(item.account_id), schema.code], *_bounds(self._period), cells)]
+            return
+        by_code = {schema.code: schema for schema in schemas}
+        for codes in [[*by_code]] if are_all and self._is_month() else self._read_together([*by_code]):
+            keys = [key for key in self._by if any(key in self._keys(by_code[code]) for code in codes)]
+            async for page in self._pages(None if are_all and self._is_month() else codes, [], keys):
+                yield list(self._metric_rows(page))
+
+    async def of_features(self, features: Sequence[str]) -> Lines:
+        """Yield the lines of some features, and their adjustments on closed bills."""
+        for codes in self._read_together([*dict.fromkeys(features)]):
+            async for page in self._pages([], codes, []):
+                yield list(self._feature_rows(page))
+
+    def _read_together(self, codes: list[str]) -> list[list[str]]:
+        """Return the codes for each pass over the accounts. Only a month by its name means the same bills for all of them."""
+        return [codes] if self._is_month() and codes else [[code] for code in codes]
+
+    def _is_month(self) -> bool:
+        spec = period_of_argument(self._period)
+        return spec.kind is PeriodKind.LOCAL_RANGE and named_month(spec, 0) is not None
+
+    def _metric_rows(self, page: BillsPage) -> Iterator[Line]:
+        sources = {
+            one.uid: (
+                one,
+                aggregation_of(AggType(one.agg_type)),
+                total_decimals(one),
+                self._values({}, one.keys),
+            )
+            for one in page.sources
+        }
+        ids = [""] * self._has_ids
+        for bill in page.bills:
+            name, number = name_of(bill), str(bill.account_id)
+            for line in bill.usage:
+                source, aggregation, decimals, ungrouped = sources[line.uid]
+                for row in (line,) if line.groups is None else line.groups:
+                    values = (
+                        ungrouped
+                        if isinstance(row, UsageLine)
+                        else self._values(group_of(row.group, source.keys), source.keys)
+                    )
+                    cells = [
+                        _text(row.stats.total(aggregation), decimals),
+                        str(row.stats.count),
+                        *values,
+                        *ids,
+                    ]
+                    yield [name, number, source.code], line.start_ns, line.end_ns, cells
+            for one in bill.adjustments:
+                source = (
+                    sources[one.uid][0] if one.uid in sources or one.details is None else one.details.source
+                )
+                yield from self._adjustment_rows(source, one, (name, bill.account_id))
+
+    def _feature_rows(self, page: BillsPage) -> Iterator[Line]:
+        sources, ids = {one.uid: one for one in page.sources}, [""] * self._has_ids
+        for bill in page.bills:
+            name, number = name_of(bill), str(bill.account_id)
+            for line in bill.features:
+                source = sources[line.uid]
+                cells = self._feature_cells(
+                    wide(line.included), wide(line.over), line.hard, source.decimals or 0
+                )
+                yield [name, number, source.code], line.start_ns, line.end_ns, cells + ids
+            for one in bill.adjustments:
+                source = sources[one.uid] if one.uid in sources or one.details is None else one.details.source
+                yield self._feature_adjustment([name, number, source.code], one, source.decimals or 0)
+
+    async def of_run(self, schemas: Sequence[MetricSchema], features: Sequence[str], invoice: str) -> Lines:
+        """Settle the open adjustments by the invoices of a run, and yield all that the run has settled, each under the account that pays."""
+        settlement, client = Settlement("invoice", invoice), self._client
+        check_settlement(settlement)
+        codes = [*(schema.code for schema in schemas), *map(overage_metric, features)]
+        due = [(code, one.id) for code in codes for one in await client.adjustments.list(code)]
+        for first in range(0, len(due), SETTLED_MAX):
+            ids: dict[str, list[str]] = {}
+            for code, name in due[first : first + SETTLED_MAX]:
+                ids.setdefault(code, []).append(name)
+            await client.operations._run(SettleRequest(ids, None, settlement), None)
+        for schema in schemas:
+            source = LineSource(
+                0, schema.code, int(schema.agg_type), schema.decimals, keys=self._keys(schema)
+            )
+            for one in await client.adjustments._lines(schema.code, None, None):
+                if one.settlement == settlement:
+                    yield list(self._adjustment_rows(source, one, _payer(one)))
+        for code in features:
+            decimals = (await client.metrics.get(grants_metric(code))).decimals or 0
+            for one in await client.adjustments._lines(overage_metric(code), None, None):
+                if one.settlement == settlement:
+                    yield [self._feature_adjustment([*map(str, _payer(one)), code], one, decimals)]
+
+    async def _pages(
+        self, metrics: list[str] | None, features: list[str], keys: list[str]
+    ) -> AsyncIterator[BillsPage]:
+        asked = QueryBills(period_of_argument(self._period), None, metrics, features, keys, by_line=True)
+        async for page in bill_pages(self._client, asked, None):
+            self.states.update(bill.state for bill in page.bills)
+            yield page
+
+    def _keys(self, schema: MetricSchema) -> list[str]:
+        return [key for key in self._by if key in {item.key for item in schema.filters}]
+
+    def _values(self, group: Mapping[str, str | Other | None], keys: Sequence[str]) -> list[str]:
+        """Return the cells of the dimensions: nothing for a missing property, and `(all)` in a row whose groups aren't known."""
+        values = (group.get(key, "(all)") if key in keys else None for key in self._by)
+        return ["(other)" if value is OTHER else str(value or "") for value in values]
+
+    def _adjustment_rows(
+        self, source: LineSource, one: AdjustmentLine, payer: tuple[str, int]
+    ) -> Iterator[Line]:
+        keys, change = [key for key in self._by if key in source.keys], change_of(one.change)
+        for group, (difference, events) in _differences(one, keys).items():
+            cells = [
+                _text(difference, total_decimals(source)),
+                str(events),
+                *self._values(dict(group), keys),
+                *[one.id] * self._has_ids,
+            ]
+            yield [*map(str, payer), source.code], *_bounds(change.period), cells
+
+    def _feature_adjustment(self, names: list[str], one: AdjustmentLine, decimals: int) -> Line:
+        change = change_of(one.change)
+        included, hard = (wide(one.details.included), one.details.hard) if one.details else (0, 0)
+        cells = self._feature_cells(included, change.difference, hard, decimals)
+        return names, *_bounds(change.period), cells + [one.id] * self._has_ids
+
+    def _feature_cells(self, included: int, over: int, hard: int, decimals: int) -> list[str]:
+        self.hard_lines += hard != 0
+        amounts = (included + over, included, over, hard)[: 3 + self._has_hard]
+        return [_text(amount, decimals) for amount in amounts]
+
+
+def _text(amount: int | None, decimals: int) -> str:
+    return "" if amount is None else f"{in_units(amount, decimals):f}" if decimals else str(amount)
+
+
+def _bounds(period: Period) -> tuple[int, int]:
+    return period.start_ns, period.end_ns
+
+
+def _payer(one: AdjustmentLine) -> tuple[str, int]:
+    number, name = one.payer or (one.change.account_id, one.change.account)
+    return name or str(number), number
+
+
+def _differences(
+    one: AdjustmentLine, keys: Sequence[str]
+) -> dict[tuple[tuple[str, str | Other | None], ...], tuple[int, int]]:
+    """Return the differences of an adjustment's total and events by some keys; as one entry without keys where these aren't known."""
+    details = one.details
+    # The largest value of a coarser group doesn't follow from the differences of finer ones.
+    if (
+        not keys
+        or details is None
+        or details.groups is None
+        or not (
+            aggregation_of(AggType(details.source.agg_type)).subtracts
+            or len(keys) == len(details.source.keys)
+        )
+    ):
+        return {(): (change_of(one.change).difference, one.change.events)}
+    found: dict[tuple[tuple[str, str | Other | None], ...], tuple[int, int]] = {}
+    for change in details.groups:
+        values = group_of(change.group, details.source.keys)
+        group = tuple((key, values.get(key)) for key in keys)
+        total, events = found.get(group, (0, 0))
+        found[group] = total + wide(change.difference), events + change.events
+    return found
+
+
+def csv_rows(file: IO[str], columns: Sequence[str]) -> Callable[[list[list[str]]], None]:
+    """Write the header of a CSV file, and return a function that writes rows."""
+    table = csv.writer(_Lines(file))
+    table.writerow(columns)
+    safe = partial(
+        _safe,
+        len(FEATURE_COLUMNS) + (HARD_COLUMN in columns) if columns[2] == "feature" else len(METRIC_COLUMNS),
+    )
+    return lambda rows: table.writerows(map(safe, rows))
+
+
+class _Lines:
+    """Ends the rows of a CSV writer with a line feed alone.
+
+    The writer itself gets no other line end than its own: it would write cells with a carriage return without quotes, and readers
+    would take that for the end of the row.
+    """
+
+    def __init__(self, file: IO[str]) -> None:
+        self._file = file
+
+    def write(self, row: str) -> None:
+        """Write a row."""
+        self._file.write(row.removesuffix("\r\n") + "\n")
+
+
+def _safe(end: int, row: list[str]) -> list[str]:
+    """Return a row of a CSV file, whose numbers are before the place `end`. A spreadsheet would run a text that begins like a formula: it gets an apostrophe."""
+    if not any(map(_is_formula, row)):
+        return row
+    return [
+        f"'{cell}"
+        if cell.startswith(_FORMULAS) and not (TOTAL <= place < end and _NEGATIVE.fullmatch(cell))
+        else cell
+        for place, cell in enumerate(row)
+    ]

@@ -1,0 +1,40 @@
+"""The JSON document of an entry of the audit log."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import Operation
+from tallymark_documents import values
+
+
+class OperationOut(msgspec.Struct, frozen=True, kw_only=True):
+    """An operation, or a change of a definition, a grant or a key."""
+
+    name: str
+    kind: Annotated[str, Meta(description="Such as `correct`, `grant` or `key_create`.")]
+    state: Literal["running", "done", "failed"]
+    requested_at: str | None
+    finished_at: str | None
+    key: Annotated[str | None, Meta(description="The name of the caller's key; null: there was none.")]
+    accounts: Annotated[list[str], Meta(description="Empty: no particular account.")]
+    metrics: list[str]
+    subject: Annotated[str, Meta(description="Such as the name of a correction, a load or a key.")]
+    reason: str
+    error: Annotated[str | None, Meta(description="Why the operation has failed.")]
+    done: Annotated[int, Meta(description="Of `total` units of work.")]
+    total: int
+    waits_for: Annotated[str | None, Meta(description="Why a running operation makes no progress.")]
+
+
+def operation_out(found: Operation) -> OperationOut:
+    """Return an entry as documents have it."""
+    shown = {
+        "requested_at": values.shown_instant(found.requested_at),
+        "finished_at": values.shown_instant(found.finished_at),
+        **{field: getattr(found, field) or None for field in ("key", "error", "waits_for")},
+    }
+    return OperationOut(**msgspec.structs.asdict(found) | shown)

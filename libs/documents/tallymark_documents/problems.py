@@ -1,0 +1,126 @@
+"""Errors as HTTP has them: `application/problem+json` with a code, a sentence and, for events, their positions."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from tallymark_protocol.errors import (
+    AlreadyExistsError,
+    BackpressureError,
+    ErrorCode,
+    InvalidRequestError,
+    NotAllowedError,
+    NotFoundError,
+    OutcomeUnknownError,
+    TallymarkError,
+    UnavailableError,
+)
+
+_NAME_MAX: Final = 256  # characters of an account or an id that an error quotes
+TITLES: Final = {
+    400: "The request is wrong",
+    401: "A key is needed",
+    403: "The request is refused",
+    404: "There is no such thing",
+    405: "The method isn't allowed here",
+    408: "The request took too long",
+    409: "It exists already",
+    413: "The request is too large",
+    422: "Some events are refused, and all others are stored",
+    429: "Too much load",
+    500: "The server failed",
+    503: "The service isn't available",
+}
+
+
+class RefusedEvent(msgspec.Struct, frozen=True):
+    """An event that is not stored; sending it again can't help."""
+
+    index: int  # in the request, from 0
+    code: str
+    detail: str
+    metric: str | None = None  # the metric that it doesn't count for; None: any
+    account: str | msgspec.UnsetType = msgspec.UNSET  # as far as the event could be read
+    id: str | msgspec.UnsetType = msgspec.UNSET
+
+
+def refused_event(
+    index: int, code: str, detail: str, metric: str | None, account: object, event_id: object
+) -> RefusedEvent:
+    """Return a refused event with its account and its id, if these are texts or numbers."""
+    account_text, id_text = (
+        str(one)[:_NAME_MAX] if isinstance(one, str | int) else msgspec.UNSET for one in (account, event_id)
+    )
+    return RefusedEvent(index, code, detail, metric, account_text, id_text)
+
+
+class Choice(msgspec.Struct, frozen=True):
+    """An answer to a question that a request leaves open."""
+
+    value: str
+    meaning: str
+
+
+class Problem(msgspec.Struct, frozen=True, kw_only=True):
+    """An error, as RFC 9457 says."""
+
+    title: str
+    status: int
+    code: str
+    detail: str
+    events: list[RefusedEvent] | msgspec.UnsetType = msgspec.UNSET  # the refused ones
+    stored: int | msgspec.UnsetType = msgspec.UNSET  # how many events of the request are in the log
+    parameter: str | msgspec.UnsetType = msgspec.UNSET  # which query parameter decides an open question
+    choices: list[Choice] | msgspec.UnsetType = msgspec.UNSET  # what it may be
+    # Of loads that have the stored events, by metric.
+    versions: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
+
+
+class ProblemError(Exception):
+    """Ends a request with a problem."""
+
+    def __init__(self, problem: Problem) -> None:
+        super().__init__(problem.detail)
+        self.problem = problem
+
+
+def problem(status: int, code: str, detail: str) -> ProblemError:
+    """Return the exception for an error; the caller raises it."""
+    return ProblemError(Problem(title=TITLES[status], status=status, code=code, detail=detail))
+
+
+def problem_of(error: TallymarkError | ProblemError) -> Problem:
+    """Return the problem of an error, also of one from the project's tree."""
+    if isinstance(error, ProblemError):
+        return error.problem
+    kinds: tuple[tuple[type[TallymarkError], int], ...] = (
+        (NotAllowedError, 403),
+        (InvalidRequestError, 400),
+        (NotFoundError, 404),
+        (AlreadyExistsError, 409),
+        (BackpressureError, 429),
+        (UnavailableError, 503),
+        (OutcomeUnknownError, 503),
+    )
+    status = next((status for kind, status in kinds if isinstance(error, kind)), 500)
+    return Problem(title=TITLES[status], status=status, code=code_of(error), detail=str(error))
+
+
+def code_of(error: TallymarkError) -> str:
+    """Return the code of an error as text."""
+    try:
+        return ErrorCode(error.code).name.lower()
+    except ValueError:
+        return str(error.code)
+
+
+def headers_of(found: Problem) -> dict[str, str]:
+    """Return the headers that go with a problem."""
+    if found.status == 401:
+        return {"WWW-Authenticate": "Bearer"}
+    return {"Retry-After": str(RETRY_SECONDS)} if found.status in {429, 503} else {}
+
+
+RETRY_SECONDS: Final = 1  # what `Retry-After` says

@@ -1,0 +1,1 @@
+"""The text of single cells: encodings, numbers and times."""

@@ -1,0 +1,298 @@
+"""Numbers as people write them: `1.234,5`, `1,234.5`, `59200.0`, `1.2e-05`.
+
+Whether a column's decimal sign is a point or a comma is decided once, for all cells (`SignSearch`): a cell such as `1.300`
+has two readings, and only other cells tell which is meant.
+"""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Callable
+from contextlib import suppress
+from decimal import Decimal, localcontext
+from functools import partial
+from typing import Final
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from tallymark_files.cells.columns import (
+    CellError,
+    Ints,
+    Read,
+    UnclearError,
+    by_distinct,
+    is_missing_value,
+    missing_in,
+    whole_numbers,
+)
+from tallymark_protocol import limits
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.values.scale import scale
+
+_DIGITS_MAX: Final = 38  # of pyarrow's decimals
+_FLOAT_DIGITS: Final = 15  # that a double keeps; programs print up to 17
+_NUMBER = re.compile(r"([+-]?)([0-9][0-9.,]*|[.,][0-9]+)((?:[eE][+-]?[0-9]{1,3})?)")
+_UNCLEAR = re.compile(r"[1-9][0-9]{0,2}[.,][0-9]{3}")
+_GROUPED = {
+    sign: re.compile(rf"[1-9][0-9]{{0,2}}(?:{re.escape(sign)}[0-9]{{2,3}})*{re.escape(sign)}[0-9]{{3}}")
+    for sign in ".,"
+}
+_GROUP_MARKS = re.compile(
+    r"(?<=[0-9])[ '\u2019_](?=[0-9]{3})"
+)  # between thousands, besides points and commas
+_DURATION = re.compile(r"([0-9]{1,6}):([0-5][0-9]):([0-5][0-9](?:\.[0-9]+)?)")  # hours, minutes, seconds
+# Money as people and their spreadsheets write it. The signs of dollars stand for the currency that they mean alone.
+_CURRENCIES: Final = {
+    "$": "USD", "US$": "USD", "CA$": "CAD", "C$": "CAD", "A$": "AUD", "NZ$": "NZD", "HK$": "HKD", "S$": "SGD", "R$": "BRL",
+    "€": "EUR", "£": "GBP", "¥": "JPY", "₹": "INR", "₩": "KRW", "₽": "RUB", "₺": "TRY", "₪": "ILS", "₴": "UAH", "₫": "VND",
+    "zł": "PLN", "Kč": "CZK", "Ft": "HUF", "Fr.": "CHF", "kr": "kr", "kr.": "kr",
+}  # fmt: skip
+_CODES: Final = (
+    "USD|EUR|GBP|CHF|JPY|CNY|INR|CAD|AUD|NZD|SGD|HKD|KRW|SEK|NOK|DKK|PLN|CZK|HUF|RON|BGN|TRY|ILS|ZAR|BRL|MXN|AED|SAR|THB|IDR|MYR"
+    "|PHP|VND|TWD|UAH|RUB"
+)
+_CURRENCY: Final = f"{'|'.join(sorted(map(re.escape, _CURRENCIES), key=len, reverse=True))}|{_CODES}"
+_MONEY = re.compile(rf"([+-]?)\s*(?:({_CURRENCY})\s*([+-]?[0-9.,].*)|([0-9.,].*?)\s*({_CURRENCY}))")
+# Texts such as `10 GB`, `3 min` and `12%`, whose numbers count something, though nobody says in which unit.
+_MEASURED = re.compile(
+    r"[0-9][0-9.,]*\s*(?:%|[kmgtp]?i?b(?:ytes?)?|bytes?|ms|s|secs?|seconds?|min(?:ute)?s?|h|hrs?|hours?|[kmgt]?wh|k|m)",
+    re.IGNORECASE,
+)
+_MINUS = str.maketrans({"\u2212": "-", "\u2013": "-"})
+
+
+def tidy(text: str) -> str:
+    """Return a number's text with plain digits and signs, without spaces between its thousands, and without its currency."""
+    return _parted(text)[0]
+
+
+def currency_of(text: str) -> str:
+    """Return the currency that a number's text names, such as `USD` for `$12.50`; "" if it names none."""
+    return _parted(text)[1]
+
+
+def _parted(text: str) -> tuple[str, str]:
+    """Return a number's plain text, and its currency."""
+    if not text.isascii():
+        text = unicodedata.normalize("NFKC", text).translate(_MINUS)
+    text = _GROUP_MARKS.sub("", text.strip())
+    is_negative = text.startswith("(") and text.endswith(")")  # accountants write negative numbers so
+    if is_negative:
+        text = text[1:-1].strip()
+    currency = ""
+    if not text[-1:].isdecimal() or not text[:1].isdecimal():
+        money = _MONEY.fullmatch(text)
+        if money is not None:
+            named = money[2] or money[5]
+            currency = _CURRENCIES.get(named, named)
+            text = f"{money[1]}{money[3] or money[4]}"
+    return f"-{text}" if is_negative else text, currency
+
+
+def is_measured(text: str) -> bool:
+    """Return whether a text is a number with a unit, such as `10 GB`."""
+    return _MEASURED.fullmatch(text.strip()) is not None
+
+
+def sign_shown(text: str) -> str | None:
+    """Return the decimal sign that a number's text shows: `.`, `,`, "" if it shows none, `?` if it may be either.
+
+    None: the text isn't a number.
+    """
+    match = _NUMBER.fullmatch(tidy(text))
+    if match is None:
+        return "" if _DURATION.fullmatch(text.strip()) else None
+    digits, exponent = match[2], match[3]
+    points, commas = digits.count("."), digits.count(",")
+    if not points and not commas:
+        return ""
+    if points and commas:
+        return "." if digits.rindex(".") > digits.rindex(",") else ","
+    sign, other = (".", ",") if points else (",", ".")
+    if points + commas > 1:
+        return other if _GROUPED[sign].fullmatch(digits) else None
+    return "?" if _UNCLEAR.fullmatch(digits) and not exponent else sign
+
+
+def decimal_of(text: str, sign: str) -> Decimal:
+    """Read a number whose decimal sign is known, or a duration such as 00:03:25 as its seconds. Raises CellError."""
+    if duration := _DURATION.fullmatch(text.strip()):
+        return int(duration[1]) * 3_600 + int(duration[2]) * 60 + Decimal(duration[3])
+    match = _NUMBER.fullmatch(tidy(text))
+    if match is None:
+        raise CellError(f"{text!r:.60} is not a number")
+    digits = match[2]
+    other = "," if sign == "." else "."
+    whole, point, fraction = digits.partition(sign)
+    if other in whole:
+        if not _GROUPED[other].fullmatch(whole):
+            raise CellError(
+                f"{text!r:.60} is not a number with {sign!r} as its decimal sign, as others of its column are"
+            )
+        whole = whole.replace(other, "")
+    if other in fraction or sign in fraction:
+        raise CellError(
+            f"{text!r:.60} is not a number with {sign!r} as its decimal sign, as others of its column are"
+        )
+    return Decimal(f"{match[1]}{whole or '0'}{'.' if point else ''}{fraction}{match[3]}")
+
+
+class SignSearch:
+    """Looks for the decimal sign of one column, or of columns that were written alike.
+
+    Attributes:
+        sign: `.` or `,` once a cell has shown it.
+        unclear: the first number that has two readings.
+        has_both: whether some cells show one sign, and some the other.
+    """
+
+    def __init__(self) -> None:
+        self.sign = ""
+        self.unclear = ""
+        self.has_both = False
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether a cell has shown the sign."""
+        return bool(self.sign)
+
+    def look(self, cells: pa.Array) -> None:
+        """Look at more cells, while the sign isn't known."""
+        if self.sign:
+            return
+        marked = cells.filter(pc.match_substring_regex(cells, "[.,]")) if len(cells) else cells
+        shown = {".": 0, ",": 0}
+        for text in marked.unique().to_pylist():
+            found = None if text is None or is_missing_value(text) else sign_shown(text)
+            if found in shown:
+                shown[found] += 1
+            elif found == "?" and not self.unclear:
+                self.unclear = text
+        if any(shown.values()):
+            # A stray cell of the other kind is refused later, by itself.
+            self.sign = max(shown, key=lambda sign: shown[sign])
+            self.has_both = all(shown.values())
+
+    def found(self, column: str) -> str:
+        """Return the sign. Raises UnclearError where numbers have two readings."""
+        if (self.sign and not self.has_both) or not self.unclear:
+            return self.sign or "."
+        text = tidy(self.unclear)
+        small, large = re.sub("[.,]", ".", text), re.sub("[.,]", "", text)
+        mark = "." if "." in text else ","
+        other = "," if mark == "." else "."
+        raise UnclearError(
+            f"{column}: {self.unclear!r:.40} may be {small} or {large}, and the column's other numbers don't tell which",
+            "decimal_sign",
+            [(mark, f"{self.unclear:.40} is {small}"), (other, f"{self.unclear:.40} is {large}")],
+        )
+
+
+def read_numbers(cells: pa.Array, sign_of: Callable[[], str], decimals: int, *, rounds: bool = False) -> Read:
+    """Read a column as whole numbers, each the written one times 10^decimals.
+
+    Args:
+        cells: texts.
+        sign_of: returns the column's decimal sign; called if a cell has a point or a comma.
+        decimals: how many decimals a value keeps.
+        rounds: whether a number with more decimals is rounded, half to even. If not, it is a problem, unless only a float's noise
+            is lost.
+    """
+    with suppress(pa.ArrowInvalid):
+        whole = whole_numbers(cells)
+        bounds = pc.min_max(whole).as_py()
+        factor = 10**decimals
+        if all(abs(bound or 0) * factor <= limits.VALUE_MAX for bound in bounds.values()):
+            return Read(whole.fill_null(0).to_numpy() * factor, missing_in(cells), {})
+    sign = sign_of()
+    if sign == ".":
+        with suppress(pa.ArrowInvalid):
+            return _read_decimals(cells, decimals)
+    return by_distinct(cells, partial(_scaled, sign=sign, decimals=decimals, rounds=rounds))
+
+
+def unclear_durations(column: str, cells: pa.Array) -> dict[int, str]:
+    """Return which cells have durations where plain numbers may have another unit than seconds: by the column's name, or beside them."""
+    are_durations = pc.match_substring_regex(cells, r"^\s*[0-9]+:[0-5][0-9]:[0-5][0-9]").fill_null(False)
+    count = pc.sum(are_durations).as_py()
+    if not count:
+        return {}
+    has_unit = re.search("hour|stunde|min|day|tag", column.lower()) is not None
+    if not has_unit and count == len(cells) - cells.null_count:
+        return {}
+    return {
+        place: f"{cells[place].as_py()!r:.40} would count its seconds, and {column} seems to have another unit: write numbers"
+        for place in np.flatnonzero(are_durations.to_numpy(zero_copy_only=False)).tolist()
+    }
+
+
+def _read_decimals(cells: pa.Array, decimals: int) -> Read:
+    found = pc.cast(cells, pa.decimal128(_DIGITS_MAX, decimals))
+    words = np.frombuffer(found.buffers()[1], np.int64)[2 * found.offset :][: 2 * len(found)].reshape(-1, 2)
+    missing = missing_in(cells)
+    values: Ints = np.where(missing, 0, words[:, 0])
+    if not np.array_equal(np.where(missing, 0, words[:, 1]), values >> 63):
+        raise pa.ArrowInvalid("a number needs more than 64 bits")
+    return Read(values, missing, {})
+
+
+def _scaled(text: str, sign: str, decimals: int, rounds: bool) -> int:
+    number = decimal_of(text, sign)
+    exponent = number.as_tuple().exponent
+    assert isinstance(exponent, int), "the pattern of numbers has no infinity"
+    if exponent < -decimals and number.adjusted() < 20:  # larger ones are refused below
+        with localcontext(prec=2 * limits.DECIMALS_MAX + 40):
+            rounded = number.quantize(Decimal(1).scaleb(-decimals))
+        if rounded != number and not (decimals and _is_noise(number, rounded)):
+            if not rounds:
+                raise CellError(
+                    f"{text.strip():.60} has more than {decimals} decimals, which is all that the metric keeps: have values rounded "
+                    f"(--round), or load them into a metric with more, up to {limits.DECIMALS_MAX}"
+                    if decimals
+                    else f"{text.strip():.60} is not a whole number, and the metric has no decimals"
+                )
+            if not rounded:
+                raise CellError(
+                    f"{text.strip():.60} would be rounded to 0, as it has more than {decimals} decimals: write 0, or load the values "
+                    f"into a metric with more, up to {limits.DECIMALS_MAX}"
+                )
+        number = rounded
+    try:
+        return scale(number, decimals)
+    except InvalidRequestError as error:
+        raise CellError(error.message) from None
+
+
+def _is_noise(number: Decimal, rounded: Decimal) -> bool:
+    """Return whether rounding drops only decimals that no metric can keep, or the last digits of a printed double."""
+    if abs(number - rounded) * 2 <= Decimal(1).scaleb(-limits.DECIMALS_MAX):
+        return True
+    with localcontext(prec=_FLOAT_DIGITS):
+        return +number == rounded
+
+
+def size_of(cells: pa.Array, sign: str) -> tuple[int, int]:
+    """Return how many decimals a column's numbers have at most, and how many digits before them."""
+    if sign == ".":
+        try:
+            bounds = pc.min_max(whole_numbers(cells)).as_py()
+            return 0, max(len(str(abs(bound or 0))) for bound in bounds.values())
+        except pa.ArrowInvalid:
+            pass  # some number has a point
+    decimals = digits = 0
+    for text in cells.unique().to_pylist():
+        if text is None or is_missing_value(text):
+            continue
+        try:
+            number = decimal_of(text, sign).normalize()
+        except CellError:
+            continue
+        exponent = number.as_tuple().exponent
+        assert isinstance(exponent, int), "the pattern of numbers has no infinity"
+        if number:
+            decimals = max(decimals, -exponent)
+            digits = max(digits, number.adjusted() + 1)
+    return decimals, digits

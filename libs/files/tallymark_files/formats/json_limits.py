@@ -1,0 +1,38 @@
+"""JSON that a parser can take: without numbers of thousands of digits, and nested no deeper than usage is.
+
+A long number ends the process in which it is parsed. Of deep objects, each place has a name as long as the way to it, so that 200 KB take
+gigabytes.
+"""
+
+from __future__ import annotations
+
+import io
+from typing import Final
+
+from tallymark_files.streams.checked import checked
+from tallymark_protocol.errors import InvalidRequestError
+
+DIGITS_MAX: Final = 4_096  # of a number; twice as many are always found
+# Of objects and lists within each other, with those that texts open and don't close.
+DEPTH_MAX: Final = 10_000
+
+
+def with_limits(stream: io.BufferedReader) -> io.BufferedReader:
+    """Return a stream of JSON that ends with an InvalidRequestError at a number that is too long, or an object that lies too deep."""
+    depth = 0
+
+    def check(data: bytes) -> None:
+        nonlocal depth
+        for start in range(0, len(data), DIGITS_MAX):
+            piece = data[start : start + DIGITS_MAX]
+            if len(piece) == DIGITS_MAX and piece.isdigit():
+                raise InvalidRequestError(
+                    f"the file has a number of over {DIGITS_MAX:,} digits: is this usage?"
+                )
+            depth += piece.count(b"{") + piece.count(b"[") - piece.count(b"}") - piece.count(b"]")
+            if depth > DEPTH_MAX:
+                raise InvalidRequestError(
+                    f"the file's objects are nested over {DEPTH_MAX:,} deep: is this usage?"
+                )
+
+    return checked(stream, check)

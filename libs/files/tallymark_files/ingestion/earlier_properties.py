@@ -1,0 +1,248 @@
+"""Events that are stored with other properties, as an earlier export had a column less, or one more.
+
+An event that has no id of its own is known by what it says, and its properties are a part of that. So where a file has gained or lost the
+column of a dimension, this module asks for its events as the earlier file said them. An event counts once, and keeps its properties.
+
+Events that only resemble each other may be further usage. The rows of an export that was loaded before match all together: of the events
+between the first match and the last one, nearly all are stored. Where fewer are, nobody can tell, and the events count.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+
+from tallymark import OTHER, AsyncClient, InvalidRequestError, NotAllowedError
+from tallymark_core.library import core
+from tallymark_files.cells.columns import Bools, Ints
+from tallymark_files.rows.event_columns import EventColumns, sample_of
+from tallymark_files.rows.event_ids import KEY_WORDS, KeyNumbers, Words, ids_of
+from tallymark_files.rows.texts import property_keys
+from tallymark_protocol.model import MetricSchema
+from tallymark_protocol.periods.boundaries import ALL_TIME
+
+_SUBSETS_MAX: Final = 15  # of gained columns; of more, each alone and all together are tried
+_VALUES_MAX: Final = 50  # different values of lost columns
+_NEARLY_ALL: Final = 0.9
+
+
+class _Change(NamedTuple):
+    """How an earlier file has said the properties."""
+
+    without: frozenset[str] = frozenset()
+    more: tuple[tuple[str, str], ...] = ()
+
+    def of(self, properties: dict[str, str]) -> tuple[tuple[str, str], ...]:
+        """Return the properties of that file's event."""
+        return tuple(
+            sorted(
+                {**{k: v for k, v in properties.items() if k not in self.without}, **dict(self.more)}.items()
+            )
+        )
+
+
+class _Said(NamedTuple):
+    """What some events say with a change of their properties."""
+
+    keys: Words
+    is_altered: Bools  # whether an event says something else without the change
+    counted: KeyNumbers  # of the events that say so
+
+
+class _Guess:
+    """Columns that an earlier file may have lacked, or had: `changes` are the properties that its events can have."""
+
+    def __init__(self, keys: tuple[str, ...], changes: Sequence[_Change]) -> None:
+        self.keys = keys
+        self.changes = changes
+        self.is_met = False  # whether an event of the file was stored so
+        self._numbers = [KeyNumbers() for _ in changes]
+
+    @property
+    def may_leave_some(self) -> bool:
+        """Whether events of the file may have the changed properties already: they lack the column's value."""
+        return any(change.without for change in self.changes)
+
+    def said(self, events: EventColumns, place: int) -> Iterator[_Said]:
+        """Yield for each change what events say with it; `place` is that of the properties among all words."""
+        numbers = (
+            np.zeros(len(events.places), np.int64) if events.properties is None else events.properties.numbers
+        )
+        sets: list[Any] = [{}, *([] if events.properties is None else events.properties.sets)]
+        own = [_Change().of(one) for one in sets]
+        for change, counted in zip(self.changes, self._numbers, strict=True):
+            changed = [change.of(one) for one in sets]
+            is_altered = np.array([one != other for one, other in zip(own, changed, strict=True)])
+            rows = events.words.copy()
+            rows[:, place : place + KEY_WORDS] = property_keys(changed)[numbers]
+            keys: Words = np.empty((len(rows), KEY_WORDS), np.uint64)
+            core.row_keys(rows, len(rows), rows.shape[1], keys)
+            yield _Said(keys, is_altered[numbers], counted)
+
+    def count_unaltered(self, parts: Iterator[EventColumns], place: int) -> None:
+        """Count the file's events that have the changed properties: they are stored under the first numbers."""
+        for events in parts:
+            for said in self.said(events, place):
+                said.counted.next(said.keys[~said.is_altered])
+
+    def close(self) -> None:
+        """Delete temporary files."""
+        for numbers in self._numbers:
+            numbers.close()
+
+
+class Resembling(NamedTuple):
+    """Events of a file that are stored with other properties."""
+
+    metric: str
+    keys: tuple[str, ...]  # of the dimensions by which they differ
+    events: int
+    account: int | str  # of the first one
+    time_ns: int | None
+
+
+class EarlierProperties:
+    """Finds a file's events that are stored with other properties.
+
+    Args:
+        client: a connected client.
+        schemas: the metrics by code.
+        columns: the keys of the properties that the file has.
+        has_source: whether a name tells the file's events apart.
+        read_again: returns all events of a metric that the file has; None: the file can be read only once.
+
+    Attributes:
+        known: what was found, and doesn't count again.
+        unsure: what may be further usage, and counts.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        schemas: dict[str, MetricSchema],
+        columns: Sequence[str],
+        *,
+        has_source: bool,
+        read_again: Callable[[str], Iterator[EventColumns]] | None,
+    ) -> None:
+        self._client = client
+        self._schemas = schemas
+        self._columns = columns
+        self._place = -2 * KEY_WORDS if has_source else -KEY_WORDS
+        self._read_again = read_again
+        self._guesses: dict[str, list[_Guess]] = {}  # by metric
+        self.known: list[Resembling] = []
+        self.unsure: list[Resembling] = []
+
+    def close(self) -> None:
+        """Delete temporary files."""
+        for guess in itertools.chain(*self._guesses.values()):
+            guess.close()
+
+    async def find(self, events: EventColumns) -> Bools:
+        """Return which events are stored with other properties."""
+        found = np.zeros(len(events.places), np.bool_)
+        if events.words is None:
+            return found
+        if events.metric not in self._guesses:
+            self._guesses[events.metric] = [guess async for guess in self._possible(events.metric)]
+        guesses = self._guesses[events.metric]
+        if not guesses:
+            return found
+        part = events.chosen(sample_of(len(events.places)))
+        part = part.chosen(np.flatnonzero(~await self._stored(part, part.ids)))
+        if not len(part.places):
+            return found
+        place = events.words.shape[1] + self._place
+        is_own = None
+        for guess in guesses:
+            if not guess.is_met:
+                await self._try(guess, part, place)
+            if guess.is_met:
+                is_own = await self._stored(events, events.ids) if is_own is None else is_own
+                found |= await self._look(events, guess, place, is_own | found)
+        return found
+
+    async def _try(self, guess: _Guess, part: EventColumns, place: int) -> None:
+        """Look whether one of a few events is stored as a guess has it."""
+        for said in guess.said(part, place):
+            ids = ids_of(said.keys, np.ones(len(said.keys), np.uint32))
+            if (said.is_altered & await self._stored(part, ids)).any():
+                guess.is_met = True
+        if guess.is_met and guess.may_leave_some and self._read_again is not None:
+            await asyncio.to_thread(guess.count_unaltered, self._read_again(part.metric), place)
+
+    async def _look(self, events: EventColumns, guess: _Guess, place: int, is_known: Bools) -> Bools:
+        """Return which events, of those that aren't known, are stored as a guess has them.
+
+        Equal events are interchangeable. So the stored events that no event of the file equals are as many of the file's altered
+        events, whichever these are.
+        """
+        found = np.zeros(len(events.places), np.bool_)
+        for said in guess.said(events, place):
+            chosen = np.flatnonzero(said.is_altered & ~is_known & ~found)
+            if len(chosen):
+                keys = said.keys[chosen]
+                found[chosen] = await self._stored(
+                    events.chosen(chosen), ids_of(keys, said.counted.next(keys))
+                )
+        if not found.any():
+            return found
+        times = events.times if isinstance(events.times, np.ndarray) else np.zeros(len(found), np.int64)
+        between = (times >= times[found].min()) & (times <= times[found].max())
+        known = np.count_nonzero((found | is_known) & between)
+        # Where the file can't be read again, later rows may be the stored events.
+        is_certain = self._read_again is not None or not guess.may_leave_some
+        is_earlier = is_certain and known >= _NEARLY_ALL * np.count_nonzero(between)
+        first = int(np.argmax(found))
+        account = events.accounts[first]
+        one = Resembling(
+            events.metric,
+            guess.keys,
+            int(np.count_nonzero(found)),
+            account.item() if isinstance(account, np.generic) else account,
+            int(times[first]) if isinstance(events.times, np.ndarray) else events.times,
+        )
+        (self.known if is_earlier else self.unsure).append(one)
+        return found if is_earlier else np.zeros_like(found)
+
+    async def _possible(self, metric: str) -> Any:
+        """Yield the columns that the earlier file may have lacked, and those that it may have had."""
+        own = [item.key for item in self._schemas[metric].filters]
+        present = [key for key in own if key in self._columns]
+        sizes = range(1, len(present) + 1)
+        subsets = [keys for size in sizes for keys in itertools.combinations(present, size)]
+        if len(subsets) > _SUBSETS_MAX:
+            subsets = [keys for keys in subsets if len(keys) in (1, len(present))]
+        for keys in subsets:
+            yield _Guess(keys, [_Change(without=frozenset(keys))])
+        lost = tuple(key for key in own if key not in self._columns)
+        if not lost:
+            return
+        try:
+            rows = await self._client.breakdown(None, metric, ALL_TIME, group_by=list(lost))
+        except (
+            NotAllowedError,
+            InvalidRequestError,
+        ):  # the key may only store events, or there are too many values
+            return
+        values = [
+            tuple((key, value) for key, value in row.group.items() if isinstance(value, str))
+            for row in rows
+            if OTHER not in row.group.values()
+        ]
+        changes = [_Change(more=pairs) for pairs in values if pairs]
+        if changes and len(changes) <= _VALUES_MAX:
+            yield _Guess(lost, changes)
+
+    async def _stored(self, events: EventColumns, ids: Any) -> Bools:
+        """Return which events are stored under some ids. These are hashes of what events say, so other content has other properties."""
+        receipt = await self._client.check_columns(events.metric, **{**events.arguments(), "ids": ids})
+        found = np.zeros(len(events.places), np.bool_)
+        places: Ints = np.array([item.index for item in (*receipt.duplicates, *receipt.conflicts)], np.int64)
+        found[places] = True
+        return found

@@ -1,0 +1,115 @@
+"""Rows of a file that a load has already, and that count there.
+
+An id is known for each load by itself. So the metric takes the rows of such a file for new usage, if it comes again without the load.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from tallymark import AsyncClient, NotAllowedError
+from tallymark_files.cells.columns import Ints
+from tallymark_files.rows.event_columns import EventColumns, given_ids
+from tallymark_protocol.definitions.loads import LoadState
+from tallymark_protocol.periods.boundaries import ALL_TIME
+
+
+class _Applied(NamedTuple):
+    """A load that counts."""
+
+    name: str
+    code: str  # of its events
+    months: list[tuple[int, int]]  # in which it has some
+
+
+class Repeated(NamedTuple):
+    """Events of a file that a load has already."""
+
+    metric: str
+    load: str
+    events: int
+    account: int | str  # of the first one
+    time_ns: int | None
+
+
+class RowsInLoads:
+    """Finds a file's events in the loads of their metrics.
+
+    Attributes:
+        found: by metric and load what was found so far.
+    """
+
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
+        self._loads: dict[str, list[_Applied]] = {}  # by metric
+        self.found: dict[tuple[str, str], Repeated] = {}
+
+    async def known(self, events: EventColumns) -> Ints:
+        """Return the places of the events that loads have."""
+        known: set[int] = set()
+        if events.metric not in self._loads:
+            self._loads[events.metric] = await self._applied(events.metric)
+        for load in self._loads[events.metric]:
+            if not _may_have(load, events.times):
+                continue
+            places = await self._repeated(load.code, events)
+            if not places:
+                continue
+            times = events.times
+            first = Repeated(
+                events.metric,
+                load.name,
+                0,
+                _plain(events.accounts[min(places)]),
+                _plain(times[min(places)]) if isinstance(times, np.ndarray) else times,
+            )
+            before = self.found.get((events.metric, load.name), first)
+            self.found[events.metric, load.name] = before._replace(events=before.events + len(places - known))
+            known |= places
+        return np.array(sorted(known), np.int64)
+
+    async def _repeated(self, code: str, events: EventColumns) -> set[int]:
+        """Return the places of the events that a load has, by whichever ids it was loaded."""
+        places: set[int] = set()
+        given = [given_ids(cells) for cells in events.given_ids]
+        for ids in (events.ids, None if events.ids is events.made_ids else events.made_ids, *given):
+            if ids is not None:
+                receipt = await self._client.check_columns(code, **{**events.arguments(), "ids": ids})
+                places.update(item.index for item in receipt.duplicates)
+        return places
+
+    async def _applied(self, metric: str) -> list[_Applied]:
+        """Return the loads that count for a metric."""
+        try:
+            loads = await self._client.loads.list(metric)
+            return [
+                _Applied(
+                    load.name,
+                    load.applied_code,
+                    [
+                        (month.start_ns, month.end_ns)
+                        for month, totals in await self._client.series(
+                            None, load.applied_code, ALL_TIME, unit="month"
+                        )
+                        if totals.count
+                    ],
+                )
+                for load in loads
+                if load.state is LoadState.APPLIED
+            ]
+        except NotAllowedError:  # the key may only store events
+            return []
+
+
+def _may_have(load: _Applied, times: Any) -> bool:
+    """Return whether a load has events in the months of some times."""
+    if times is None:
+        return bool(load.months)
+    first, last = (int(times.min()), int(times.max())) if isinstance(times, np.ndarray) else (times, times)
+    return any(start <= last and first < end for start, end in load.months)
+
+
+def _plain(value: Any) -> Any:
+    return value.item() if isinstance(value, np.generic) else value

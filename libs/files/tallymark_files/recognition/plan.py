@@ -1,0 +1,457 @@
+"""From what a caller says, and what a file shows, to a plan: which columns mean what, and which metrics they count for."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+from collections.abc import Mapping as MappingOf
+from typing import NamedTuple
+
+import msgspec
+import pyarrow as pa
+
+from tallymark_files.cells.columns import UnclearError
+from tallymark_files.formats import pivots
+from tallymark_files.formats.tables import SAMPLE_ROWS, Table, is_within
+from tallymark_files.mapping import Manner, Mapping, Measure, find_column
+from tallymark_files.presets import preset_of
+from tallymark_files.recognition import columns
+from tallymark_files.recognition.column_names import VERSIONS, words_of
+from tallymark_files.recognition.columns import Column
+from tallymark_files.recognition.id_columns import check_repeats, has_event_ids
+from tallymark_files.recognition.new_metrics import new_metrics
+from tallymark_files.rows.notations import Forms
+from tallymark_protocol.definitions.metrics import check_metric_code
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.model import MetricSchema
+
+
+class Said(msgspec.Struct, frozen=True, kw_only=True):
+    """What a caller says of a file's columns; None: it is found out."""
+
+    account: str | None = None
+    one_account: str | None = None  # the account of all rows, in place of a column
+    metric: str | None = None  # the code for all rows
+    metric_column: str | None = None
+    value: str | None = None  # "": each row counts 1
+    time: str | None = None
+    id: str | None = None
+    operation: str | None = None
+    properties: tuple[tuple[str, str], ...] | None = None  # (key, column)
+
+
+class FilePlan(NamedTuple):
+    """What a load would do."""
+
+    mapping: Mapping
+    schemas: dict[str, MetricSchema]  # by code all metrics that rows may count for
+    new: list[MetricSchema]  # those that have to be created
+
+
+def make_plan(
+    table: Table,
+    said: Said,
+    manner: Manner,
+    forms: Forms,
+    existing: MappingOf[str, MetricSchema],
+    name: str,
+    *,
+    can_search: bool,
+    creates: bool,
+    asks: bool = False,
+) -> FilePlan:
+    """Return what to do with a file.
+
+    Args:
+        table: the file.
+        said: what the caller says of its columns.
+        manner: what the caller says of its cells.
+        forms: of its numbers and dates.
+        existing: the metrics by code.
+        name: of the file, for a new metric.
+        can_search: whether the file can be read several times.
+        creates: whether metrics that nobody has created may be created. If not, their rows are refused.
+        asks: whether there is somebody who can say if rows that come again are repeats.
+
+    Raises:
+        UnclearError: a person has to choose.
+        InvalidRequestError: a column is missing, or an option can't apply.
+    """
+    if said.metric is not None and said.metric not in existing:
+        check_metric_code(said.metric)
+    _check_rows(table)
+    planner = _Planner(table, said, manner, existing, name, can_search=can_search, asks=asks)
+    mapping = _of_rows(planner.mapping(), table)
+    has_ids = mapping.id is not None and (
+        said.id is not None or bool(mapping.preset)
+    )  # others may be mere numbers of rows
+    if mapping.time is None and manner.at_ns is None and not has_ids and not manner.source:
+        raise UnclearError(
+            "the file has no times and no ids, so equal rows of another day can't be told from a repeat: give the time of its "
+            "usage (--at), or a name for this file (--source)",
+            "at",
+            [],
+        )
+    for measure in mapping.measures:
+        _check_fits(measure, existing.get(measure.metric))
+    _check_operations(mapping, existing)
+    if table.doubt is not None and _has_other_letters(table, mapping):
+        raise table.doubt
+    if all(measure.metric in existing for measure in mapping.measures):
+        return FilePlan(mapping, {m.metric: existing[m.metric] for m in mapping.measures}, [])
+    if mapping.metric is not None and not (can_search and creates):
+        return FilePlan(mapping, dict(existing), [])
+    keys = planner.dimensions if planner.dimensions is not None else [key for key, _ in mapping.properties]
+    new = new_metrics(table, mapping, manner, forms, existing, keys)
+    return FilePlan(mapping, {**existing, **{schema.code: schema for schema in new}}, new)
+
+
+def _check_rows(table: Table) -> None:
+    """Refuse a file none of whose first rows can be read, and say why."""
+    rows = table.first_rows()
+    if rows.bad and not len(rows.lines):
+        raise InvalidRequestError(f"no row can be read: line {rows.bad[0].line}: {rows.bad[0].reason}")
+
+
+def has_rows(table: Table, said: Said) -> bool:
+    """Return whether a file has any row. If not, only the columns that the caller names can be checked.
+
+    Raises:
+        InvalidRequestError: there is no such column.
+    """
+    rows = table.first_rows()
+    if len(rows.lines) or rows.bad:
+        return True
+    if table.has_all_names:
+        named = {"--account": said.account, "--value": said.value, "--time": said.time, "--id": said.id}
+        for option, name in named.items():
+            if name:
+                find_column(table.names, name, option)
+    return False
+
+
+class _Planner:
+    def __init__(
+        self,
+        table: Table,
+        said: Said,
+        manner: Manner,
+        existing: MappingOf[str, MetricSchema],
+        name: str,
+        *,
+        can_search: bool,
+        asks: bool,
+    ) -> None:
+        self._asks = asks
+        self._table = table
+        self._said = said
+        self._manner = manner
+        self._existing = existing
+        self._name = name
+        self._can_search = can_search
+        self.dimensions: tuple[str, ...] | None = None  # of new metrics; None: all properties
+        rows = table.first_rows()
+        sample = {name: cells[:SAMPLE_ROWS] for name, cells in rows.columns.items()}
+        self._columns: Sequence[Column] = columns.columns_of(sample)
+
+    def mapping(self) -> Mapping:
+        """Return the columns by their meaning."""
+        said, names = self._said, self._table.names
+        is_silent = not any((said.metric, said.metric_column, said.value is not None))
+        preset = preset_of(names) if is_silent else None
+        if preset is not None:
+            return self._adjusted(columns.by_preset(preset, self._columns))
+        first = self._outside_list()
+        account = self._account(first)
+        time = self._column(said.time, "--time")
+        if time is None and self._manner.at_ns is None:
+            time = columns.find_time([column for column in first if column.name != account])
+            if time is None and len(first) < len(self._columns):
+                time = columns.find_time([column for column in self._columns if column.name != account])
+        self._check_unit(time)
+        clock = columns.find_clock(self._columns, time)
+        metric = self._column(said.metric_column, "--metric-column")
+        if metric is None and said.metric is None:
+            metric = columns.find_metrics(self._columns, set(self._existing))
+        event_id, other_ids = self._ids(first, {account, time, clock, metric})
+        operation = self._column(said.operation, "--operation")
+        value = self._value({account, time, clock, metric, event_id, operation})
+        used = {account, time, clock, metric, event_id, operation, value}
+        code = (
+            ""
+            if metric is not None
+            else said.metric or _code_of(self._within(value), self._name, self._existing)
+        )
+        return Mapping(
+            account=account,
+            one_account=said.one_account or "",
+            measures=(Measure(code, value),),
+            metric=metric,
+            time=time,
+            clock=clock,
+            id=event_id,
+            other_ids=tuple(name for name in other_ids if name not in {value, operation}),
+            operation=operation,
+            zone=self._table.zone,
+            properties=self._properties(used, code),
+            has_all_properties=said.properties is not None,
+            leaves_out_empty=said.metric is None and said.metric_column is None,
+        )
+
+    def _outside_list(self) -> Sequence[Column]:
+        """Return the columns among which account and time are looked for first.
+
+        Entries of a list are rows only where the usage is theirs: a log has a list of attempts beside the fields of the whole request.
+        """
+        said, name = self._said, self._table.list_name
+        if not name:
+            return self._columns
+        outside = [column for column in self._columns if not is_within(column.name, name)]
+        if said.value is None:
+            accounts: set[str | None] = {
+                column.name for column in self._columns if columns.names_account(column)
+            }
+            try:
+                value = columns.find_value(self._columns, accounts)
+            except UnclearError:
+                value = None
+        else:
+            value = said.value
+        return self._columns if value and is_within(value, name) else outside
+
+    def _account(self, first: Sequence[Column]) -> str | None:
+        said = self._said
+        if said.one_account is not None:
+            if said.account is not None:
+                raise InvalidRequestError(
+                    "events have the accounts of a column (--account), or all have one (--one-account): give one of them"
+                )
+            return None
+        account = self._column(said.account, "--account")
+        if account is None and len(first) < len(self._columns) and any(map(columns.names_account, first)):
+            account = columns.find_account(first)
+        return account or columns.find_account(self._columns)
+
+    def _ids(self, first: Sequence[Column], used: set[str | None]) -> tuple[str | None, list[str]]:
+        """Return the column of event ids, if there is one, and further columns by which another load may have known the events."""
+        said = self._said
+        event_id = self._column(said.id or None, "--id")
+        if self._manner.source:  # which tells even equal ids apart
+            return event_id, []
+        are_entries = any(is_within(column.name, self._table.list_name) for column in first)
+        rows = [column for column in first if is_within(column.name, self._table.list_name) == are_entries]
+        others = columns.find_ids(rows, {*used, event_id})
+        if said.id is not None or not self._can_search:
+            return event_id, others
+        # Whoever names the metric has said how its events are known, and gets the same events as ever.
+        if said.metric is None and said.metric_column is None:
+            event_id = next((name for name in others if has_event_ids(self._table, name)), None)
+        elif self._asks and others:
+            check_repeats(self._table, others[0])
+        return event_id, [name for name in others if name != event_id]
+
+    def _within(self, column: str | None) -> str | None:
+        """Return a column's name within the entries of the list: documents of one page and of several name it alike."""
+        return None if column is None else column.removeprefix(f"{self._table.list_name}.")
+
+    def _adjusted(self, mapping: Mapping) -> Mapping:
+        """Return a preset's mapping with the columns that the caller says."""
+        said = self._said
+        return msgspec.structs.replace(
+            mapping,
+            account=None
+            if said.one_account is not None
+            else self._column(said.account, "--account") or mapping.account,
+            one_account=said.one_account or "",
+            operation=self._column(said.operation, "--operation"),
+            time=self._column(said.time, "--time") or mapping.time,
+            id=mapping.id if said.id is None else self._column(said.id or None, "--id"),
+            other_ids=(mapping.id,) if said.id == "" and mapping.id is not None else (),
+            properties=mapping.properties if said.properties is None else self._properties(set(), ""),
+            has_all_properties=said.properties is not None,
+        )
+
+    def _column(self, wanted: str | None, option: str) -> str | None:
+        """Return the column of a name that the caller gives."""
+        if wanted is None:
+            return None
+        try:
+            return find_column(self._table.names, wanted, option)
+        except InvalidRequestError:
+            if self._table.has_all_names:
+                raise
+            # A member of JSON objects that the first ones lack.
+            if not self._can_search or any(
+                rows.columns[wanted].null_count < len(rows.columns[wanted])
+                for rows in self._table.rows([wanted])
+            ):
+                return wanted
+            raise
+
+    def _check_unit(self, time: str | None) -> None:
+        """Refuse a unit for times that are no numbers."""
+        column = next((column for column in self._columns if column.name == time), None)
+        if self._manner.time_unit in {"", "iso"} or column is None or column.is_number or not column.cells:
+            return
+        raise InvalidRequestError(
+            f"--time-unit is for times that are numbers, and {column.name} has {column.cells[0]!r:.40}"
+        )
+
+    def _value(self, used: set[str | None]) -> str | None:
+        said = self._said
+        schema = self._existing.get(said.metric or "")
+        if schema is not None and not schema.aggregation.has_values:
+            if said.value:
+                raise InvalidRequestError(
+                    f"metric {schema.code} counts events and takes no values: leave --value out, or load into a metric that sums "
+                    "them (tallymark metrics create NAME --agg sum)"
+                )
+            if said.value is None:
+                self._check_count(schema)
+            return None
+        if said.value is not None:
+            if schema is not None and not said.value:
+                raise InvalidRequestError(f"metric {schema.code} needs a column of values (--value)")
+            return self._column(said.value, "--value") if said.value else None
+        found = columns.find_value(self._columns, used) or self._late_value(used)
+        if found is None and schema is not None:
+            raise InvalidRequestError(
+                f"metric {schema.code} is no count: name the column of its values (--value)"
+            )
+        return found
+
+    def _check_count(self, schema: MetricSchema) -> None:
+        """Refuse to count rows where a column has how often each of them happened."""
+        for column in self._columns:
+            if column.name == pivots.VALUE:
+                raise InvalidRequestError(
+                    f"metric {schema.code} counts events, but the table has a column of values for each day or month: load them into a "
+                    "metric that sums them (tallymark metrics create NAME --agg sum)"
+                )
+            if (
+                columns.key_of(column.name) == schema.code
+                and column.is_number
+                and set(column.cells) - {"1", "1.0"}
+            ):
+                raise InvalidRequestError(
+                    f"metric {schema.code} counts events, but the column {column.name} has values such as {column.cells[0]:.20}: "
+                    "load them into a metric that sums them (tallymark metrics create NAME --agg sum), or say that each row "
+                    "counts 1 (--value '')"
+                )
+
+    def _late_value(self, used: set[str | None]) -> str | None:
+        """Return a column of values that the first rows lack."""
+        if not self._can_search:
+            return None
+        empty = [column.name for column in self._columns if not column.cells]
+        for name in [*empty, *self._table.late_names()]:
+            if name in used or not columns.names_value(name):
+                continue
+            for rows in self._table.rows([name]):
+                if rows.columns[name].null_count < len(rows.lines):
+                    return name
+        return None
+
+    def _properties(self, used: set[str | None], code: str) -> tuple[tuple[str, str], ...]:
+        """Return the columns of properties: those by which usage can be broken down, and the dimensions of existing metrics.
+
+        Of a metric's events, only its own dimensions are stored. So a later load of the file makes the same events, though its
+        columns look different by then.
+        """
+        said = self._said
+        if said.properties is not None:
+            return tuple(
+                (key, self._column(column, "--property") or column) for key, column in said.properties
+            )
+        found = dict(columns.keys_of(columns.find_dimensions(self._columns, used)))
+        self.dimensions = tuple(found)
+        schemas = (
+            [self._existing[code]] if code in self._existing else self._existing.values() if not code else []
+        )
+        names = [column.name for column in self._columns]
+        own = {
+            item.key: column
+            for schema in schemas
+            for item in schema.filters
+            if (column := columns.column_of(item.key, names)) is not None
+        }
+        return tuple((own if code in self._existing else found | own).items())
+
+
+def _of_rows(mapping: Mapping, table: Table) -> Mapping:
+    """Return a mapping whose columns say the same of each row, though some belong to entries of a list.
+
+    Raises:
+        InvalidRequestError: a value or an id would count again for each entry.
+    """
+    list_name = table.list_name
+    roles = mapping.columns() - {column for _, column in mapping.properties} - {*mapping.other_ids}
+    if not any(is_within(name, list_name) for name in roles):
+        kept = tuple(pair for pair in mapping.properties if not is_within(pair[1], list_name))
+        return msgspec.structs.replace(mapping, properties=kept)
+    if table.other_list:
+        raise InvalidRequestError(
+            f"the objects have several lists, {list_name} and {table.other_list}: save the one that has the usage alone, as with jq"
+        )
+    mapping = msgspec.structs.replace(
+        mapping, other_ids=tuple(name for name in mapping.other_ids if is_within(name, list_name))
+    )
+    for name in (mapping.id, *(measure.value for measure in mapping.measures)):
+        if name is not None and not is_within(name, list_name):
+            raise InvalidRequestError(
+                f"{name} belongs to all entries of {list_name} together, so it can't be taken for each of them: choose columns that "
+                f"are all in {list_name}, or none"
+            )
+    return mapping
+
+
+def _check_fits(measure: Measure, schema: MetricSchema | None) -> None:
+    """Refuse to count rows for an existing metric whose values are of another kind."""
+    if schema is None or schema.aggregation.has_values == (measure.value is not None):
+        return
+    has = f"the values of {measure.value}" if measure.value else "no values"
+    raise InvalidRequestError(
+        f"metric {schema.code} exists, and is a {schema.aggregation.name.replace('_', ' ')}, but the file has {has}: give "
+        "another metric (--metric)"
+    )
+
+
+def _check_operations(mapping: Mapping, existing: MappingOf[str, MetricSchema]) -> None:
+    """Refuse a column of operations for a metric that has none: what it takes out would be added."""
+    codes = {measure.metric for measure in mapping.measures} - {""}
+    others = [
+        code for code in codes if code not in existing or not existing[code].aggregation.counts_distinct
+    ]
+    if mapping.operation is not None and others:
+        raise InvalidRequestError(
+            f"{mapping.operation} can't be taken for operations (--operation): {others[0]} counts no distinct values. For a metric that sums, "
+            "write what is taken away as negative values"
+        )
+
+
+def _has_other_letters(table: Table, mapping: Mapping) -> bool:
+    """Return whether texts that are stored have more than ASCII: then their encoding matters."""
+    texts = [name for name in (mapping.account, mapping.metric, mapping.id) if name is not None]
+    texts += [column for _, column in mapping.properties]
+    return any(
+        not pa.compute.all(pa.compute.string_is_ascii(cells)).as_py()
+        for rows in table.rows(texts)
+        for cells in rows.columns.values()
+    )
+
+
+def _code_of(column: str | None, name: str, existing: Container[str]) -> str:
+    """Return a code for a metric: its column of values says what is counted, or else the file's name.
+
+    A corrected file, and that of the next month, count for the same metric. So months and versions are left out of a name, unless a
+    metric has the whole name, or nothing else is in it.
+    """
+    if column is not None and columns.names_unit(column):
+        return _coded(words_of(column))
+    named = name.rpartition("/")[2].partition(".")[0]
+    whole, kept = _coded(words_of(named)), words_of(VERSIONS.sub(" ", named))
+    return whole if whole in existing or not kept else _coded(kept)
+
+
+def _coded(words: list[str]) -> str:
+    code = "_".join(words)
+    return "".join(character for character in code if character.isascii())[:64].strip("_") or "usage"

@@ -1,0 +1,1 @@
+"""Converts rows of text into events, and skips rows that are not usage."""

@@ -1,0 +1,564 @@
+"""From rows of text to events, as columns."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from collections.abc import Mapping as MappingOf
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from tallymark_files.cells.columns import Bools, CellError, Ints, Read, by_distinct, missing_in
+from tallymark_files.cells.numbers import read_numbers, unclear_durations
+from tallymark_files.cells.times import read_times, to_utc
+from tallymark_files.formats import pivots
+from tallymark_files.formats.tables import BadRow, Rows, Table
+from tallymark_files.mapping import Manner, Mapping, Measure
+from tallymark_files.presets import ANY
+from tallymark_files.rows.control_totals import ControlSums
+from tallymark_files.rows.event_columns import Batch, EventColumns, given_ids
+from tallymark_files.rows.event_ids import EventIds, Words, are_first, joined, text_keys
+from tallymark_files.rows.notations import Forms
+from tallymark_files.rows.skipped import EMPTY, SUMS, UNFIT, find_no_usage
+from tallymark_files.rows.subtotals import find_sums
+from tallymark_files.rows.texts import Accounts, Properties, read_accounts, read_properties, tidy_text
+from tallymark_files.rows.total_rows import (
+    COUNT,
+    LEAVE_OUT,
+    TOTAL,
+    UNSURE,
+    SummedPart,
+    SumRows,
+    is_only_total,
+)
+from tallymark_protocol.limits import DECIMALS_MAX
+from tallymark_protocol.model import MetricSchema, OperationType, UniqueType
+from tallymark_protocol.periods.zones import ZoneTable, transitions
+from tallymark_protocol.values.cloud_event_ids import LAGO, cloud_event_id, lago_source
+from tallymark_protocol.values.scale import DECIMALS
+
+_OPERATIONS: Final = {
+    "none": OperationType.NONE,
+    "add": OperationType.ADD,
+    "remove": OperationType.REMOVE,
+}
+
+
+class _Values(NamedTuple):
+    """What some rows count for a metric."""
+
+    metric: str
+    places: Ints  # of the rows
+    values: Any  # as in `EventColumns`, by row
+    words: Any  # what stands for them in an event's id
+    times: Any  # by row of the file
+
+
+class EventReader:
+    """Turns a table's rows into events.
+
+    Args:
+        table: the file.
+        mapping: its columns by meaning.
+        manner: how cells are read.
+        schemas: the metrics by code.
+        forms: of the file's numbers and dates.
+        has_ids: whether events get ids; a look at a file needs none.
+        sums: looks for rows with the sum of others; None: this reader has one of its own.
+
+    Attributes:
+        conflict: why an event is refused whose id is stored with other content; "": it isn't, and counts as it is stored.
+        has_other_ids: whether events have the ids, too, under which another load may have stored them.
+    """
+
+    def __init__(
+        self,
+        table: Table,
+        mapping: Mapping,
+        manner: Manner,
+        schemas: MappingOf[str, MetricSchema],
+        forms: Forms,
+        *,
+        has_ids: bool = True,
+        sums: SumRows | None = None,
+    ) -> None:
+        self._table = table
+        self._mapping = mapping
+        self._manner = manner
+        self._schemas = schemas
+        self._forms = forms
+        self._has_ids = has_ids
+        self.conflict = (
+            ""
+            if manner.cloud_source
+            else "an event with this id but other content is stored already"
+            if mapping.id is not None
+            else "it was loaded before with other options, and counts as it did then"
+        )
+        self.has_other_ids = False
+        self._ids = EventIds()
+        self._whole = EventIds()  # of events with their values and times, for a look
+        self._source = text_keys([manner.source])[0].tolist() if manner.source else []
+        self._metric_words: dict[str, list[int]] = {}
+        self._zones: dict[str, ZoneTable] = {}
+        self._control = ControlSums()
+        self._sums = sums or SumRows(manner.sums, self._search_sums if forms.can_search else None)
+
+    @property
+    def metrics(self) -> set[str]:
+        """The codes of the metrics for which rows may count."""
+        codes = {measure.metric for measure in self._mapping.measures}
+        return set(self._schemas) if self._mapping.metric is not None else codes
+
+    def close(self) -> None:
+        """Delete temporary files."""
+        self._ids.close()
+        self._whole.close()
+
+    def read(self, rows: Rows) -> Batch:
+        """Return the events of rows. Raises UnclearError where cells have two readings."""
+        found = Batch(len(rows.lines) + len(rows.bad), [], [*rows.bad], Counter(), rows, 0)
+        if not len(rows.lines):
+            return found
+        mapping = self._mapping
+        account_cells = self._account_cells(rows)
+        accounts = read_accounts(account_cells, mapping.account or "the account")
+        names = None if accounts.numbers is not None else account_cells
+        problems = dict(accounts.problems)
+        is_out, is_sum = find_no_usage(rows, mapping, accounts.missing, found.left_out)
+        for place in np.flatnonzero(accounts.missing & ~is_out).tolist():
+            problems.setdefault(place, f"{mapping.account} is empty")
+        if mapping.id is not None:
+            for place in np.flatnonzero(missing_in(rows.columns[mapping.id]) & ~is_out).tolist():
+                problems.setdefault(place, f"{mapping.id} is empty")
+        operations = self._operations(rows, problems)
+        times: dict[str, Any] = {}
+        measured = [
+            self._values(rows, measure, code, places, times, problems)
+            for measure in mapping.measures
+            for code, places in self._metrics(rows, measure, is_out, problems)
+        ]
+        self._leave_out_sums(rows, names, measured, is_out, is_sum, problems, found.left_out)
+        self._leave_out_sums_of_accounts(rows, accounts, measured, is_out, problems, found.left_out)
+        is_good = ~is_out
+        is_good[list(problems)] = False
+        self._check_sums(measured, names, is_good, is_out, is_sum, found.left_out)
+        properties: dict[tuple[str, ...], Properties] = {}
+        has_usage = ~is_good
+        equal = repeated = 0
+        for part in measured:
+            has_usage[part.places] = True
+            chosen = np.flatnonzero(is_good[part.places])
+            if len(chosen):
+                keys = self._keys(self._schemas[part.metric])
+                if keys not in properties:
+                    columns = [(key, rows.columns[name]) for key, name in mapping.properties if key in keys]
+                    properties[keys] = read_properties(columns, len(rows.lines))
+                events, known = self._events(part, chosen, rows, accounts, properties[keys], operations)
+                if not self._has_ids and mapping.id is not None:
+                    is_first, conflicts = self._repeats(events, rows, accounts)
+                    problems.update(dict.fromkeys(conflicts, self.conflict) if self.conflict else {})
+                    repeated += int(np.count_nonzero(~is_first)) - (len(conflicts) if self.conflict else 0)
+                    events = events.chosen(np.flatnonzero(is_first))
+                found.events.append(events)
+                equal += known
+        found.left_out[EMPTY] += int(np.count_nonzero(~has_usage))
+        refused = sorted(place for place in problems if not is_out[place])
+        if refused:
+            fields = rows.fields_of(refused)
+            found.rejected.extend(
+                BadRow(rows.lines[place], problems[place], fields.get(place, ())) for place in refused
+            )
+            found.rejected.sort(key=lambda row: row.line)
+        return found._replace(equal=equal, repeated=repeated)
+
+    def _leave_out_sums(
+        self,
+        rows: Rows,
+        names: pa.Array | None,
+        measured: list[_Values],
+        is_out: Bools,
+        is_sum: Bools,
+        problems: dict[int, str],
+        left_out: Counter[str],
+    ) -> None:
+        """Leave out the rows that have the sum of others, and refuse those that may have it."""
+        is_counted = ~is_out
+        is_counted[list(problems)] = False
+        parts = []
+        for part in self._summed(measured):
+            chosen = np.flatnonzero(is_counted[part.places])
+            parts.append(SummedPart(part.metric, part.places[chosen], part.values[chosen], part.times))
+        for place, kind in self._sums.kinds(names, parts, is_counted).items():
+            if kind == UNSURE and names is not None:
+                name = names[place].as_py().strip()
+                problems[place] = f"{name!r:.60} may be an account, or the sum of others: say which (--sums)"
+            is_out[place] = kind == LEAVE_OUT
+            left_out[SUMS] += kind == LEAVE_OUT
+        column = self._mapping.time
+        if column is not None:
+            for place in [place for place in problems if not is_out[place]]:
+                if TOTAL.search(rows.columns[column][place].as_py() or ""):
+                    is_out[place] = is_sum[place] = True
+                    left_out[SUMS] += 1
+
+    def _leave_out_sums_of_accounts(
+        self,
+        rows: Rows,
+        accounts: Accounts,
+        measured: list[_Values],
+        is_out: Bools,
+        problems: dict[int, str],
+        left_out: Counter[str],
+    ) -> None:
+        """Ask about rows that have the sum of their account's others, or leave them out if the caller says so."""
+        if self._manner.sums == COUNT:
+            return
+        is_counted = ~is_out
+        is_counted[list(problems)] = False
+        properties = [rows.columns[column] for _, column in self._mapping.properties]
+        for place in find_sums(accounts, properties, [*self._summed(measured)], is_counted):
+            if self._manner.sums == LEAVE_OUT:
+                is_out[place] = True
+                left_out[SUMS] += 1
+            else:
+                problems[place] = (
+                    "it may be usage, or the sum of the account's other rows: say which (--sums)"
+                )
+
+    def _summed(self, measured: list[_Values]) -> Iterator[_Values]:
+        """Yield the parts whose values add up."""
+        for part in measured:
+            if self._schemas[part.metric].aggregation.subtracts and isinstance(part.values, np.ndarray):
+                yield part
+
+    def _check_sums(
+        self,
+        measured: list[_Values],
+        names: pa.Array | None,
+        is_good: Bools,
+        is_out: Bools,
+        is_sum: Bools,
+        left_out: Counter[str],
+    ) -> None:
+        """Tell rows that state another sum than that of the rows above them from the others with a sum.
+
+        A customer whose name has the word for a sum is refused, as any other one without a time.
+
+        The cells of a table with a column for each day have another order than their sums.
+        """
+        if any(measure.value == pivots.VALUE for measure in self._mapping.measures):
+            return
+        unfit = set()
+        for part in self._summed(measured):
+            unfit |= self._control.unfit(part.metric, part.places, part.values, is_good, is_sum)
+        if unfit:
+            customers = {place for place in unfit if names is not None and _is_customer(names[place].as_py())}
+            is_out[list(customers)] = False
+            left_out[SUMS] -= len(unfit)
+            left_out[UNFIT] += len(unfit - customers)
+            left_out += Counter()  # without those that are 0
+
+    def _search_sums(self, sums: SumRows) -> None:
+        """Show all rows of the file to a search for sums."""
+        reader = EventReader(
+            self._table, self._mapping, self._manner, self._schemas, self._forms, has_ids=False, sums=sums
+        )
+        for rows in self._table.rows(self._mapping.columns()):
+            reader.read(rows)
+
+    # ------------------------------------------------------------ columns
+
+    def _account_cells(self, rows: Rows) -> pa.Array:
+        """Return the accounts of rows, as texts."""
+        if self._mapping.account is not None:
+            return rows.columns[self._mapping.account]
+        return pa.repeat(pa.scalar(self._mapping.one_account, pa.string()), len(rows.lines))
+
+    def _operations(self, rows: Rows, problems: dict[int, str]) -> Any:
+        column = self._mapping.operation
+        if column is None:
+            return None
+        read = by_distinct(rows.columns[column], _operation)
+        _add_problems(problems, column, read.problems)
+        return read.values.astype(np.uint8)
+
+    def _metrics(
+        self, rows: Rows, measure: Measure, is_out: Bools, problems: dict[int, str]
+    ) -> Iterator[tuple[str, Ints]]:
+        """Yield the metrics for which rows count by a measure, and the places of the rows."""
+        column = self._mapping.metric
+        if measure.metric or column is None:
+            yield measure.metric, np.arange(len(rows.lines))
+            return
+        encoded = rows.columns[column].dictionary_encode()
+        codes = encoded.indices.fill_null(-1).to_numpy()
+        for place in np.flatnonzero((codes < 0) & ~is_out).tolist():
+            problems.setdefault(place, f"{column} is empty")
+        for number, text in enumerate(encoded.dictionary.to_pylist()):
+            places = np.flatnonzero(codes == number)
+            code = text.strip()
+            if code in self._schemas:
+                yield code, places
+            else:
+                reason = f"no metric has the code {code!r:.80}: create it first"
+                problems.update((place, reason) for place in places.tolist() if not is_out[place])
+
+    def _values(
+        self,
+        rows: Rows,
+        measure: Measure,
+        code: str,
+        places: Ints,
+        times: dict[str, Any],
+        problems: dict[int, str],
+    ) -> _Values:
+        """Read what rows count for a metric."""
+        schema = self._schemas[code]
+        when = self._times(rows, schema, times, problems)
+        if measure.only_in is not None:
+            counts = pc.is_in(rows.columns[measure.only_in], pa.array(measure.only)).to_numpy(
+                zero_copy_only=False
+            )
+            places = places[counts[places]]
+        column = measure.value
+        if not schema.aggregation.has_values or column is None:
+            for place, reason in self._uncounted(rows, schema, column, places).items():
+                problems.setdefault(place, reason)
+            return _Values(code, places, 1, 1, when)
+        cells = rows.columns[column]
+        if len(places) < len(cells):
+            cells = cells.take(pa.array(places))
+        if schema.aggregation.counts_distinct and schema.unique_type is UniqueType.STRING:
+            texts = [text or "" for text in cells.to_pylist()]
+            read = Read(np.zeros(len(texts), np.int64), missing_in(cells), {})
+            values: Any = np.array(texts, object)
+            words: Any = text_keys(texts)
+        else:
+            read, values = self._numbers(column, cells, schema)
+            words = _written(values, self._decimals(schema))
+        if self._skips_empty:
+            is_empty = read.missing if len(self._mapping.measures) == 1 else read.missing | (read.values == 0)
+            is_empty[list(read.problems)] = False
+            kept = np.flatnonzero(~is_empty)
+            if len(kept) < len(places):
+                places, values, words = places[kept], values[kept], words[kept]
+                read = Read(
+                    read.values[kept],
+                    read.missing[kept],
+                    {int(np.searchsorted(kept, place)): reason for place, reason in read.problems.items()},
+                )
+        for place in np.flatnonzero(read.missing).tolist():
+            problems.setdefault(int(places[place]), f"{column} is empty")
+        _add_problems(
+            problems, column, {int(places[place]): reason for place, reason in read.problems.items()}
+        )
+        return _Values(code, places, values, words, when)
+
+    def _uncounted(
+        self, rows: Rows, schema: MetricSchema, column: str | None, places: Ints
+    ) -> dict[int, str]:
+        """Return which rows can't count 1 each: those for metrics of values without one, and the reverse."""
+        code = schema.code
+        if schema.aggregation.has_values:
+            reason = f"metric {code} is no count, and no column has its values: say which one does (--value)"
+            return dict.fromkeys(places.tolist(), reason)
+        if column is None or column.endswith(ANY):  # an export's properties may be anything
+            return {}
+        cells = rows.columns[column].take(pa.array(places))
+        is_other = pc.invert(pc.is_in(cells, pa.array([None, "1", "1.0"])))
+        return {
+            int(
+                places[number]
+            ): f"metric {code} counts events, so that it can't take the value {cells[number].as_py()!r:.40}"
+            for number in np.flatnonzero(is_other.to_numpy(zero_copy_only=False)).tolist()
+        }
+
+    @property
+    def _skips_empty(self) -> bool:
+        """Whether a row without a value, or of several measures without one of them, is no problem."""
+        return self._mapping.leaves_out_empty or len(self._mapping.measures) > 1
+
+    def _numbers(self, column: str, cells: pa.Array, schema: MetricSchema) -> tuple[Read, Any]:
+        is_unique = schema.aggregation.counts_distinct
+        decimals = self._decimals(schema)
+        # Programs print doubles with digits that mean nothing.
+        rounds = self._manner.rounds or (bool(decimals) and self._table.is_rounded(column))
+        read = read_numbers(cells, self._forms.sign(column, cells), decimals, rounds=rounds)
+        read.problems.update(unclear_durations(column, cells))
+        read.problems.update(self._forms.other_currencies(column, cells))
+        if is_unique and read.problems:
+            try:
+                large = pc.cast(cells, pa.uint64()).fill_null(0).to_numpy()
+                return Read(read.values, read.missing, {}), large
+            except pa.ArrowInvalid:
+                pass
+        return read, read.values
+
+    def _keys(self, schema: MetricSchema) -> tuple[str, ...]:
+        """Return the keys of the properties that a metric's events have."""
+        keys = tuple(key for key, _ in self._mapping.properties)
+        if self._mapping.has_all_properties:
+            return keys
+        own = {item.key for item in schema.filters}
+        return tuple(key for key in keys if key in own)
+
+    def _decimals(self, schema: MetricSchema) -> int:
+        """Return how many decimals a metric's values have in the log."""
+        if schema.aggregation.counts_distinct:
+            return 0
+        if schema.scaled is not None and schema.decimals is None:
+            return schema.scaled
+        return schema.decimals or (DECIMALS if self._manner.is_scaled else 0)
+
+    def _times(
+        self, rows: Rows, schema: MetricSchema, known: dict[str, Any], problems: dict[int, str]
+    ) -> Any:
+        """Return the times of all rows, for a metric whose clocks show those without a zone."""
+        manner, column = self._manner, self._mapping.time
+        name = manner.zone or self._mapping.zone or schema.time_zone
+        if name not in self._zones:
+            self._zones[name] = transitions(name)
+        if manner.at_ns is not None or column is None:
+            if manner.at_ns is None or not manner.is_clock:
+                return manner.at_ns
+            return int(to_utc(np.array([manner.at_ns], np.int64), self._zones[name])[0])
+        if name not in known:
+            cells = rows.columns[column]
+            if self._mapping.clock is not None:
+                clocks = rows.columns[self._mapping.clock]
+                cells = pc.binary_join_element_wise(cells, clocks.fill_null("00:00"), " ")
+            read = read_times(
+                cells,
+                order_of=self._forms.order(column, cells),
+                unit=manner.time_unit,
+                zone=self._zones[name],
+            )
+            known[name] = read.values
+            for place in np.flatnonzero(read.missing).tolist():
+                problems.setdefault(place, f"{column} is empty")
+            _add_problems(problems, column, read.problems)
+        return known[name]
+
+    # ------------------------------------------------------------ events
+
+    def _events(
+        self,
+        part: _Values,
+        chosen: Ints,
+        rows: Rows,
+        accounts: Accounts,
+        properties: Properties,
+        operations: Any,
+    ) -> tuple[EventColumns, int]:
+        """Return the events of those rows of a part that are good, and how many say the same as an earlier one."""
+        places = part.places[chosen]
+        times = part.times[places] if isinstance(part.times, np.ndarray) else part.times
+        values = part.values[chosen] if isinstance(part.values, np.ndarray) else part.values
+        done = None if operations is None else operations[places]
+        ids, made, all_words, equal = None, None, None, 0
+        others: tuple[pa.Array, ...] = ()
+        if self._mapping.id is None or self.has_other_ids:
+            words = part.words[chosen] if isinstance(part.words, np.ndarray) else part.words
+            said = [
+                accounts.words(places),
+                2**64 - 1 if times is None else times,
+                words,
+                0 if done is None else done.astype(np.uint64),
+                properties.words(places),
+            ]
+            all_words = joined([*self._words_of(part.metric), *said, *self._source])
+            made = self._ids.of_rows(all_words)
+            if self._mapping.id is None:
+                equal = int(np.count_nonzero(~are_first(made)))
+        if self._has_ids:
+            ids = (
+                made
+                if self._mapping.id is None
+                else self._given_ids(rows.columns[self._mapping.id], rows, places)
+            )
+        if self.has_other_ids:
+            others = tuple(rows.columns[name].take(pa.array(places)) for name in self._mapping.other_ids)
+        events = EventColumns(
+            part.metric,
+            accounts.chosen(places),
+            values.tolist() if isinstance(values, np.ndarray) and values.dtype == object else values,
+            times,
+            ids,
+            made,
+            all_words if self.has_other_ids else None,
+            others,
+            properties.chosen(places),
+            done,
+            places,
+        )
+        return events, equal
+
+    def _repeats(self, events: EventColumns, rows: Rows, accounts: Accounts) -> tuple[Bools, list[int]]:
+        """Return which events have an id that comes for the first time in the file, and the places of others that say something else."""
+        assert self._mapping.id is not None, "the events have ids of their own"
+        cells = rows.columns[self._mapping.id].take(pa.array(events.places))
+        ids = text_keys([str(one) for one in given_ids(cells)])
+        named = [*self._words_of(events.metric), accounts.words(events.places), ids]
+        is_first = are_first(self._ids.next(named))
+        said = [
+            column
+            if isinstance(column, np.ndarray) and column.dtype != object
+            else text_keys([str(one) for one in column])
+            for column in (events.values, events.times)
+            if isinstance(column, np.ndarray | list)
+        ]
+        says_new = are_first(self._whole.next([*named, *said]))
+        return is_first, events.places[says_new & ~is_first].tolist()
+
+    def _words_of(self, metric: str) -> list[int]:
+        if metric not in self._metric_words:
+            self._metric_words[metric] = text_keys([metric])[0].tolist()
+        return self._metric_words[metric]
+
+    def _given_ids(self, cells: pa.Array, rows: Rows, places: Ints) -> list[str | int]:
+        """Return the ids of events that a column has."""
+        ids = given_ids(cells.take(pa.array(places)))
+        return self._cloud_ids(ids, rows, places) if self._manner.cloud_source else ids
+
+    def _cloud_ids(self, ids: list[str | int], rows: Rows, places: Ints) -> list[str | int]:
+        """Return the ids that these events have if a program sent them as CloudEvents."""
+        source = self._manner.cloud_source
+        if source != LAGO:
+            return [cloud_event_id(source, str(one)) for one in ids]
+        accounts = self._account_cells(rows).take(pa.array(places)).to_pylist()
+        return [
+            cloud_event_id(lago_source(tidy_text(account)), str(one))
+            for account, one in zip(accounts, ids, strict=True)
+        ]
+
+
+def _is_customer(name: str | None) -> bool:
+    return name is not None and bool(name.strip()) and not is_only_total(name.strip())
+
+
+def _written(values: Any, decimals: int) -> Words:
+    """Return what stands for values in an event's id: the written numbers, whatever the metric makes of them."""
+    words = np.zeros((len(values), 2), np.uint64)
+    if values.dtype == np.uint64:
+        words[:, 0] = values
+        return words
+    whole, rest = np.divmod(values, 10**decimals)
+    words[:, 0] = whole.view(np.uint64)
+    words[:, 1] = (rest * 10 ** (DECIMALS_MAX - decimals)).view(np.uint64)
+    return words
+
+
+def _add_problems(problems: dict[int, str], column: str, found: dict[int, str]) -> None:
+    for place, reason in found.items():
+        problems.setdefault(place, f"{column}: {reason}")
+
+
+def _operation(text: str) -> int:
+    found = _OPERATIONS.get(text.strip().lower())
+    if found is None:
+        raise CellError(f"{text!r:.60} is not an operation: write add or remove")
+    return int(found)

@@ -1,0 +1,90 @@
+"""Events as columns, on their way from a file to the cluster."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from tallymark_files.cells.columns import Ints
+from tallymark_files.formats.tables import BadRow, Rows
+from tallymark_files.rows.texts import tidy_text
+from tallymark_protocol.model import PropertySets
+
+SAMPLED: Final = 2_000  # events of a batch by which an earlier load of the file is noticed
+_ID_NUMBER = re.compile(r"-?[1-9][0-9]{0,17}|0")
+
+
+class EventColumns(NamedTuple):
+    """Events of one metric, from rows that follow each other."""
+
+    metric: str
+    accounts: Any  # an array of numbers, or a list with names
+    values: Any  # an array, a list of texts, or 1 for all
+    times: Any  # an array, or one time for all; None: the time when they are stored
+    ids: Any  # rows of bytes, or a list; None: not asked for
+    made_ids: Any  # rows of bytes, made from what the events say; None: not asked for
+    words: Any  # all that the events say, as `identity.joined` returns it; None: not asked for
+    given_ids: tuple[pa.Array, ...]  # further columns of ids, by which another load may have known the events
+    properties: PropertySets | None
+    operations: Any
+    places: Ints  # of their rows
+
+    def chosen(self, chosen: Any) -> EventColumns:
+        """Return some of the events, given by their places among these or by a slice."""
+        return EventColumns(*(_chosen(column, chosen) for column in self))
+
+    def arguments(self) -> dict[str, Any]:
+        """Return what `ingest_columns` and `check_columns` take beside the metric."""
+        return {
+            "account_ids": self.accounts,
+            "values": self.values,
+            "timestamps_ns": self.times,
+            "ids": self.ids,
+            "properties": self.properties,
+            "operations": self.operations,
+        }
+
+
+def _chosen(column: Any, chosen: Any) -> Any:
+    if isinstance(column, tuple) and not isinstance(column, PropertySets):
+        return tuple(_chosen(one, chosen) for one in column)
+    if isinstance(column, PropertySets):
+        return PropertySets(column.numbers[chosen], column.sets)
+    if isinstance(column, pa.Array):
+        return column[chosen] if isinstance(chosen, slice) else column.take(pa.array(chosen))
+    if isinstance(column, list):
+        return column[chosen] if isinstance(chosen, slice) else [column[n] for n in chosen.tolist()]
+    return column[chosen] if isinstance(column, np.ndarray) else column
+
+
+class Batch(NamedTuple):
+    """What becomes of rows that follow each other."""
+
+    rows: int
+    events: list[EventColumns]
+    rejected: list[BadRow]
+    left_out: Counter[str]
+    source: Rows
+    equal: int  # events that say the same as an earlier one of the file, and have no ids of their own
+    repeated: int = 0  # events whose id came before in the file, and which a look leaves out
+
+
+def sample_of(count: int) -> Ints:
+    """Return the places of a few events among some, the first and the last one among them."""
+    return np.unique(np.linspace(0, count - 1, min(count, SAMPLED)).astype(np.int64))
+
+
+def given_ids(cells: pa.Array) -> list[str | int]:
+    """Return ids as the SDK takes them. An id that is a number equals the same id that a program gives as an integer."""
+    if pc.all(pc.string_is_ascii(cells)).as_py():
+        texts: list[str | int] = pc.utf8_trim_whitespace(cells.fill_null("")).to_pylist()
+    else:
+        texts = [tidy_text(text or "") for text in cells.to_pylist()]
+    if not pc.any(pc.match_substring_regex(cells, r"^\s*-?[0-9]+\s*$")).as_py():
+        return texts
+    return [int(text) if _ID_NUMBER.fullmatch(str(text)) else text for text in texts]

@@ -1,0 +1,111 @@
+"""How a file's numbers and dates are written, decided for each column when a cell first needs it.
+
+A column of whole numbers needs no decimal sign, and one of ISO dates no order. Where a cell has two readings, the whole file is
+searched for one that has only one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from tallymark_files.cells.columns import UnclearError
+from tallymark_files.cells.numbers import SignSearch, currency_of
+from tallymark_files.cells.times import OrderSearch
+from tallymark_files.formats.tables import Table
+from tallymark_files.mapping import Manner
+
+
+class Forms:
+    """The forms of a file's columns.
+
+    Args:
+        table: the file.
+        manner: what the caller says of them.
+        can_search: whether the file can be read again; a pipe can't.
+
+    Attributes:
+        manner: may be replaced once a person has answered.
+        can_search: as given.
+    """
+
+    def __init__(self, table: Table, manner: Manner, *, can_search: bool = True) -> None:
+        self._table = table
+        self.manner = manner
+        self.can_search = can_search
+        self._signs: dict[str, str] = {}
+        self._orders: dict[str, str] = {}
+        self._currencies: dict[
+            str, tuple[str, str]
+        ] = {}  # by column the first amount of money, and its currency
+
+    def settled(self) -> Manner:
+        """Return the manner with the forms that were found, where all columns have the same."""
+        signs, orders = set(self._signs.values()), set(self._orders.values())
+        return msgspec.structs.replace(
+            self.manner,
+            decimal_sign=signs.pop() if len(signs) == 1 else self.manner.decimal_sign,
+            date_order=self.manner.date_order or (orders.pop() if len(orders) == 1 else ""),
+        )
+
+    def sign(self, column: str, cells: pa.Array) -> Callable[[], str]:
+        """Return a function that finds a column's decimal sign; `cells` are some of its cells."""
+        return lambda: self._found(self._signs, column, cells, SignSearch, self.manner.decimal_sign)
+
+    def order(self, column: str, cells: pa.Array) -> Callable[[], str]:
+        """Return a function that finds the order of day and month in a column; `cells` are some of its cells."""
+        return lambda: self._found(self._orders, column, cells, OrderSearch, self.manner.date_order)
+
+    def other_currencies(self, column: str, cells: pa.Array) -> dict[int, str]:
+        """Return by place why a cell doesn't count: its money is of another currency than the column's first amount."""
+        marked = pc.match_substring_regex(cells, r"\pL|\p{Sc}").fill_null(False)
+        if not pc.any(marked).as_py():
+            return {}
+        encoded = cells.dictionary_encode()
+        reasons: dict[int, str] = {}
+        for number, text in enumerate(encoded.dictionary.to_pylist()):
+            currency = currency_of(text)
+            if currency:
+                first, known = self._currencies.setdefault(column, (text.strip(), currency))
+                if currency != known:
+                    reasons[number] = (
+                        f"{text.strip()!r:.40} has another currency than {first!r:.40}, and they don't add up"
+                    )
+        codes = encoded.indices.fill_null(-1).to_numpy()
+        places = np.flatnonzero(np.isin(codes, list(reasons))).tolist()
+        return {place: reasons[int(codes[place])] for place in places}
+
+    def _found(
+        self,
+        known: dict[str, str],
+        column: str,
+        cells: pa.Array,
+        kind: type[SignSearch | OrderSearch],
+        said: str,
+    ) -> str:
+        if kind is SignSearch and self._table.has_points(column):
+            known[column] = "."
+            return "."
+        if said:
+            return said
+        if column in known:
+            return known[column]
+        search = kind()
+        search.look(cells)
+        try:
+            found = search.found(column)
+        except UnclearError:
+            if not self.can_search:
+                raise
+            for rows in self._table.rows([column]):
+                search.look(rows.columns[column])
+                if search.is_settled:
+                    break
+            found = search.found(column)
+        if search.is_settled:  # else a later cell may show another form
+            known[column] = found
+        return found

@@ -1,0 +1,85 @@
+"""Rows with the sum of one account's others: `Total` in place of a region, or `acme Total` as the account.
+
+A region may be called so, too. So a row is taken for a sum only where its value is that of the account's other rows, of its time or of all;
+and then a person says which.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from tallymark_files.cells.columns import Bools, Ints
+from tallymark_files.rows.texts import Accounts
+from tallymark_files.rows.total_rows import ONLY_TOTAL_CELL, TOTAL, TOTAL_CELL
+
+
+def find_sums(
+    accounts: Accounts,
+    properties: Iterable[pa.Array],
+    parts: Iterable[Any],
+    is_counted: Bools,
+) -> set[int]:
+    """Return the places of rows that have the sum of their account's others.
+
+    Args:
+        accounts: of the rows.
+        properties: the cells of each column of properties.
+        parts: what the rows count for metrics whose values add up, as `events` has it.
+        is_counted: whether each row has usage so far.
+    """
+    is_named: Bools = np.zeros(len(is_counted), np.bool_)
+    for cells in properties:
+        encoded = cells.dictionary_encode()
+        matching = _matching(encoded.dictionary, ONLY_TOTAL_CELL)
+        if matching.any():
+            numbers = encoded.indices.fill_null(len(matching)).to_numpy()
+            is_named |= np.append(matching, False)[numbers]
+    owners: Any = accounts.numbers
+    if owners is None:
+        owners = accounts.codes
+        names = pa.array([str(entry) for entry in accounts.entries], pa.string())
+        matching = _matching(names, TOTAL_CELL)
+        if matching.any():
+            codes = {entry: code for code, entry in enumerate(accounts.entries)}
+            owner_of = np.arange(len(names))
+            for code in np.flatnonzero(matching).tolist():
+                owner_of[code] = codes.get(TOTAL.sub(" ", names[code].as_py()).strip(" -:_"), code)
+            is_named |= (owner_of != np.arange(len(names)))[accounts.codes]
+            owners = owner_of[accounts.codes]
+    is_named &= is_counted
+    return (
+        set().union(*(_sums_in(part, owners, is_named, is_counted) for part in parts))
+        if is_named.any()
+        else set()
+    )
+
+
+def _matching(texts: pa.Array, pattern: str) -> Bools:
+    """Return which texts match."""
+    found: Bools = pc.match_substring_regex(texts, pattern).fill_null(False).to_numpy(zero_copy_only=False)
+    return found
+
+
+def _sums_in(part: Any, owners: Any, is_named: Bools, is_counted: Bools) -> set[int]:
+    """Return the places of named rows whose value is that of their owner's others, of the same time or of all."""
+    places: Ints = part.places[is_counted[part.places]]
+    values = part.values[is_counted[part.places]]
+    marked = is_named[places]
+    found: set[int] = set()
+    times = part.times[places] if isinstance(part.times, np.ndarray) else None
+    for when in (times, None):
+        keys = [owners[places]] if when is None else [owners[places], when]
+        _, groups = np.unique(np.stack([key.astype(np.int64) for key in keys]), axis=1, return_inverse=True)
+        groups = groups.reshape(-1)
+        sums = np.zeros(int(groups.max(initial=-1)) + 1, np.int64)
+        counts = np.zeros_like(sums)
+        np.add.at(sums, groups[~marked], values[~marked])
+        np.add.at(counts, groups[~marked], 1)
+        is_sum = marked & (counts[groups] > 0) & (sums[groups] == values) & (values != 0)
+        found.update(places[is_sum].tolist())
+    return found

@@ -1,0 +1,1 @@
+"""The bytes of a file: decompression, size limits, and blocks of whole rows."""

@@ -1,0 +1,1 @@
+"""The binary column format in which events travel from a client into the log."""

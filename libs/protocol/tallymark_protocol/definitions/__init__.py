@@ -1,0 +1,1 @@
+"""Validation and stored forms of what users define: metrics, features, loads and senders."""

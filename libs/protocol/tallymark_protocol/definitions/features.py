@@ -1,0 +1,508 @@
+"""What accounts may use: features, the grants on which usage draws, and the bytes of both. Pure.
+
+A **feature** names the metrics whose events use it up. A **grant** lets an account use an amount of it, once or anew in each
+window of time. Grants are events: of the metric `MetricKind.GRANTS` + the feature's code, with the amount as value, the grant's id as
+event id, and the other terms as properties. So the log, the archive and backups have them as they have usage.
+
+A feature with **books** has two more metrics, whose events only leaders store: the overage of its accounts, and its alerts. The
+ledger also keeps what each account has used of such a feature in each month. Features get books from the first release that knows them on,
+when they are created or updated.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final, NamedTuple, cast, get_args
+
+import msgspec
+
+from tallymark_protocol import limits
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, RemoteProtocolError
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
+from tallymark_protocol.model import (
+    AggType,
+    Allowance,
+    DeliveryMode,
+    Draw,
+    Event,
+    EventId,
+    Every,
+    Feature,
+    Limit,
+    MetricSchema,
+    PeriodType,
+)
+from tallymark_protocol.periods.instants import SECOND_NS, Instant, instant_of_argument, rfc3339, to_ns
+from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
+from tallymark_protocol.values.identifiers import encode_event_id
+
+BELOW_CODE: Final = (
+    "below"  # the `threshold_code` of an alert about what is left; that of a mark in percent is such as "80%"
+)
+UNLIMITED: Final = -1  # an amount
+
+EVERY: Final = get_args(Every)
+EVERY_DEFAULT: Final = 4  # of a default allowance; of a grant the place in EVERY plus one, or 0
+# Of a grant that comes once, and adds to the default allowance; any other one takes its place.
+EVERY_ADDED: Final = 5
+
+_CODE: Final = re.compile(rf"[a-zA-Z0-9_.:-]{{1,{limits.FEATURE_CODE_BYTES_MAX}}}")
+
+
+class FeatureRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """A version of a feature, as the log and the coordinator have it.
+
+    `uid` is also that of the metric whose events are the feature's grants.
+    """
+
+    uid: int
+    version: int
+    feature: Feature
+    metrics: list[int]  # the uids of the metrics that draw on it, in their order
+    zone: ZoneTable  # the clock changes that the windows follow
+    deleted: bool = False
+    books: tuple[int, int] | None = (
+        None  # the uids of the metrics of `overage_and_alert_schemas`; None: the feature has no books
+    )
+
+
+class Terms(NamedTuple):
+    """The terms of a grant, or of a change to one."""
+
+    amount: int | None  # UNLIMITED: as much as the account likes; None, in a change: the amount stays
+    every: Every | None
+    starts_ns: int | None  # None: with the event that makes the grant
+    expires_ns: int | None  # None: never; in a change: the expiry stays
+    # The id of the grant that the event changes, in its typed form; empty: the event makes a grant.
+    changes: bytes = b""
+    overage_max: int | None = None  # as `overage_max_of` returns it; None: the event names no limit
+    revised: int = 0  # of a change: by how much the grant's first amount grows, from the grant's start on
+
+
+# ---------------------------------------------------------------- features
+
+
+def grants_metric(feature: str) -> str:
+    """Return the code of the metric whose events are a feature's grants."""
+    return MetricKind.GRANTS.code(feature)
+
+
+def grants_schema(feature: Feature, decimals: int | None) -> MetricSchema:
+    """Return the metric whose events are a feature's grants."""
+    return MetricSchema(
+        code=grants_metric(feature.code),
+        agg_type=AggType.SUM,
+        period_type=PeriodType.LIFETIME,
+        description=f"What accounts were granted of {feature.code}",
+        decimals=decimals,
+    )
+
+
+def overage_metric(feature: str) -> str:
+    """Return the code of the metric that has a feature's overage: what no grant has covered, at the time of its event."""
+    return MetricKind.OVERAGE.code(feature)
+
+
+def alerts_metric(feature: str) -> str:
+    """Return the code of the metric under which a feature's alerts are raised."""
+    return MetricKind.ALERTS.code(feature)
+
+
+def own_metrics(feature: str) -> tuple[str, str, str]:
+    """Return the codes of the metrics that come with a feature."""
+    return grants_metric(feature), overage_metric(feature), alerts_metric(feature)
+
+
+def overage_and_alert_schemas(feature: Feature, decimals: int | None) -> tuple[MetricSchema, MetricSchema]:
+    """Return the metrics of a feature's overage and of its alerts."""
+    overage = MetricSchema(
+        code=overage_metric(feature.code),
+        agg_type=AggType.SUM,
+        period_type=PeriodType.CALENDAR,
+        time_zone=feature.time_zone,
+        description=f"What accounts have used of {feature.code} beyond their grants",
+        decimals=decimals,
+    )
+    alerts = msgspec.structs.replace(
+        overage, code=alerts_metric(feature.code), description=f"The alerts of {feature.code}"
+    )
+    return overage, alerts
+
+
+def check_not_overage_or_alerts(code: str, refused: str) -> None:
+    """Refuse to treat a metric of a feature's books as any other; `refused` says what can't be done. Raises InvalidRequestError."""
+    if kind_of(code) in {MetricKind.OVERAGE, MetricKind.ALERTS}:
+        raise _invalid(f"metrics such as {code!r:.80} have a feature's overage or alerts, and {refused}")
+
+
+def overage_max_of(limit: Limit, max_overage: int | None) -> int:
+    """Return up to which overage a limit lets events be taken: 0 for a hard one, or UNLIMITED. Raises InvalidRequestError."""
+    if limit not in get_args(Limit):
+        raise InvalidRequestError(f"limit must be 'hard' or 'soft', not {limit!r:.40}")
+    check_amount(max_overage)
+    if limit == "soft":
+        return UNLIMITED if max_overage is None else max_overage
+    if max_overage is not None:
+        raise InvalidRequestError(
+            "a hard limit has no overage: give max_overage together with the limit 'soft'"
+        )
+    return 0
+
+
+def check_feature(feature: Feature) -> None:
+    """Check a feature by itself.
+
+    Raises:
+        InvalidRequestError: it breaks a rule; the message names the field.
+    """
+    if not isinstance(feature, Feature):
+        raise _invalid(f"a feature is made from a Feature, not {type(feature).__name__}")
+    _check_types_of_rates(feature)
+    try:
+        msgspec.convert(msgspec.to_builtins(feature), Feature)
+    except (msgspec.ValidationError, TypeError, ValueError, OverflowError) as error:
+        raise _invalid(f"the feature has a field of the wrong type: {error!s:.300}") from None
+    if not _CODE.fullmatch(feature.code):
+        raise _invalid(
+            f"code {feature.code!r:.100} must be 1 to {limits.FEATURE_CODE_BYTES_MAX} characters of a-z A-Z 0-9 _ . : -"
+        )
+    if len(feature.draws) > limits.FEATURE_DRAWS_MAX:
+        raise _invalid(f"at most {limits.FEATURE_DRAWS_MAX} metrics draw on a feature")
+    metrics = [draw.metric for draw in feature.draws]
+    for draw in feature.draws:
+        if metrics.count(draw.metric) > 1:
+            raise _invalid(f"metric {draw.metric!r:.100} is given twice")
+        if kind_of(draw.metric) is MetricKind.GRANTS:
+            raise _invalid(f"{draw.metric!r:.100} holds grants, which draw on nothing")
+        check_not_overage_or_alerts(draw.metric, "draw on nothing")
+        _check_rates(draw)
+    if sum(len(draw.rates) for draw in feature.draws) > limits.FEATURE_PRICES_MAX:
+        raise _invalid(f"a feature has at most {limits.FEATURE_PRICES_MAX} rates by the values of dimensions")
+    if feature.default is not None:
+        check_amount(feature.default.amount)
+        overage_max_of(feature.default.limit, feature.default.max_overage)
+    _check_marks("alert_at_percent", feature.alert_at_percent, limits.FEATURE_PERCENT_MAX)
+    _check_marks("alert_below", feature.alert_below, limits.VALUE_MAX)
+    if feature.needs_books and not feature.draws:
+        raise _invalid("no metric draws on the feature, so it has no alerts and no soft limit")
+    try:
+        size = len(feature.description.encode())
+    except UnicodeEncodeError:
+        raise _invalid("the description has a lone surrogate, which UTF-8 can't encode") from None
+    if size > limits.DESCRIPTION_BYTES_MAX:
+        raise _invalid(f"the description has {size} bytes, more than {limits.DESCRIPTION_BYTES_MAX}")
+
+
+def _check_marks(name: str, marks: list[int], most: int) -> None:
+    if len(marks) > limits.FEATURE_MARKS_MAX or len(set(marks)) < len(marks):
+        raise _invalid(f"{name} has at most {limits.FEATURE_MARKS_MAX} marks, each of them once")
+    if not all(1 <= mark <= most for mark in marks):
+        raise _invalid(f"the marks of {name} must be 1 to {most}")
+
+
+def _check_types_of_rates(feature: Feature) -> None:
+    """Name the entry of `rates` that has a wrong type, which msgspec's errors don't."""
+    if not isinstance(feature.draws, list | tuple):
+        return
+    for draw in feature.draws:
+        if not isinstance(draw, Draw) or not isinstance(draw.rates, dict):
+            continue
+        for value, rate in draw.rates.items():
+            if type(value) is not str:
+                raise _invalid(
+                    f"rates go by text, not by {value!r:.60}: otherwise is the rate of all other values"
+                )
+            if type(rate) is not int:
+                raise _invalid(f"the rate of {value!r:.60} must be a whole number, not {rate!r:.40}")
+
+
+def _check_rates(draw: Draw) -> None:
+    metric, most = f"{draw.metric!r:.100}", limits.FEATURE_RATE_MAX
+    if draw.by is None:
+        if draw.rates or draw.otherwise is not None:
+            raise _invalid(f"the draw of {metric} has rates or otherwise: name their dimension with by")
+        if not 1 <= draw.rate <= most:
+            raise _invalid(f"the rate of {metric} must be 1 to {most}")
+        return
+    if draw.otherwise is None or draw.rate != 1:
+        raise _invalid(
+            f"the draw of {metric} goes by a dimension: give the rate of all other values as otherwise, and no rate"
+        )
+    if not all(0 <= rate <= most for rate in (draw.otherwise, *draw.rates.values())):
+        raise _invalid(f"the rates of {metric} must be 0 to {most}")
+    for text in (draw.by, *draw.rates):
+        try:
+            size = len(text.encode())
+        except UnicodeEncodeError:
+            raise _invalid(f"{text!r:.100} has a lone surrogate, which UTF-8 can't encode") from None
+        if size > limits.PRICED_VALUE_BYTES_MAX:
+            raise _invalid(
+                f"{text[:40]!r}… in the rates of {metric} has {size} bytes, more than {limits.PRICED_VALUE_BYTES_MAX}"
+            )
+
+
+def without_prices(feature: Feature) -> Feature:
+    """Return a feature as a release can read it that knows no rates by dimension: each draw has its rate `otherwise`."""
+    draws = [Draw(draw.metric, max(draw.rate_of({}), 1)) for draw in feature.draws]
+    return msgspec.structs.replace(feature, draws=draws)
+
+
+def without_books(feature: Feature) -> Feature:
+    """Return a feature as a release can read it that knows no books: without marks, and with a hard limit."""
+    default = feature.default and Allowance(feature.default.amount, feature.default.every)
+    return msgspec.structs.replace(feature, default=default, alert_at_percent=[], alert_below=[])
+
+
+def check_draws(feature: Feature, metrics: list[MetricSchema]) -> int | None:
+    """Check that the metrics of a feature can draw on it, and return the decimals of its amounts.
+
+    Raises:
+        InvalidRequestError: their values don't add up to one quantity.
+    """
+    for draw, metric in zip(feature.draws, metrics, strict=True):
+        if draw.by is not None and draw.by not in [dimension.key for dimension in metric.filters]:
+            raise _invalid(
+                f"metric {metric.code!r} declares no dimension {draw.by!r:.100}, on which its rate is to depend"
+            )
+        if not metric.aggregation.adds_up:
+            raise _invalid(
+                f"metric {metric.code!r} is a {metric.agg_type.name}: only COUNT and SUM metrics draw on features"
+            )
+    decimals = {metric.places for metric in metrics}
+    if len(decimals) > 1:
+        raise _invalid(
+            f"the metrics of {feature.code!r} have different decimals, so their values don't add up"
+        )
+    return decimals.pop() if decimals else None
+
+
+def check_amount(amount: int | None) -> None:
+    """Check an amount. Raises InvalidRequestError."""
+    if amount is not None and (type(amount) is not int or not 0 <= amount <= limits.VALUE_MAX):
+        raise InvalidRequestError(f"an amount must be a whole number from 0 to 2^63-1, not {amount!r:.40}")
+
+
+def _invalid(message: str) -> InvalidRequestError:
+    return InvalidRequestError(message, code=ErrorCode.INVALID_SCHEMA)
+
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(FeatureRecord).decode
+
+
+def encode_feature(record: FeatureRecord) -> bytes:
+    """Return the bytes of a feature's record."""
+    return _encode(record)
+
+
+def decode_feature(data: bytes) -> FeatureRecord:
+    """Return the feature's record that bytes hold.
+
+    Raises:
+        RemoteProtocolError: a later release has written them, or they are damaged.
+    """
+    try:
+        record = _decode(data)
+        check_feature(record.feature)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise RemoteProtocolError(f"this software can't read a feature's record: {error!s:.200}") from error
+    except InvalidRequestError as error:
+        raise RemoteProtocolError(f"not a valid feature: {error.message}") from error
+    problem = record.zone.problem()
+    if problem or len(record.metrics) != len(record.feature.draws):
+        raise RemoteProtocolError(
+            f"not a feature's record: {problem or 'its metrics are not those that draw on it'}"
+        )
+    return record
+
+
+# ---------------------------------------------------------------- grants
+
+
+def grant_event(
+    account: int | str,
+    feature: str,
+    amount: int | None,
+    *,
+    every: Every | None = None,
+    starts_at: Instant | None = None,
+    expires_at: Instant | None = None,
+    limit: Limit = "hard",
+    max_overage: int | None = None,
+    id: EventId,  # noqa: A002 - as in `Event`
+) -> Event:
+    """Return the event that makes a grant.
+
+    Raises:
+        InvalidRequestError: the terms make no sense.
+    """
+    check_amount(amount)
+    if every not in {None, *EVERY}:
+        raise InvalidRequestError(f"every must be one of {', '.join(map(repr, EVERY))}, not {every!r:.40}")
+    properties: dict[str, str] = {}
+    if amount is None:
+        properties["amount"] = "unlimited"
+    if overage_max := overage_max_of(limit, max_overage):
+        _add_overage(properties, overage_max)
+    if every is not None:
+        properties["every"] = every
+    starts_ns = None if starts_at is None else instant_of_argument(starts_at)
+    expires_ns = None if expires_at is None else instant_of_argument(expires_at)
+    if starts_ns is not None:
+        properties["starts_at"] = rfc3339(starts_ns)
+    if expires_ns is not None:
+        properties["expires_at"] = rfc3339(expires_ns)
+        if expires_ns <= (starts_ns or 0):
+            raise InvalidRequestError("a grant must not expire before it starts")
+    return _event(account, feature, amount, properties, id)
+
+
+def change_event(
+    account: int | str,
+    feature: str,
+    grant: EventId,
+    *,
+    amount: int | msgspec.UnsetType | None = msgspec.UNSET,
+    expires_at: Instant | msgspec.UnsetType | None = msgspec.UNSET,
+    limit: Limit | None = None,
+    max_overage: int | None = None,
+    id: EventId,  # noqa: A002 - as in `Event`
+) -> Event:
+    """Return the event that changes a grant: what isn't given stays. Raises as `grant_event`."""
+    properties = {"changes": encode_event_id(grant).hex()}
+    if not isinstance(amount, msgspec.UnsetType):
+        check_amount(amount)
+        properties["amount"] = "unlimited" if amount is None else str(amount)
+    if limit is not None or max_overage is not None:
+        _add_overage(properties, overage_max_of("soft" if limit is None else limit, max_overage))
+    if not isinstance(expires_at, msgspec.UnsetType):
+        expires_ns = TIME_END_NS if expires_at is None else instant_of_argument(expires_at)
+        properties["expires_at"] = rfc3339(expires_ns)
+    return _event(account, feature, 0, properties, id)
+
+
+def revision_event(account: int, feature: str, grant: EventId, difference: int, *, id: EventId) -> Event:  # noqa: A002
+    """Return the event that changes the amount with which a grant was made, as if the grant had always had the new amount."""
+    properties = {
+        "changes": encode_event_id(grant).hex(),
+        "more" if difference > 0 else "less": str(abs(difference)),
+    }
+    return _event(account, feature, 0, properties, id)
+
+
+def _add_overage(properties: dict[str, str], overage_max: int) -> None:
+    """Write the highest overage behind the amount, as in `50000+1000`. Older releases refuse that, and would ignore a new property."""
+    text = "unlimited" if overage_max == UNLIMITED else str(overage_max)
+    properties["amount"] = f"{properties.get('amount', '')}+{text}"
+
+
+def reserve_event(
+    account: int | str,
+    feature: str,
+    amount: int,
+    seconds: float,
+    *,
+    id: EventId,  # noqa: A002 - as in `Event`
+) -> Event:
+    """Return the event that reserves an amount for some time. Raises InvalidRequestError."""
+    check_amount(amount)
+    if not 0 < seconds <= limits.RESERVED_SECONDS_MAX:
+        raise InvalidRequestError(
+            f"seconds must be above 0, and at most {limits.RESERVED_SECONDS_MAX}, not {seconds!r:.40}"
+        )
+    return _event(account, feature, 0, {"holds": str(amount), "for_ns": str(round(seconds * SECOND_NS))}, id)
+
+
+def end_event(
+    account: int | str,
+    feature: str,
+    reservation: EventId,
+    *,
+    id: EventId,  # noqa: A002 - as in `Event`
+) -> Event:
+    """Return the event that ends a reservation."""
+    return _event(account, feature, 0, {"ends": encode_event_id(reservation).hex()}, id)
+
+
+def settlement_event(
+    account: int | str,
+    feature: str,
+    used: str,
+    *,
+    id: EventId,  # noqa: A002 - as in `Event`
+) -> Event:
+    """Return the event that says what was used under a reservation, and changes nothing: other usage under its id is a conflict."""
+    return _event(account, feature, 0, {"ends": "", "used": used}, id)
+
+
+class Hold(NamedTuple):
+    """What an event reserves."""
+
+    amount: int
+    for_ns: int  # from the event's append time on
+
+
+def hold_of(properties: Mapping[str, str]) -> Hold | None:
+    """Return what an event of a grants metric reserves; None where it reserves nothing."""
+    amount, for_ns = properties.get("holds", ""), properties.get("for_ns", "")
+    if not all(text.isascii() and text.isdecimal() for text in (amount, for_ns)):
+        return None
+    hold = Hold(int(amount), int(for_ns))
+    is_right = hold.amount <= limits.VALUE_MAX and hold.for_ns <= limits.RESERVED_SECONDS_MAX * SECOND_NS
+    return hold if is_right else None
+
+
+def ended_by(properties: Mapping[str, str]) -> bytes:
+    """Return the id of the reservation that an event of a grants metric ends, in its typed form; empty for none."""
+    try:
+        return bytes.fromhex(properties.get("ends", ""))
+    except ValueError:
+        return b""
+
+
+def _event(
+    account: int | str, feature: str, amount: int | None, properties: dict[str, str], event_id: EventId
+) -> Event:
+    return Event(
+        account,
+        grants_metric(feature),
+        0 if amount is None else amount,
+        properties=properties,
+        delivery_mode=DeliveryMode.SYNC,
+        id=event_id,
+    )
+
+
+def terms_of(value: int, properties: Mapping[str, str]) -> Terms | None:
+    """Return the terms that an event of a grants metric stands for; None where it stands for none."""
+    every = properties.get("every")
+    amount_text, plus, overage_text = properties.get("amount", "").partition("+")
+    if "holds" in properties or "ends" in properties:
+        return None  # these are of reservations
+    if value < 0 or (every is not None and every not in EVERY):
+        return None
+    try:
+        amount = _amount_of(amount_text) if amount_text else None
+        overage_max = _amount_of(overage_text) if plus else None
+        revised = _amount_of(properties.get("more", "0")) - _amount_of(properties.get("less", "0"))
+        changes = bytes.fromhex(properties.get("changes", ""))
+        starts_ns = to_ns(properties["starts_at"]) if "starts_at" in properties else None
+        expires_ns = to_ns(properties["expires_at"]) if "expires_at" in properties else None
+    except (ValueError, InvalidRequestError):
+        return None
+    if changes:
+        return Terms(amount, None, None, expires_ns, changes, overage_max, revised)
+    if expires_ns is not None and expires_ns <= (starts_ns or 0):
+        return None
+    amount = UNLIMITED if amount == UNLIMITED else value
+    return Terms(amount, cast("Every | None", every), starts_ns, expires_ns, overage_max=overage_max)
+
+
+def _amount_of(text: str) -> int:
+    """Return the amount in a property. Raises ValueError."""
+    if text == "unlimited":
+        return UNLIMITED
+    if not text.isascii() or not text.isdecimal() or int(text) > limits.VALUE_MAX:
+        raise ValueError(text)
+    return int(text)

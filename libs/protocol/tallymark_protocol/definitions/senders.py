@@ -1,0 +1,36 @@
+"""The ledgers of senders: metrics whose events say what was reported to Stripe or to another endpoint. Pure.
+
+The SDK, the HTTP API and the command know a ledger by its code, and leave it out of lists for people.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal, get_args
+
+from tallymark_protocol import limits
+from tallymark_protocol.metric_kinds import MetricKind
+from tallymark_protocol.periods.boundaries import DAY_NS, HOUR_NS, day_of
+from tallymark_protocol.periods.zones import ZoneTable
+
+# The properties of a ledger's events that say nothing about a customer.
+IMPERSONAL_KEYS: Final = frozenset({"step", "end", "time"})
+SenderKind = Literal["stripe", "cloudevents"]  # what a sender's address takes
+KINDS: Final[tuple[SenderKind, ...]] = get_args(SenderKind)
+ReportTime = Literal["end", "start"]  # which second of an hour reports about it carry
+REPORT_TIMES: Final[tuple[ReportTime, ...]] = get_args(ReportTime)
+STRIPE_URL: Final = "https://api.stripe.com/v1/billing/meter_events"
+
+
+def ledger_code(sender_id: str) -> str:
+    """Return the code of a sender's ledger."""
+    return MetricKind.SENT.code(sender_id)
+
+
+def reported_metric(code: str) -> str:
+    """Return the code of the metric whose usage, or whose adjustments, a sender of some code reports."""
+    return MetricKind.ADJUSTMENTS.name_in(code)
+
+
+def oldest_reportable(now_ns: int, zone: ZoneTable) -> int:
+    """Return the start of the oldest day whose usage a sender may send."""
+    return day_of(now_ns - limits.SENDER_AGE_DAYS_MAX * DAY_NS + 2 * HOUR_NS, zone).start_ns

@@ -1,0 +1,115 @@
+"""Calls about the months of accounts and about refusals. A gateway passes each on to the leader of its partition."""
+
+from __future__ import annotations
+
+from tallymark_protocol.messages.base import Message
+from tallymark_protocol.periods.names import PeriodSpec
+
+
+class BillingGet(Message, frozen=True, tag="billing_get"):
+    """Ask for an account's billing day and time zone. The answer is a BillingResult."""
+
+    account_id: int
+    at_ns: int | None = None  # an instant of the month to tell; None: now
+
+
+class BillingSet(Message, frozen=True, tag="billing_set"):
+    """Give an account a billing day and a time zone. The answer is a BillingResult."""
+
+    account_id: int
+    day: int
+    zone: str
+    since: PeriodSpec | None = None  # begins when the account's first billing does; None: now
+
+
+class BillingResult(Message, frozen=True):
+    """An account's billing day and time zone, and a month. Before the first billing day, months are those of UTC's calendar."""
+
+    day: int = 0  # 0: the account has none
+    zone: str = ""
+    start_ns: int = 0
+    end_ns: int = 0
+    next_day: int = 0  # the newest one, which may hold from a later month on
+    next_zone: str = ""
+
+
+class BillingMonths(Message, frozen=True, tag="billing_months"):
+    """Ask for the months that a period stands for, of a partition's accounts with a billing day. The answer is a MonthsPage."""
+
+    partition: int
+    metric_code: str  # whose periods the accounts had before their billing days
+    period: PeriodSpec
+    cursor: int = 0
+    account_id: int | None = None  # only this account; a store that doesn't know the field lists all
+
+
+class FeatureMonths(Message, frozen=True, tag="feature_months"):
+    """Ask what an account has used of a feature in the months that a period stands for. The answer is a MonthsPage."""
+
+    account_id: int
+    feature: str
+    period: PeriodSpec
+
+
+class FeatureMonthsList(Message, frozen=True, tag="feature_months_list"):
+    """Ask as FeatureMonths does, for a partition's accounts; only months with usage are listed."""
+
+    partition: int
+    feature: str
+    period: PeriodSpec
+    cursor: int = 0
+
+
+class MonthRow(Message, frozen=True, gc=False):
+    """A month of an account."""
+
+    account_id: int
+    start_ns: int  # equal to `end_ns` in the only row of an account for which the period stands for no month
+    end_ns: int
+    included: bytes = b""  # 16 bytes; usage of the feature that grants have covered
+    over: bytes = b""  # 16 bytes; all other usage
+    account: str = ""  # the account's name, if it has one
+
+
+class MonthsPage(Message, frozen=True):
+    """Months of accounts. A page may be empty though more pages follow."""
+
+    rows: list[MonthRow]
+    cursor: int = -1  # of the next page; -1: there is none
+
+
+class RefusalList(Message, frozen=True, tag="refusal_list"):
+    """Ask for an account's refused takes and reservations. The answer is a RefusalsResult."""
+
+    account_id: int
+    feature: str = ""
+    metric_code: str = ""  # in place of a feature: a metric that may draw on one
+
+
+class RefusalRow(Message, frozen=True):
+    """A refused take or reservation."""
+
+    time_ns: int
+    amount: int
+    left: int
+    over: int
+    is_reservation: bool
+
+
+class RefusalsResult(Message, frozen=True):
+    """An account's refusals of a feature."""
+
+    feature: str = ""  # "": the metric draws on none
+    count: int = 0
+    since_ns: int = 0  # earlier refusals aren't known
+    last: list[RefusalRow] = []  # the newest first
+
+
+FeatureUsageCall = BillingGet | BillingSet | BillingMonths | FeatureMonths | FeatureMonthsList | RefusalList
+
+
+class StoreFeatureUsage(Message, frozen=True, tag="store_books"):
+    """A call that a gateway passes on to a partition's leader."""
+
+    partition: int
+    call: FeatureUsageCall

@@ -1,0 +1,45 @@
+"""Internal metrics: those that Tallymark keeps for its own records. The start of a metric's code tells its kind. Pure."""
+
+from __future__ import annotations
+
+import enum
+from typing import Final
+
+INTERNAL_PREFIX: Final = "tallymark."
+
+
+class MetricKind(enum.Enum):
+    """What a metric holds. Each value is the prefix of the kind's codes."""
+
+    USAGE = ""  # events that users send
+    GRANTS = "tallymark.grants."  # a feature's grants
+    OVERAGE = "tallymark.overage."  # a feature's overage
+    ALERTS = "tallymark.alerts."  # a feature's alerts
+    PART = "tallymark.part."  # the events of a load, or voided events, which another metric's totals add or subtract
+    SENT = "tallymark.sent."  # what a sender has reported
+    ADJUSTMENTS = "tallymark.adjustments."  # no stored metric: the name under which a sender reports a metric's adjustments
+    RESERVED = INTERNAL_PREFIX  # any other code with the reserved prefix
+
+    def code(self, name: str) -> str:
+        """Return the code of this kind's metric for a feature, a sender or a metric."""
+        return self.value + name
+
+    def name_in(self, code: str) -> str:
+        """Return the feature, sender or metric that a code of this kind names; any other code as it is."""
+        return code.removeprefix(self.value)
+
+
+OF_FEATURES: Final = frozenset({MetricKind.GRANTS, MetricKind.OVERAGE, MetricKind.ALERTS})
+_BY_PREFIX: Final = {kind.value: kind for kind in MetricKind if kind.value}
+
+
+def is_internal(code: str) -> bool:
+    """Return whether a code is reserved for Tallymark's own records."""
+    return code.startswith(INTERNAL_PREFIX)
+
+
+def kind_of(code: str) -> MetricKind:
+    """Return the kind of the metric with a code."""
+    if not code.startswith(INTERNAL_PREFIX):
+        return MetricKind.USAGE
+    return _BY_PREFIX.get(code[: code.find(".", len(INTERNAL_PREFIX)) + 1], MetricKind.RESERVED)

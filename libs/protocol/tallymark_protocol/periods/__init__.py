@@ -1,0 +1,1 @@
+"""Time: instants, time zones, billing periods and their names."""

@@ -1,0 +1,89 @@
+"""Entries of the audit log as events, and without erased accounts. Pure.
+
+The coordinator has running operations and the latest rare changes. All other entries are events of a hidden metric, each in the
+account that it concerns, so that the erasure of an account clears them like its usage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Final
+
+import msgspec
+
+from tallymark_protocol import limits, messages
+from tallymark_protocol.errors import NotAllowedError, WireError
+from tallymark_protocol.messages import AuditEntry, Call
+from tallymark_protocol.metric_kinds import MetricKind
+from tallymark_protocol.model import AggType, Event, MetricSchema, PeriodType
+
+AUDIT_CODE: Final = MetricKind.PART.code(
+    "audit"
+)  # a part of no metric: no total and no list of events has it
+AUDIT_SCHEMA: Final = MetricSchema(code=AUDIT_CODE, agg_type=AggType.COUNT, period_type=PeriodType.LIFETIME)
+NO_ACCOUNT: Final = limits.ACCOUNT_ID_MAX  # has the entries of no account, and those of erased ones
+OPERATION: Final = b"operation"  # marks the connections over which operations make their steps
+ONLY_THE_CLUSTER: Final = "only the cluster itself reads and stores the events of the audit log"
+LISTED_MAX: Final = 100  # accounts, and metrics, that a finished entry names
+_PIECE_CHARACTERS: Final = limits.PROPERTY_VALUE_BYTES_MAX // 4
+_ERASED: Final = "the cause isn't kept, because the account was erased"
+_decode: Final = msgspec.json.Decoder(AuditEntry).decode
+
+
+def check_unnamed(call: Call) -> None:
+    """Refuse a call that names the metric of the entries, also as a source or in a feature. Raises NotAllowedError."""
+    match call:
+        case messages.MetricCreate() | messages.MetricUpdate():
+            codes = [call.schema.code, "" if call.schema.source is None else call.schema.source.metric]
+        case messages.MetricDelete():
+            codes = [call.code]
+        case messages.FeatureCreate() | messages.FeatureUpdate():
+            codes = [draw.metric for draw in call.feature.draws]
+        case messages.EventFind() | messages.EventVoid():
+            codes = [call.event.metric_code]
+        case messages.CorrectionPreview():
+            codes = [call.terms.metric_code]
+        case _:
+            codes = [getattr(call, "metric_code", "")]
+    if AUDIT_CODE in codes:
+        raise NotAllowedError(ONLY_THE_CLUSTER)
+
+
+def finished(entry: AuditEntry, now_ns: int, error: WireError | None = None) -> AuditEntry:
+    """Return an entry as it is kept for good."""
+    return msgspec.structs.replace(
+        entry,
+        finished_ns=max(now_ns, entry.requested_ns),
+        accounts=entry.accounts[:LISTED_MAX],
+        metrics=entry.metrics[:LISTED_MAX],
+        error=error,
+        done=entry.total if error is None else entry.done,
+        waits_for="",
+    )
+
+
+def without_erased(entry: AuditEntry, erased: Collection[int]) -> AuditEntry:
+    """Return an entry without the texts that may name an erased customer."""
+    if not any(account in erased for account in entry.accounts):
+        return entry
+    error = entry.error and msgspec.structs.replace(entry.error, message=_ERASED)
+    return msgspec.structs.replace(
+        entry, key="" if entry.is_key_bound else entry.key, subject="", reason="", error=error
+    )
+
+
+def event_of(entry: AuditEntry, account: int | None = None) -> Event:
+    """Return the event that stores a finished entry in an account; by default in the entry's first one, if any."""
+    text = msgspec.json.encode(entry).decode()
+    pieces = (text[at : at + _PIECE_CHARACTERS] for at in range(0, len(text), _PIECE_CHARACTERS))
+    account = next(iter(entry.accounts), NO_ACCOUNT) if account is None else account
+    properties = {f"{number:03}": piece for number, piece in enumerate(pieces)}
+    return Event(account, AUDIT_CODE, 1, entry.requested_ns, properties, id=entry.name)
+
+
+def entry_in(properties: Mapping[str, str]) -> AuditEntry | None:
+    """Return the entry that an event stores; None where it stores none."""
+    try:
+        return _decode("".join(properties[key] for key in sorted(properties)))
+    except msgspec.DecodeError:
+        return None

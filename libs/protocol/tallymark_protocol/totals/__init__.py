@@ -1,0 +1,1 @@
+"""Arithmetic on query results: sums over accounts, over loads, and the lines of bills."""

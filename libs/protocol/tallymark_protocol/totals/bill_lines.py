@@ -1,0 +1,71 @@
+"""Rules about the lines of bills that stores and query nodes share. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from tallymark_protocol.arithmetic.aggregations import aggregation_of
+from tallymark_protocol.messages import BillInfo, FeatureLine, LineSource, Mark, Row, Stats, UsageLine
+from tallymark_protocol.model import AggType
+from tallymark_protocol.totals.part_sums import sum_of_parts
+
+GROUPS_MAX: Final = 10_000  # of a line, that a closed bill keeps
+
+
+def keys_for(source: LineSource, group_by: Sequence[str] | None) -> list[str]:
+    """Return the keys by which a line is read. None stands for what a closed bill keeps: all keys, but none of a set, as its groups overlap."""
+    if group_by is not None:
+        return [key for key in group_by if key in source.keys]
+    return [] if aggregation_of(AggType(source.agg_type)).counts_distinct else source.keys
+
+
+def total_of_groups(groups: Sequence[Row], ordered: tuple[int, int] | None) -> Stats:
+    """Return the statistics of all groups of a line, which is no set."""
+    return groups[0].stats if len(groups) == 1 else sum_of_parts(groups, ordered) or Stats()
+
+
+def regrouped(line: UsageLine, keys: Sequence[str], wanted: Sequence[str]) -> UsageLine:
+    """Return a line that is grouped by `keys` with groups by some of these."""
+    if line.groups is None or list(keys) == list(wanted):
+        return line
+    if not wanted:
+        return msgspec.structs.replace(line, groups=None)
+    places = [keys.index(key) for key in wanted]
+    found: dict[tuple[tuple[int, str], ...], list[Row]] = {}
+    for row in line.groups:
+        found.setdefault(tuple((row.group[at].kind, row.group[at].value) for at in places), []).append(row)
+    groups = [
+        Row(total_of_groups(rows, None), 0, [rows[0].group[at] for at in places])
+        for _, rows in sorted(found.items())
+    ]
+    return msgspec.structs.replace(line, groups=groups)
+
+
+def has_usage(line: UsageLine) -> bool:
+    """Return whether a bill has a line."""
+    return line.stats.has_usage or any(line.stats.sum)
+
+
+def is_used(line: FeatureLine) -> bool:
+    """Return whether a bill has a feature's line."""
+    return any(line.included) or any(line.over)
+
+
+def is_empty(bill: BillInfo) -> bool:
+    """Return whether a bill has neither a line nor an adjustment."""
+    return not (bill.usage or bill.features or bill.adjustments)
+
+
+def joint_mark(one: Mark, other: Mark) -> Mark:
+    """Return the mark that stands for two."""
+    is_same = (one.correction, one.is_revert) == (other.correction, other.is_revert)
+    return Mark(
+        min(one.since_ns, other.since_ns),
+        min(one.changed_ns, other.changed_ns),
+        one.is_sealed or other.is_sealed,
+        one.correction if is_same else "",
+        one.is_revert and is_same,
+    )

@@ -1,0 +1,1 @@
+"""The frame protocol as pure objects: frames, message encoding, and the state of one connection."""

@@ -1,0 +1,489 @@
+"""Who a caller is, and what the caller may do now: keys as the coordinator has them.
+
+Every role that takes calls follows the keys, and checks each call against them: a revoked key stops working within a second,
+also on open connections. A role that is cut off from the coordinator can't know of revocations. It refuses calls with keys,
+retriably, after `STALE_S`.
+
+    access/key/<name>     `KeyRecord`
+    access/secrets        `TokenSecrets`
+    access/required       `Required`; until it is there and says so, a caller without a key may do everything
+
+A caller that shows a key is held to it from the beginning, so that keys can be tried before they are required.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hmac
+import logging
+import ssl
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+import msgspec
+import numpy as np
+
+from tallymark_protocol.chunks.layout import CONSTANT
+from tallymark_protocol.chunks.payload import (
+    C_ACCOUNT,
+    C_ACCOUNT_ENCODING,
+    C_EVENTS,
+    COLUMNS,
+    OK,
+    Bytes,
+    Columns,
+    explain,
+    metric_codes,
+    parse_properties,
+    validate_chunk,
+)
+from tallymark_protocol.chunks.single_events import positions_of, read_event
+from tallymark_protocol.definitions.loads import is_part
+from tallymark_protocol.definitions.voids import AMENDS
+from tallymark_protocol.errors import (
+    ErrorCode,
+    InvalidRequestError,
+    NotAllowedError,
+    RemoteProtocolError,
+    TallymarkError,
+    UnavailableError,
+)
+from tallymark_protocol.messages import Call, FrameType, TakeWithdraw
+from tallymark_protocol.metric_kinds import MetricKind, kind_of
+from tallymark_protocol.rules.access import (
+    EVERYTHING,
+    Grants,
+    Right,
+    check,
+    check_accounts,
+    check_metrics,
+    check_right,
+    check_shown,
+    rights_to_store,
+)
+from tallymark_protocol.values.identifiers import TAG_STR
+from tallymark_protocol.values.keys import TOKEN_PREFIX, TokenClaims, claims_of, digest_of
+from tallymark_protocol.wire.frames import Frame
+from tallymark_runtime.cluster.catalog import Catalog
+from tallymark_runtime.cluster.records import decode_value
+from tallymark_runtime.coordinator import Coordinator, KeyValue
+from tallymark_runtime.system.clock import Clock
+
+_log = logging.getLogger(__name__)
+
+ACCESS: Final = b"access/"
+KEYS: Final = ACCESS + b"key/"
+SECRETS: Final = ACCESS + b"secrets"
+REQUIRED: Final = ACCESS + b"required"
+
+_RESERVING_MAX: Final = 64  # events of a chunk that are looked at one by one
+_CORRECTING_MAX: Final = 64  # events of a chunk that are looked at one by one
+# The beginnings of metrics whose events need another right than `ingest`.
+_PREFIXES: Final = (
+    MetricKind.GRANTS.value.encode(),
+    MetricKind.PART.value.encode(),
+    MetricKind.SENT.value.encode(),
+)
+
+ADMIN_KEY_NAME: Final = "(admin key)"  # of a key from the settings, which has no record
+STALE_S: Final = 30.0  # without news of the coordinator, after which keys aren't trusted any more
+PROBE_S: Final = 5.0  # between two questions to the coordinator, which prove that the watch would have news
+CLUSTER_SECRET_BYTES_MIN: Final = 24
+
+
+class KeyRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """A key, without the key."""
+
+    name: str
+    digest: bytes
+    rights: list[str]
+    accounts: dict[int, str] = {}  # by number their names; empty: all accounts
+    metrics: list[str] = []  # empty: all metrics
+    created_ns: int = 0
+    expires_ns: int = 0  # 0: never
+
+
+class TokenSecrets(msgspec.Struct, frozen=True):
+    """The secrets that sign customer tokens: the first signs, and all verify."""
+
+    secrets: list[bytes]
+
+
+class Required(msgspec.Struct, frozen=True):
+    """Whether the cluster serves only callers with a key."""
+
+    required: bool
+
+
+class Caller:
+    """What a connection, or a request, has shown of itself.
+
+    Attributes:
+        is_node: whether it is a node of the cluster, by its secret or its certificate.
+        digest: of the key; empty without one.
+        claims: of a customer token.
+        problem: why what was shown is worth nothing; "" if it is worth something.
+    """
+
+    __slots__ = ("claims", "digest", "is_node", "problem")
+
+    def __init__(
+        self,
+        *,
+        is_node: bool = False,
+        digest: bytes = b"",
+        claims: TokenClaims | None = None,
+        problem: str = "",
+    ) -> None:
+        self.is_node = is_node
+        self.digest = digest
+        self.claims = claims
+        self.problem = problem
+
+
+ANYBODY: Final = Caller()
+_NODE: Final = Caller(is_node=True)
+
+
+class KeyCatalog(Catalog):
+    """The keys, by their digests. `start` it, `close` it.
+
+    Attributes:
+        is_required: whether the cluster serves only callers with a key.
+        secrets: sign customer tokens.
+        by_digest: the keys.
+        granted: by digest, what each key allows.
+        heard_ns: when the catalog was last known to be current, on the clock's monotonic time.
+    """
+
+    def __init__(self, coordinator: Coordinator, clock: Clock) -> None:
+        super().__init__(coordinator, ACCESS)
+        self.is_required = False
+        self.secrets: list[bytes] = []
+        self.by_digest: dict[bytes, KeyRecord] = {}
+        self.granted: dict[bytes, Grants] = {}
+        self.heard_ns = 0
+        self._clock = clock
+        self._prober: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        """Learn the keys, and follow them."""
+        await super().start()
+        self.heard_ns = self._clock.monotonic_ns()
+        self._prober = asyncio.get_running_loop().create_task(self._probe())
+
+    async def close(self) -> None:
+        """Stop following."""
+        if self._prober is not None:
+            self._prober.cancel()
+            await asyncio.gather(self._prober, return_exceptions=True)
+        await super().close()
+
+    async def _probe(self) -> None:
+        """Ask the coordinator now and then: a watch without news looks like one that is cut off."""
+        while True:
+            await asyncio.sleep(PROBE_S)
+            if not self.is_required:
+                continue
+            asked_ns = self._clock.monotonic_ns()
+            with contextlib.suppress(TallymarkError):
+                await self.catch_up()
+                self.heard_ns = asked_ns
+
+    def on_put(self, item: KeyValue) -> None:
+        """Take a key, the secrets or the switch. A record that can't be read grants nothing."""
+        try:
+            if item.key == REQUIRED:
+                self.is_required = decode_value(Required, item).required
+                self.heard_ns = self._clock.monotonic_ns()
+            elif item.key == SECRETS:
+                self.secrets = decode_value(TokenSecrets, item).secrets
+            elif item.key.startswith(KEYS):
+                self._drop(item.key)
+                self.take(decode_value(KeyRecord, item))
+        except RemoteProtocolError as error:
+            _log.error("a record of who may make calls is ignored: %s", error.message)
+            self.is_required = self.is_required or item.key == REQUIRED
+
+    def take(self, record: KeyRecord) -> None:
+        """Know a key from now on."""
+        self.by_digest[record.digest] = record
+        self.granted[record.digest] = grants_of(record)
+
+    def on_delete(self, item: KeyValue) -> None:
+        """Forget a key, the secrets or the switch."""
+        if item.key == REQUIRED:
+            self.is_required = False
+        elif item.key == SECRETS:
+            self.secrets = []
+        else:
+            self._drop(item.key)
+
+    def _drop(self, key: bytes) -> None:
+        name = key.removeprefix(KEYS).decode("utf-8", "replace")
+        for digest in [digest for digest, record in self.by_digest.items() if record.name == name]:
+            del self.by_digest[digest]
+            del self.granted[digest]
+
+
+class Access:
+    """Decides about the callers of a role.
+
+    Args:
+        catalog: has the keys.
+        clock: tells whether a key has expired.
+        only_nodes: whether the role takes calls of nodes alone, once keys are required.
+    """
+
+    def __init__(
+        self,
+        catalog: KeyCatalog,
+        clock: Clock,
+        *,
+        only_nodes: bool = False,
+    ) -> None:
+        self.catalog = catalog
+        self._clock = clock
+        self._admins: tuple[bytes, ...] = ()
+        self._secrets: tuple[bytes, ...] = ()
+        self._only_nodes = only_nodes
+
+    def accept(self, admin_keys: Iterable[str], cluster_secrets: Iterable[str]) -> None:
+        """Accept these from now on, and no earlier ones; connections of nodes stay.
+
+        Args:
+            admin_keys: each may do everything, without being stored.
+            cluster_secrets: by one of which the nodes of the cluster know each other.
+        """
+        self._admins = tuple(map(digest_of, admin_keys))
+        self._secrets = tuple(secret.encode() for secret in cluster_secrets)
+
+    @property
+    def has_admin_key(self) -> bool:
+        """Whether there is a key that may do everything without being stored."""
+        return bool(self._admins)
+
+    def key_name(self, digest: bytes) -> str:
+        """Return the name of a key for the audit log; "" for none."""
+        if digest and _is_among(digest, self._admins):
+            return ADMIN_KEY_NAME
+        record = self.catalog.by_digest.get(digest)
+        return "" if record is None else record.name
+
+    # ------------------------------------------------------------ callers
+
+    def identify(self, credential: str, *, has_certificate: bool = False) -> Caller:
+        """Return who shows a key, a customer token or the cluster's secret; or only a certificate of the cluster."""
+        if has_certificate:
+            return _NODE
+        if not credential:
+            return ANYBODY
+        if _is_among(credential.encode("utf-8", "replace"), self._secrets):
+            return _NODE
+        if credential.startswith(TOKEN_PREFIX):
+            claims = claims_of(credential, self.catalog.secrets)
+            if claims is None:
+                return Caller(problem="the customer token is not valid")
+            return Caller(digest=claims.issuer, claims=claims)
+        return Caller(digest=digest_of(credential))
+
+    def is_open_to(self, caller: Caller | None) -> bool:
+        """Return whether a caller may do everything: a node, or anybody without a key while the cluster serves everybody."""
+        return caller is _NODE or ((caller is ANYBODY or caller is None) and not self.catalog.is_required)
+
+    def takes_bundles_of(self, caller: Caller | None) -> bool:
+        """Return whether a caller may send what stores send each other."""
+        return not self.catalog.is_required or (caller is not None and caller.is_node)
+
+    def grants(self, caller: Caller | None) -> Grants:
+        """Return what a caller may do now.
+
+        Raises:
+            NotAllowedError: nothing.
+            UnavailableError: the role is cut off from the coordinator, and can't know.
+        """
+        caller = caller or ANYBODY
+        if caller.is_node:
+            return EVERYTHING
+        required = self.catalog.is_required
+        if self._only_nodes:
+            if required:
+                raise NotAllowedError(
+                    "only nodes of the cluster may make calls here, by its secret or certificate"
+                )
+            return EVERYTHING
+        if caller is ANYBODY:
+            if required:
+                raise NotAllowedError("this cluster asks for a key: pass `key`, or set TALLYMARK_KEY")
+            return EVERYTHING
+        if caller.problem:
+            raise NotAllowedError(caller.problem)
+        if _is_among(caller.digest, self._admins):
+            return self._narrowed(EVERYTHING, caller)
+        if required and self._clock.monotonic_ns() - self.catalog.heard_ns > STALE_S * 1e9:
+            raise UnavailableError("the coordinator can't be asked whether the key still holds")
+        record = self.catalog.by_digest.get(caller.digest)
+        if record is None:
+            raise NotAllowedError("the key isn't known to this cluster, or was revoked")
+        if record.expires_ns and self._clock.now_ns() >= record.expires_ns:
+            # A customer isn't told the name of the key that issued the token.
+            name = f"key {record.name!r}" if caller.claims is None else "key that issued the customer token"
+            raise NotAllowedError(f"the {name} has expired")
+        return self._narrowed(self.catalog.granted[caller.digest], caller)
+
+    def _narrowed(self, grants: Grants, caller: Caller) -> Grants:
+        """Return what a customer token leaves of its issuer's grants."""
+        claims = caller.claims
+        if claims is None:
+            return grants
+        if self._clock.now_ns() >= claims.expires_ns:
+            raise NotAllowedError("the customer token has expired")
+        if Right.READ not in grants.rights:
+            raise NotAllowedError("the key that issued the customer token may not read any more")
+        if grants.accounts is not None and claims.account_id not in grants.accounts:
+            raise NotAllowedError("the key that issued the customer token is bound to other accounts now")
+        return Grants(
+            frozenset({Right.READ}), {claims.account_id: claims.account}, grants.metrics, is_customer=True
+        )
+
+    def check(self, caller: Caller | None, call: Call) -> None:
+        """Refuse a call that its caller may not make. Raises as `grants` does."""
+        if not self.is_open_to(caller):
+            check_call(self.grants(caller), call)
+
+    def check_frame(self, caller: Caller | None, frame: Frame) -> None:
+        """Refuse events that their sender may not store. Raises as `grants` does."""
+        check_events(self.grants(caller), frame.type, frame.body)
+
+
+def check_call(grants: Grants, call: Call) -> None:
+    """Refuse a call that the grants don't cover. Raises NotAllowedError."""
+    check(grants, call)
+    if isinstance(call, TakeWithdraw) and grants is not EVERYTHING:
+        _check_chunk(grants, call.chunk)
+
+
+def check_events(grants: Grants, kind: int, body: bytes) -> None:
+    """Refuse the body of a frame with events that the grants don't cover. Raises NotAllowedError."""
+    if grants is EVERYTHING:
+        return
+    if kind not in {FrameType.INGEST, FrameType.TAKE, FrameType.LOOK_UP}:
+        raise NotAllowedError("only nodes of the cluster may send this")
+    if kind == FrameType.LOOK_UP:
+        _check_look_up(grants, body)
+        return
+    may_be_special = any(prefix in body for prefix in _PREFIXES)
+    if not may_be_special:
+        check_right(grants, Right.INGEST)
+    if may_be_special or grants.accounts is not None or grants.metrics is not None:
+        _check_chunk(grants, body)
+
+
+def _is_among(given: bytes, known: Iterable[bytes]) -> bool:
+    """Return whether bytes are among others, in a time that doesn't tell how many are right."""
+    return sum(hmac.compare_digest(given, one) for one in known) > 0
+
+
+class Guard(NamedTuple):
+    """What a server asks of its callers."""
+
+    access: Access | None = None  # decides who may make which request; None: everybody may make all
+    context: ssl.SSLContext | None = None  # encrypts the connections; None: they aren't
+
+
+OPEN: Final = Guard()
+
+
+def _check_look_up(grants: Grants, body: bytes) -> None:
+    """Refuse a question for ids whose events the caller may neither read nor store nor correct."""
+    if grants.is_customer:
+        raise NotAllowedError("a customer token reads its account's totals, and nothing else")
+    check_right(grants, Right.INGEST, Right.READ, Right.MANAGE)
+    data, columns = _placed(body)
+    codes = metric_codes(data, columns)
+    if grants.accounts is not None:
+        for code in codes:
+            check_shown(code)
+    _check_covered(grants, data, columns, codes)
+
+
+def _placed(body: bytes) -> tuple[Bytes, Columns]:
+    """Return a chunk with the places of its columns."""
+    data = np.frombuffer(body, np.uint8)
+    columns = np.zeros(COLUMNS, np.int64)
+    status = validate_chunk(data, 0, len(data), columns)
+    if status != OK:
+        raise explain(status, "chunk")
+    return data, columns
+
+
+def _check_chunk(grants: Grants, body: bytes) -> None:
+    """Refuse a chunk with an event of an account or a metric that the grants don't cover."""
+    data, columns = _placed(body)
+    codes = metric_codes(data, columns)
+    rights = {Right.INGEST} if _only_reserves(data, columns, codes) else rights_to_store(codes)
+    if rights == {Right.INGEST, Right.MANAGE} and _only_amends(data, columns, codes):
+        rights = {Right.MANAGE}
+    for right in rights:
+        check_right(grants, right)
+    _check_covered(grants, data, columns, codes)
+
+
+def _check_covered(grants: Grants, data: Bytes, columns: Columns, codes: list[str]) -> None:
+    check_metrics(grants, codes)
+    if grants.accounts is not None:
+        count = 1 if columns[C_ACCOUNT_ENCODING] == CONSTANT else int(columns[C_EVENTS])
+        start = int(columns[C_ACCOUNT])
+        accounts = data[start : start + 8 * count].view("<u8")
+        check_accounts(grants, np.unique(accounts).tolist())
+
+
+def _only_reserves(data: Bytes, columns: Columns, codes: list[str]) -> bool:
+    """Return whether a chunk's events of grants metrics make and end reservations, for which no credit is needed."""
+    found = [
+        event
+        for place, code in enumerate(codes)
+        if kind_of(code) is MetricKind.GRANTS
+        for event in positions_of(data, columns, place, None)
+    ]
+    if not 0 < len(found) <= _RESERVING_MAX:
+        return False
+    events = [read_event(data, columns, event) for event in found]
+    return all(
+        event.value == 0 and not parse_properties(event.properties).keys().isdisjoint({"holds", "ends"})
+        for event in events
+    )
+
+
+def _only_amends(data: Bytes, columns: Columns, codes: list[str]) -> bool:
+    """Return whether a chunk's events each stand in place of one that the chunk voids: a correction needs no right to send usage."""
+    if columns[C_EVENTS] > _CORRECTING_MAX:
+        return False
+    ids: tuple[set[str], set[str]] = set(), set()  # those of ordinary events, and of the others
+    for place, code in enumerate(codes):
+        for event in positions_of(data, columns, place, None):
+            encoded = read_event(data, columns, event).id
+            if not encoded.startswith(bytes([TAG_STR])):
+                return False
+            ids[is_part(code)].add(encoded[1:].decode("utf-8", "replace"))
+    events, copies = ids
+    return events <= {AMENDS + copy for copy in copies}
+
+
+def grants_of(record: KeyRecord) -> Grants:
+    """Return what a key allows."""
+    return Grants(
+        frozenset(right for right in Right if right.value in record.rights),
+        record.accounts or None,
+        frozenset(record.metrics) or None,
+    )
+
+
+def check_cluster_secret(secret: str) -> None:
+    """Refuse a secret that could be guessed. Raises InvalidRequestError."""
+    if len(secret.encode()) < CLUSTER_SECRET_BYTES_MIN:
+        raise InvalidRequestError(
+            f"the cluster's secret needs at least {CLUSTER_SECRET_BYTES_MIN} characters",
+            code=ErrorCode.INVALID_ARGUMENT,
+        )

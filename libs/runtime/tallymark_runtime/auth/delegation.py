@@ -1,0 +1,73 @@
+"""Whatever a role does for a caller is checked against that caller's rights: a route of the API, or an operation of a gateway.
+
+The role's client is known to the cluster as a node. So the client checks each call and each chunk itself before it sends them, by the
+rules that a gateway applies to a key. A request is checked before anything is done; this check holds where that one has overlooked a step.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator
+from contextvars import ContextVar
+from typing import Final
+
+from tallymark_protocol.chunks.events import Body, seal
+from tallymark_protocol.errors import NotAllowedError
+from tallymark_protocol.messages import Call, FrameType, Message, MetricList, QueryBills
+from tallymark_protocol.rules.access import EVERYTHING, Grants, Right
+from tallymark_runtime.auth.access import check_call, check_events
+
+_grants: Final = ContextVar("grants", default=EVERYTHING)
+
+
+@contextlib.contextmanager
+def on_behalf_of(grants: Grants) -> Iterator[None]:
+    """Hold the calls of this task, and of the tasks that it starts, to a caller's grants."""
+    token = _grants.set(grants)
+    try:
+        yield
+    finally:
+        _grants.reset(token)
+
+
+def current_grants() -> Grants:
+    """Return the grants that this task's calls are held to."""
+    return _grants.get()
+
+
+def with_right_to_read() -> contextlib.AbstractContextManager[None]:
+    """Add the right to read, for a step whose result the caller doesn't get. The key's accounts and metrics still bound it."""
+    grants = _grants.get()
+    return on_behalf_of(
+        grants if Right.READ in grants.rights else grants._replace(rights=grants.rights | {Right.READ})
+    )
+
+
+def with_metrics(codes: Iterable[str]) -> contextlib.AbstractContextManager[None]:
+    """Add metrics that count copies of the caller's events, so that a correction reaches the copies as the events did."""
+    grants = _grants.get()
+    return on_behalf_of(
+        grants if grants.metrics is None else grants._replace(metrics=grants.metrics | set(codes))
+    )
+
+
+class CallersRights:
+    """The `Delegation` of a role's client."""
+
+    def check_call(self, message: Message) -> None:
+        """Refuse a call that the current caller may not make."""
+        assert isinstance(message, Call), "clients send calls"
+        covered = _grants.get().metrics
+        # A query node would show a node everything.
+        if isinstance(message, QueryBills) and covered is not None:
+            named = message.metrics is not None and message.features is not None
+            if not named and (message.covered is None or not covered.issuperset(message.covered)):
+                raise NotAllowedError("the key is bound to metrics: name them")
+        # Nearly all work needs the metrics' definitions. The routes that list them leave out those that a key doesn't cover.
+        if not isinstance(message, MetricList):
+            check_call(_grants.get(), message)
+
+    def check_chunk(self, kind: FrameType, body: Body) -> None:
+        """Refuse events that the current caller may not send."""
+        if (grants := _grants.get()) is not EVERYTHING:
+            check_events(grants, kind, seal(body, producer_id=1, sequence=1, first_sent_ns=0))

@@ -1,0 +1,62 @@
+"""The records of joined accounts at the coordinator, and the catalog that follows them.
+
+    joins/<account>   `JoinRecord` of an account that was ever joined into another one
+    joins/version     without a value; each join and each separation writes the key
+    joining           under a lease, while a gateway works out which periods a join or a separation concerns
+
+The records have the numbers of accounts, and no names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from tallymark_protocol.rules.joins import JoinRecord, Joins
+from tallymark_runtime.cluster.catalog import Catalog
+from tallymark_runtime.cluster.records import decode_value
+from tallymark_runtime.coordinator import Coordinator, Get, KeyValue
+
+JOINS: Final = b"joins/"
+JOINS_VERSION: Final = JOINS + b"version"
+JOINING: Final = b"joining"
+
+
+def join_key(account_id: int) -> bytes:
+    """Return the key of an account's joins."""
+    return JOINS + b"%d" % account_id
+
+
+def join_records(items: Iterable[KeyValue]) -> dict[int, JoinRecord]:
+    """Return the records among keys of `JOINS`, by account. Raises RemoteProtocolError."""
+    records = (decode_value(JoinRecord, item) for item in items if item.key != JOINS_VERSION)
+    return {record.account_id: record for record in records}
+
+
+class JoinCatalog(Catalog):
+    """The joins.
+
+    Attributes:
+        joins: as they are known here. A change makes another object, so a question can keep to one state.
+    """
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        super().__init__(coordinator, JOINS)
+        self.joins = Joins()
+
+    def _advance(self, revision: int) -> None:
+        version = self.item(JOINS_VERSION)
+        if version is not None and version.mod_revision != self.joins.version:
+            self.joins = Joins(join_records(self.items()).values(), version.mod_revision)
+        super()._advance(revision)
+
+    async def is_final(self, joins: Joins) -> bool:
+        """Return whether joins are the newest ones, and no change is under way: then no change concerns a period that is sealed by now.
+
+        Raises:
+            UnavailableError: the coordinator can't be reached.
+        """
+        versions, changes = (await self.coordinator.txn([], [Get(JOINS_VERSION), Get(JOINING)])).results
+        version = versions[0].mod_revision if versions else 0
+        await self.wait_revision(version)
+        return version == joins.version and not changes

@@ -1,0 +1,1 @@
+"""The cluster's layout at the coordinator: nodes, leaders, leases, and which store holds which replica."""

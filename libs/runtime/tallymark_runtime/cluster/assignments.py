@@ -1,0 +1,85 @@
+"""The coordinator's records of copies: the nodes that shall hold each partition, and the copy ids.
+
+    assignments/<partition>      `Assignment`: the wish
+    copies/<partition>/<node>    `ReplicaRecord`: the copy id under which a node's copy takes part
+    founding/<partition>         `Founding`: the members of the empty log, made once
+    draining/<node>              `Draining`: the node shall hold nothing
+    lives/<node>                 `Life`: how often its store was started; an older disk knows of fewer
+
+These records are wishes. A partition's log holds the fact: the members of its quorum. See docs/replication.md.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+ASSIGNMENTS = b"assignments/"
+COPIES = b"copies/"
+FOUNDING = b"founding/"
+DRAINING = b"draining/"
+LIVES = b"lives/"
+
+NO_LEADER = "no leader is known"  # the start of a copy's status while the copy waits for a leader
+
+
+class Assignment(msgspec.Struct, frozen=True):
+    """The nodes that shall hold a partition, the preferred leader first."""
+
+    nodes: tuple[str, ...]
+    zones: tuple[
+        str, ...
+    ] = ()  # of the nodes when they were assigned, in case a node is gone later; may be shorter
+
+
+class ReplicaRecord(msgspec.Struct, frozen=True):
+    """A node's copy of a partition."""
+
+    copy_id: str  # random; renewed whenever the copy is discarded
+    is_removed: bool = False  # set by the leader: no member any more, and its node is to discard it
+    removed_at: int = 0  # that leader's epoch; a copy that has followed a later leader since is not meant
+
+
+class Founding(msgspec.Struct, frozen=True):
+    """The members of a partition's empty log: (node id, copy id)."""
+
+    members: tuple[tuple[str, str], ...]
+
+
+class Draining(msgspec.Struct, frozen=True):
+    """A node that shall hold nothing."""
+
+    successor: str = ""  # the node that was chosen to take its copies; "" for any
+
+
+class Life(msgspec.Struct, frozen=True):
+    """A number that rises with each start of a store, and from time to time while the store takes events.
+
+    The store's disk has the number as well. A disk with a lower number was restored from a backup.
+    """
+
+    number: int
+
+
+def assignment_key(partition: int) -> bytes:
+    """Return the key of a partition's assignment."""
+    return ASSIGNMENTS + str(partition).encode()
+
+
+def copy_key(partition: int, node_id: str) -> bytes:
+    """Return the key of a node's copy of a partition."""
+    return COPIES + f"{partition}/{node_id}".encode()
+
+
+def founding_key(partition: int) -> bytes:
+    """Return the key of a partition's founding members."""
+    return FOUNDING + str(partition).encode()
+
+
+def draining_key(node_id: str) -> bytes:
+    """Return the key that marks a node as draining."""
+    return DRAINING + node_id.encode()
+
+
+def life_key(node_id: str) -> bytes:
+    """Return the key of a node's `Life`."""
+    return LIVES + node_id.encode()

@@ -1,0 +1,1 @@
+"""Telemetry and health checks, and the endpoints that serve them."""

@@ -1,0 +1,1 @@
+"""Connections between roles: clients, connection pools, listening sockets and TLS."""

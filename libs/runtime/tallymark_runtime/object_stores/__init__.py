@@ -1,0 +1,1 @@
+"""Places for backups and archives: folders, buckets and HDFS."""

@@ -1,0 +1,291 @@
+"""Objects in a bucket: Amazon S3 and stores that are compatible with it, Google Cloud Storage, Azure Blob Storage.
+
+`BucketTarget` is the port `objects.Target` over a client of `obstore`, which `bucket_urls` makes of a URL. An object
+appears whole or not at all: a small object is sent in one request, a larger one in parts, which the service joins at the
+end. An upload that fails, or that its writer gives up, is aborted, as services charge for parts that are never joined. A
+process that is killed during an upload leaves its parts behind, and only a rule of the bucket removes them.
+
+A target writes its objects and `MARKER`, all of them below the place that the URL names, and no objects for folders.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import queue
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Final
+
+from obstore.exceptions import AlreadyExistsError, BaseError, PermissionDeniedError
+
+from tallymark_runtime.object_stores.targets import READ_BYTES
+from tallymark_runtime.system.randomness import secret_bytes
+
+if TYPE_CHECKING:
+    from obstore.store import AzureStore, GCSStore, S3Store
+
+    from tallymark_runtime.object_stores.targets import Writer
+
+    BucketStore = AzureStore | GCSStore | S3Store
+
+PART_BYTES: Final = 8 * 1024 * 1024  # of an upload in parts; services take 10,000 parts of an object
+PARTS_MAX: Final = 2  # are sent at a time: with the part that gathers, an upload takes up to 32 MiB of memory
+MARKER: Final = "conditional-write.txt"
+_MARKER_TEXT: Final = (
+    b"Tallymark writes this object only where there is none, to see whether the store heeds that.\n"
+)
+_CLAIM: Final = ".claim"  # at the end of the name of an object by which a writer claims a name
+_NO_BUCKET: Final = ("NoSuchBucket", "ContainerNotFound")  # codes of errors: S3's and Google's, and Azure's
+
+
+def missing_bucket(name: str) -> str:
+    """Return the error text for a missing bucket, or container in Azure."""
+    return f"there is no bucket or container {name!r}: it has to be created first"
+
+
+@contextlib.contextmanager
+def _reached(store: BucketStore) -> Iterator[None]:
+    """Turn errors of the client into OSError, with the sentence for people only."""
+    try:
+        yield
+    except (FileNotFoundError, BaseError, ValueError) as error:
+        sentence = str(error).split("\n\nDebug source:", 1)[0].strip()
+        if any(f"<Code>{code}</Code>" in sentence for code in _NO_BUCKET):
+            config: Mapping[str, object] = store.config
+            name = config.get("bucket") or config.get("container_name")
+            raise OSError(missing_bucket(str(name))) from None
+        if isinstance(error, FileNotFoundError):
+            raise FileNotFoundError(errno.ENOENT, sentence) from None
+        raise OSError(sentence) from error
+
+
+class BucketTarget:
+    """A place in a bucket.
+
+    Args:
+        store: a client whose names begin there.
+        sending: a client for the same place that waits longer for an answer: it sends contents.
+        tell: told in a sentence if the service knows no conditional writes.
+    """
+
+    def __init__(
+        self, store: BucketStore, sending: BucketStore, *, tell: Callable[[str], None] = lambda _: None
+    ) -> None:
+        self._store = store
+        self._sending = sending
+        self._tell = tell
+        self._heeds_conditions: bool | None = None  # None: not tried yet
+
+    def size(self, name: str) -> int | None:
+        """Return the size of an object; None where there is none."""
+        try:
+            with _reached(self._store):
+                return int(self._store.head(name)["size"])
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            if not isinstance(error.__cause__, PermissionDeniedError):
+                raise
+        # S3 refuses to say that an object is missing to a key that may not list the whole bucket.
+        return self._list(name.rpartition("/")[0]).get(name)
+
+    def create(self, name: str) -> Writer:
+        """Begin an object."""
+        return _BucketWriter(self._sending, name)
+
+    def add(self, name: str, data: bytes) -> bool:
+        """Write an object, unless the name is taken.
+
+        A conditional write has the service decide who gets the name. Where the service knows none, writers claim the name.
+        """
+        if self._heeds_conditions is None:
+            self._heeds_conditions = self._try_conditions()
+            if not self._heeds_conditions:
+                self._tell(
+                    "the object store doesn't know conditional writes, so names are claimed by objects beside them"
+                )
+        return self._create(name, data) if self._heeds_conditions else self._claim(name, data)
+
+    def _create(self, name: str, data: bytes) -> bool:
+        with _reached(self._store):
+            try:
+                self._sending.put(name, data, mode="create", use_multipart=False)
+            except AlreadyExistsError:
+                return False
+            return True
+
+    def _try_conditions(self) -> bool:
+        """Whether the service refuses to write the marker a second time.
+
+        Some services ignore the condition, and others refuse every write that has one.
+        """
+        try:
+            return not (self._create(MARKER, _MARKER_TEXT) and self._create(MARKER, _MARKER_TEXT))
+        except OSError:
+            with _reached(self._store):
+                self._store.put(
+                    MARKER, _MARKER_TEXT, use_multipart=False
+                )  # raises where nothing can be written
+            return False
+
+    def _claim(self, name: str, data: bytes) -> bool:
+        """Write an object, unless there is one, or another writer has a claim to the name.
+
+        A writer leaves its claim before it looks for other claims. So of two writers at least one sees the other's claim,
+        and leaves the name alone. Both may do so.
+        """
+        claim = f"{name}.{secret_bytes(8).hex()}{_CLAIM}"
+        with _reached(self._store):
+            self._store.put(claim, b"", use_multipart=False)
+        try:
+            there = self._list(name.rpartition("/")[0])
+            if any(other == name or _is_claim(other, name) for other in there if other != claim):
+                return False
+            with _reached(self._store):
+                self._sending.put(name, data, use_multipart=False)
+            return True
+        finally:
+            with contextlib.suppress(OSError):  # a claim that stays only makes the name unusable
+                self.delete(claim)
+
+    def read(self, name: str) -> Iterator[bytes]:
+        """Return an object's bytes, piece by piece. After a broken connection the next one goes on from there."""
+        with _reached(self._store):
+            pieces = iter(self._store.get(name).stream(min_chunk_size=READ_BYTES))
+        while True:
+            with _reached(self._store):
+                piece = next(pieces, None)
+            if piece is None:
+                return
+            yield bytes(piece)
+
+    def names(self, folder: str) -> list[str]:
+        """Return the names in a folder."""
+        return sorted(name.removeprefix(f"{folder}/") for name in self._list(folder))
+
+    def _list(self, folder: str) -> dict[str, int]:
+        """Return the sizes of a folder's objects, by their whole names."""
+        with _reached(self._store):
+            found = self._store.list_with_delimiter(folder)["objects"]
+        # An object with the folder's own name is a marker, as other programs make them for folders.
+        return {item["path"]: item["size"] for item in found if item["path"].startswith(f"{folder}/")}
+
+    def delete(self, name: str) -> None:
+        """Remove an object."""
+        with contextlib.suppress(FileNotFoundError), _reached(self._store):
+            self._store.delete(name)
+
+
+def _is_claim(other: str, name: str) -> bool:
+    return other.startswith(f"{name}.") and other.endswith(_CLAIM)
+
+
+class _BucketWriter:
+    """Gathers an object, and sends it in parts once it is larger than one of them."""
+
+    def __init__(self, store: BucketStore, name: str) -> None:
+        self._store = store
+        self._name = name
+        self._gathered: list[bytes] = []
+        self._bytes = 0
+        self._upload: _Upload | None = None
+
+    def write(self, data: bytes) -> None:
+        if self._upload is not None:
+            self._upload.send(data)
+            return
+        self._gathered.append(data)
+        self._bytes += len(data)
+        if self._bytes > PART_BYTES:
+            self._upload = _Upload(self._store, self._name)
+            for piece in self._gathered:
+                self._upload.send(piece)
+            self._gathered.clear()
+
+    def commit(self) -> None:
+        if self._upload is not None:
+            self._upload.complete()
+            return
+        with _reached(self._store):
+            self._store.put(self._name, b"".join(self._gathered), use_multipart=False)
+
+    def abort(self) -> None:
+        self._gathered.clear()
+        if self._upload is not None:
+            self._upload.give_up()
+
+
+class _GivenUpError(Exception):
+    """The writer has given the upload up."""
+
+
+class _Upload:
+    """An upload in parts. Its thread takes one piece after another from the writer.
+
+    `give_up` may be called while another thread waits in `send`, which then returns or raises OSError.
+    """
+
+    def __init__(self, store: BucketStore, name: str) -> None:
+        self._store = store
+        self._name = name
+        self._pieces: queue.Queue[bytes | None] = queue.Queue(maxsize=1)  # None: there are no more
+        self._is_given_up = False
+        self._error: BaseException | None = None
+        self._ended = threading.Event()
+        threading.Thread(target=self._run, name="upload", daemon=True).start()
+
+    def _run(self) -> None:
+        try:
+            # The client aborts the upload at any error, also at an error that `_take` raises.
+            self._store.put(
+                self._name,
+                self._take(),
+                use_multipart=True,
+                chunk_size=PART_BYTES,
+                max_concurrency=PARTS_MAX,
+            )
+        except BaseException as error:
+            self._error = error
+        finally:
+            self._ended.set()
+            with contextlib.suppress(queue.Empty):  # a writer that waits for room in the queue goes on
+                self._pieces.get_nowait()
+
+    def _take(self) -> Iterator[bytes]:
+        while True:
+            piece = self._pieces.get()
+            if self._is_given_up:
+                raise _GivenUpError
+            if piece is None:
+                return
+            yield piece
+
+    def send(self, data: bytes) -> None:
+        """Hand over a piece, once there is room in memory for it. Raises OSError."""
+        for position in range(0, len(data), PART_BYTES):
+            if not self._ended.is_set():
+                self._pieces.put(data[position : position + PART_BYTES])
+            if self._ended.is_set():
+                self._raise()
+
+    def complete(self) -> None:
+        """Complete the upload: the object appears. Raises OSError."""
+        if not self._ended.is_set():
+            self._pieces.put(None)
+        self._ended.wait()
+        self._raise()
+
+    def give_up(self) -> None:
+        """Abort the upload: the service removes its parts."""
+        self._is_given_up = True
+        with contextlib.suppress(queue.Full):  # a full queue wakes the thread just as well
+            self._pieces.put_nowait(None)
+        self._ended.wait()
+
+    def _raise(self) -> None:
+        if isinstance(self._error, _GivenUpError):
+            raise OSError(errno.ECANCELED, "the upload was given up")
+        if self._error is not None:
+            with _reached(self._store):
+                raise self._error

@@ -1,0 +1,366 @@
+"""Places for backups and archives: a folder, a bucket of an object store, or a Hadoop file system.
+
+A target holds named objects, which are written whole and never changed. Every visible object is complete: in a folder an
+object is written under a temporary name, synced and renamed, and a bucket shows no object before its service has all of
+it. Each writer has a temporary name of its own, so several may write one object at a time. When a writer dies, its file
+stays in the folder until another writer removes it, an hour later or more.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final, Protocol
+
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_runtime.system.randomness import secret_bytes
+
+READ_BYTES: Final = 4 * 1024 * 1024
+_DEAD_S: Final = 3600  # without a write: the file's writer is dead
+_PRIVATE_FOLDER: Final = "coordinator"  # of a backup: its objects have secrets, and are for this user alone
+
+
+class Writer(Protocol):
+    """Writes one object."""
+
+    def write(self, data: bytes) -> None:
+        """Add bytes to the object."""
+        ...
+
+    def commit(self) -> None:
+        """Complete the object: it is durable and has its name after this."""
+        ...
+
+    def abort(self) -> None:
+        """Give the object up and remove its bytes."""
+        ...
+
+
+class Target(Protocol):
+    """Objects by name; a name has folders, separated by slashes. All calls may wait for a disk or a network."""
+
+    def size(self, name: str) -> int | None:
+        """Return the size of an object; None where there is none."""
+        ...
+
+    def create(self, name: str) -> Writer:
+        """Begin an object."""
+        ...
+
+    def add(self, name: str, data: bytes) -> bool:
+        """Write an object at once, unless the name is taken; return whether it was written.
+
+        Of several callers at a time at most one gets the name.
+        """
+        ...
+
+    def read(self, name: str) -> Iterator[bytes]:
+        """Return an object's bytes, piece by piece. Raises OSError."""
+        ...
+
+    def names(self, folder: str) -> list[str]:
+        """Return the sorted names of a folder's objects, without the folder; none where there is no such folder."""
+        ...
+
+    def delete(self, name: str) -> None:
+        """Remove an object, if it is there. Raises OSError."""
+        ...
+
+
+def write_object(target: Target, name: str, data: bytes) -> None:
+    """Write an object at once. Raises OSError."""
+    writer = target.create(name)
+    try:
+        writer.write(data)
+    except BaseException:
+        writer.abort()
+        raise
+    writer.commit()
+
+
+def without_secrets(url: str) -> str:
+    """Return a place for messages: a URL without its password, and without options, which may be a signature."""
+    start, found, rest = url.partition("://")
+    if not found:
+        return url
+    place, mark, _ = rest.partition("?")
+    user, at, host = place.rpartition("@")
+    return f"{start}://{user.partition(':')[0]}{at}{host}{mark and '?…'}"
+
+
+class FolderTarget:
+    """A folder of this machine."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._tidied: set[Path] = set()  # folders in which this target has removed dead writers' files
+
+    def size(self, name: str) -> int | None:
+        """Return the size of an object; None where there is none."""
+        path = self._root / name
+        return path.stat().st_size if path.is_file() else None
+
+    def create(self, name: str) -> Writer:
+        """Begin an object."""
+        path = self._root / name
+        writer = _FolderWriter(path)
+        if path.parent not in self._tidied:
+            self._tidied.add(path.parent)
+            _remove_leftovers(path.parent, writer.begun_s)
+        return writer
+
+    def add(self, name: str, data: bytes) -> bool:
+        """Write an object, unless the name is taken.
+
+        A writer that dies here may leave the name taken, without an object.
+        """
+        path = self._root / name
+        _make_folders(path.parent)
+        # A hard link to the finished file would do without, but not every file system has them.
+        claim = path.with_name(f".{path.name}.claim")
+        try:
+            claim.touch(exist_ok=False)
+        except FileExistsError:
+            return False
+        try:
+            if path.exists():
+                return False
+            write_object(self, name, data)
+            return True
+        finally:
+            claim.unlink()
+
+    def read(self, name: str) -> Iterator[bytes]:
+        """Return an object's bytes, piece by piece."""
+        with (self._root / name).open("rb") as file:
+            while data := file.read(READ_BYTES):
+                yield data
+
+    def names(self, folder: str) -> list[str]:
+        """Return the names in a folder."""
+        path = self._root / folder
+        if not path.is_dir():
+            return []
+        return sorted(entry.name for entry in path.iterdir() if entry.is_file())
+
+    def delete(self, name: str) -> None:
+        """Remove an object."""
+        (self._root / name).unlink(missing_ok=True)
+
+
+class _FolderWriter:
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        _make_folders(path.parent)
+        self._temporary = path.with_name(f".{path.name}.{secret_bytes(8).hex()}.new")
+        self._file = self._temporary.open("xb")
+        if path.parent.name == _PRIVATE_FOLDER:
+            os.fchmod(self._file.fileno(), 0o600)
+        self.begun_s = os.fstat(self._file.fileno()).st_mtime  # by the clock of the machine that has the disk
+
+    def write(self, data: bytes) -> None:
+        self._file.write(data)
+
+    def commit(self) -> None:
+        try:
+            self._file.flush()
+            os.fsync(self._file.fileno())
+            self._file.close()
+            self._temporary.replace(self._path)
+        except BaseException:
+            self.abort()
+            raise
+        _sync_folder(self._path.parent)
+
+    def abort(self) -> None:
+        self._temporary.unlink(missing_ok=True)  # first: on a full disk closing fails
+        self._file.close()
+
+
+def _remove_leftovers(folder: Path, now_s: float) -> None:
+    for path in folder.glob(".*.new"):
+        with contextlib.suppress(OSError):  # another writer removes the file, or only its owner may
+            if now_s - path.stat().st_mtime > _DEAD_S:
+                path.unlink()
+
+
+def _make_folders(path: Path) -> None:
+    for folder in reversed([path, *path.parents]):
+        if not folder.exists():
+            folder.mkdir(exist_ok=True)
+            _sync_folder(folder.parent)
+
+
+def _sync_folder(folder: Path) -> None:
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+class MemoryTarget:
+    """Objects in memory.
+
+    Args:
+        room_bytes: of all objects; the service refuses further bytes, also in the midst of an object.
+        shows_early: an object is visible, and empty, from the start of its upload, as with some clients of Azure. A writer that
+            dies leaves an empty object. `add` shows no object early.
+
+    Attributes:
+        objects: by name; tests may change them.
+    """
+
+    def __init__(self, *, room_bytes: int | None = None, shows_early: bool = False) -> None:
+        self.objects: dict[str, bytes] = {}
+        self._room_bytes = room_bytes
+        self._shows_early = shows_early
+        self._adding = threading.Lock()
+
+    def size(self, name: str) -> int | None:
+        """Return the size of an object; None where there is none."""
+        return len(self.objects[name]) if name in self.objects else None
+
+    def create(self, name: str) -> Writer:
+        """Begin an object."""
+        return _MemoryWriter(self, name, shows_early=self._shows_early)
+
+    def add(self, name: str, data: bytes) -> bool:
+        """Write an object, unless the name is taken."""
+        with self._adding:
+            if name in self.objects:
+                return False
+            self.check_room(len(data))
+            self.objects[name] = data
+            return True
+
+    def check_room(self, more_bytes: int) -> None:
+        """Refuse bytes that there is no room for. Raises OSError."""
+        if self._room_bytes is None:
+            return
+        if sum(map(len, self.objects.values())) + more_bytes > self._room_bytes:
+            raise OSError(errno.EDQUOT, "the object store has no room")
+
+    def read(self, name: str) -> Iterator[bytes]:
+        """Return an object's bytes, piece by piece."""
+        if name not in self.objects:
+            raise FileNotFoundError(errno.ENOENT, "there is no such object", name)
+        data = self.objects[name]
+        for position in range(0, len(data), READ_BYTES):
+            yield data[position : position + READ_BYTES]
+
+    def names(self, folder: str) -> list[str]:
+        """Return the names in a folder."""
+        inside = [name.removeprefix(f"{folder}/") for name in self.objects if name.startswith(f"{folder}/")]
+        return sorted(name for name in inside if "/" not in name)
+
+    def delete(self, name: str) -> None:
+        """Remove an object."""
+        self.objects.pop(name, None)
+
+
+class _MemoryWriter:
+    def __init__(self, target: MemoryTarget, name: str, *, shows_early: bool) -> None:
+        self._target = target
+        self._objects = target.objects
+        self._name = name
+        self._data = bytearray()
+        self._shows_early = shows_early
+        if shows_early:
+            self._objects[name] = b""
+
+    def write(self, data: bytes) -> None:
+        self._target.check_room(len(self._data) + len(data))
+        self._data += data
+
+    def commit(self) -> None:
+        self._objects[self._name] = bytes(self._data)
+
+    def abort(self) -> None:
+        self._data.clear()
+        if self._shows_early:
+            self._objects.pop(self._name, None)
+
+
+class ArrowTarget:
+    """A file system that only `pyarrow.fs` reaches: `hdfs://` and `viewfs://`. It can rename, as a folder can.
+
+    Args:
+        url: of the place.
+        inside: a folder there.
+    """
+
+    def __init__(self, url: str, inside: str = "") -> None:
+        import pyarrow as pa
+        from pyarrow import fs
+
+        try:
+            self._fs, base = fs.FileSystem.from_uri(url)
+        except (pa.ArrowInvalid, OSError) as error:
+            raise InvalidRequestError(f"{without_secrets(url)!r} is no place for objects: {error}") from None
+        self._base = "/".join(part for part in (base.rstrip("/"), inside) if part)  # a URL may end in options
+        self._selector = fs.FileSelector
+        self._types = fs.FileType
+
+    def _path(self, name: str) -> str:
+        return f"{self._base}/{name}"
+
+    def size(self, name: str) -> int | None:
+        """Return the size of an object; None where there is none."""
+        info = self._fs.get_file_info(self._path(name))
+        return int(info.size) if info.type == self._types.File else None
+
+    def create(self, name: str) -> Writer:
+        """Begin an object."""
+        path = self._path(name)
+        self._fs.create_dir(path.rpartition("/")[0], recursive=True)
+        return _ArrowWriter(self._fs, path)
+
+    def add(self, name: str, data: bytes) -> bool:
+        """Write an object, unless the name is taken.
+
+        HDFS renames no file to a name that is taken: of two callers in the same moment the later one gets an OSError.
+        """
+        if self.size(name) is not None:
+            return False
+        write_object(self, name, data)
+        return True
+
+    def read(self, name: str) -> Iterator[bytes]:
+        """Return an object's bytes, piece by piece."""
+        with self._fs.open_input_stream(self._path(name)) as stream:
+            while data := stream.read(READ_BYTES):
+                yield bytes(data)
+
+    def names(self, folder: str) -> list[str]:
+        """Return the names in a folder."""
+        found = self._fs.get_file_info(self._selector(self._path(folder), allow_not_found=True))
+        return sorted(info.base_name for info in found if info.type == self._types.File)
+
+    def delete(self, name: str) -> None:
+        """Remove an object."""
+        if self.size(name) is not None:
+            self._fs.delete_file(self._path(name))
+
+
+class _ArrowWriter:
+    def __init__(self, filesystem: Any, path: str) -> None:
+        self._fs = filesystem
+        self._path = path
+        self._writes_to = f"{path}.{secret_bytes(8).hex()}.new"
+        self._stream = filesystem.open_output_stream(self._writes_to)
+
+    def write(self, data: bytes) -> None:
+        self._stream.write(data)
+
+    def commit(self) -> None:
+        self._stream.close()
+        self._fs.move(self._writes_to, self._path)
+
+    def abort(self) -> None:
+        self._stream.close()
+        self._fs.delete_file(self._writes_to)

@@ -1,0 +1,40 @@
+"""Opens the folder, bucket or HDFS directory that a path or URL names."""
+
+from __future__ import annotations
+
+import importlib.util
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_runtime.object_stores.targets import ArrowTarget, FolderTarget, Target
+
+_BUCKETS: Final = frozenset({"s3", "gs", "gcs", "abfs", "abfss"})  # schemes of URLs
+
+
+def open_target(place: str, inside: str = "", *, tell: Callable[[str], None] = lambda _: None) -> Target:
+    """Open the target that a command or a setting names, or a folder inside of it.
+
+    Args:
+        place: a folder's path, or a URL.
+        inside: the folder inside of it.
+        tell: called with a sentence about a feature that an object store lacks.
+
+    Raises:
+        InvalidRequestError: `place` names no target.
+    """
+    scheme, mark, path = place.partition("://")
+    if not mark:
+        return FolderTarget(Path(place) / inside)
+    if scheme == "file":
+        return FolderTarget(Path(path) / inside)
+    if scheme in _BUCKETS:
+        if importlib.util.find_spec("obstore") is None:
+            raise InvalidRequestError(
+                "buckets need further packages: run pip install '.[server]' in Tallymark's repository"
+            )
+        from tallymark_runtime.object_stores.bucket_urls import open_bucket
+
+        return open_bucket(place, inside, tell=tell)
+    return ArrowTarget(place, inside)

@@ -1,0 +1,265 @@
+"""The server side of the frame protocol: `FrameServer`, its bounds, and the handlers of requests.
+
+Owns listening sockets, handshakes, the dispatch of calls, back-pressure and graceful stops. A handler executes the
+requests. It gets INGEST and APPEND frames synchronously, all frames of one read in one call, so that it can join them.
+A CALL becomes a task that the server bounds, times out and answers. Handlers answer with `ServerConnection.respond`, and
+the answers of one turn go out in one write.
+
+The bounds (`ServerLimits`), and the effect of each:
+
+- connections: a further connection is refused with OVERLOADED;
+- calls under way, per connection and in all: a further call is answered with OVERLOADED;
+- INGEST and APPEND requests: the handler bounds them, and pauses a connection or the whole server;
+- answers that a client does not read: the connection is not read while they pile up, and is cut beyond a bound;
+- incomplete frames, of all connections: the connection that goes beyond the bound is refused with OVERLOADED;
+- silence: before the handshake is done, within a frame, and between requests.
+
+The client side is `peer.PeerClient`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from tallymark_framing import local_connections
+from tallymark_framing.addresses import join_address, split_address
+from tallymark_protocol.errors import BackpressureError, ErrorCode, UnavailableError, WireError, to_wire
+from tallymark_protocol.messages import Call, FrameType, Message, Welcome
+from tallymark_protocol.wire.codec import encode
+from tallymark_protocol.wire.frames import Frame
+from tallymark_runtime.auth.access import OPEN, Guard
+from tallymark_runtime.network.listeners import BACKLOG, is_inherited, listen
+from tallymark_runtime.server.connection import FrameHandler, ServerConnection, call_deadline
+from tallymark_runtime.server.endpoint import PauseReason, ServedEndpoint, ServerLimits
+from tallymark_runtime.server.other_protocols import FIRST_BYTES, OtherFactory
+
+__all__ = [
+    "FrameHandler",
+    "FrameServer",
+    "HandlerBase",
+    "ServerConnection",
+    "ServerLimits",
+    "call_deadline",
+]
+
+
+_RESULT: Final = int(FrameType.RESULT)
+_DEFAULT_LIMITS: Final = ServerLimits()
+
+
+class HandlerBase:
+    """A handler that refuses every request; servers override the methods for the requests that they serve."""
+
+    def on_frames(self, connection: ServerConnection, frames: list[Frame]) -> None:
+        """Refuse all frames."""
+        text = f"{connection.server_name()} doesn't take such requests; clients talk to gateways"
+        error = WireError(int(ErrorCode.INVALID_ARGUMENT), False, text)
+        for frame in frames:
+            connection.respond_error(frame.request_id, error)
+
+    def on_call_now(
+        self,
+        connection: ServerConnection,
+        request_id: int,
+        call: Call,
+        deadline: float,  # noqa: ARG002
+    ) -> bool:
+        """Answer by `answer_now`, and leave other calls to `on_call`."""
+        answer = self.answer_now(call)
+        if answer is None:
+            return False
+        connection.respond(request_id, _RESULT, encode(answer))
+        return True
+
+    def answer_now(self, call: Call) -> Message | None:  # noqa: ARG002
+        """Leave every call to `on_call`."""
+        return None
+
+    async def on_call(self, connection: ServerConnection, call: Call) -> Message:
+        """Refuse the call."""
+        raise UnavailableError(
+            f"{connection.server_name()} doesn't answer calls of type {type(call).__name__}; clients talk to gateways",
+            code=ErrorCode.INVALID_ARGUMENT,
+            retriable=False,
+        )
+
+    def on_replicate(self, connection: ServerConnection, frame: Frame) -> None:
+        """Ignore the frame."""
+
+    def on_disconnect(self, connection: ServerConnection) -> None:
+        """Do nothing."""
+
+
+class FrameServer:
+    """Serves the frame protocol on one or more addresses.
+
+    Args:
+        handler: executes the requests.
+        welcome: makes the answer to a HELLO; the connection agrees on version and features.
+        limits: the bounds.
+        guard: what the server asks of its callers.
+        others: by their first four bytes, the makers of connections of other protocols; see `other_connection`.
+
+    Attributes:
+        addresses: "host:port" of every listening socket, once started.
+        calls: CALLs under way.
+        partial_bytes: size of the incomplete frames of all connections.
+        is_closing: whether `close` has been called.
+    """
+
+    def __init__(
+        self,
+        handler: FrameHandler,
+        welcome: Callable[[], Welcome],
+        *,
+        limits: ServerLimits = _DEFAULT_LIMITS,
+        guard: Guard = OPEN,
+        others: Mapping[bytes, OtherFactory] | None = None,
+    ) -> None:
+        self.handler = handler
+        self.others = dict(others or {})
+        assert all(len(first) == FIRST_BYTES for first in self.others), (
+            "protocols differ in their first bytes"
+        )
+        self.access = guard.access
+        self._context = guard.context
+        self.limits = limits
+        self.addresses: list[str] = []
+        self.calls = 0
+        self.partial_bytes = 0
+        self.is_closing = False
+        self.make_welcome = welcome
+        self._connections: dict[int, ServedEndpoint] = {}
+        self._ids = itertools.count(1)
+        self._servers: list[asyncio.Server] = []
+        self.is_paused = False  # whether connections are not read after their handshake
+        self._sweeper: asyncio.TimerHandle | None = None
+        self._changed: asyncio.Event = asyncio.Event()  # set while closing, when a connection answers or goes
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    @property
+    def address(self) -> str:
+        """The first address that the server listens on."""
+        assert self.addresses, "start() comes first"
+        return self.addresses[0]
+
+    @property
+    def connections(self) -> list[ServedEndpoint]:
+        """The open connections, of all protocols."""
+        return list(self._connections.values())
+
+    async def start(self, address: str = "127.0.0.1:0") -> str:
+        """Listen on `address` ("host:port", where port 0 takes a free one, or an inherited socket); return it with the real port.
+
+        Raises:
+            OSError: the server can't listen on the address.
+        """
+        loop = self._loop = asyncio.get_running_loop()
+
+        def accept() -> ServerConnection:
+            return ServerConnection(self, next(self._ids), loop)
+
+        if is_inherited(address):
+            listening, bound = await listen(address)
+            server = await loop.create_server(accept, sock=listening, backlog=BACKLOG, ssl=self._context)
+        else:  # on every address of the host's name
+            host, port = split_address(address)
+            server = await loop.create_server(accept, host, port, backlog=BACKLOG, ssl=self._context)
+            bound = join_address(host, server.sockets[0].getsockname()[1])
+        self._servers.append(server)
+        self.addresses.append(bound)
+        local_connections.offer(loop, bound, accept)
+        if self._sweeper is None:
+            self._sweeper = loop.call_later(self.limits.sweep_interval_s, self._sweep)
+        return bound
+
+    def pause(self) -> None:
+        """Read from no connection until `resume`. New connections complete their handshake, and are not read after it."""
+        self.is_paused = True
+        for connection in self._connections.values():
+            if connection.is_greeted:
+                connection.hold(PauseReason.SERVER)
+
+    def resume(self) -> None:
+        """Read from connections again."""
+        self.is_paused = False
+        for connection in self._connections.values():
+            connection.release(PauseReason.SERVER)
+
+    async def close(self, *, deadline_s: float = 10.0) -> None:
+        """Stop: take no new connections and requests, answer the requests under way, then close.
+
+        Requests without an answer after `deadline_s` are dropped. Call this method once.
+        """
+        self.is_closing = True
+        if self._sweeper is not None:
+            self._sweeper.cancel()
+        for server, address in zip(self._servers, self.addresses, strict=True):
+            server.close()
+            local_connections.withdraw(asyncio.get_running_loop(), address)
+        for connection in self.connections:
+            connection.go_away()
+            connection.release(PauseReason.SERVER | PauseReason.HANDLER)
+        await self._wait_until(lambda: all(c.in_flight <= 0 for c in self._connections.values()), deadline_s)
+        # A close now could reset connections whose clients still have requests on the way, and with them the
+        # answers: clients that know GOAWAY close by themselves.
+        await self._wait_until(lambda: not self._connections, min(self.limits.linger_s, deadline_s))
+        for connection in self.connections:
+            connection.close()
+        await self._wait_until(lambda: not self._connections, self.limits.linger_s)
+        for connection in self.connections:
+            connection.abort_transport()
+        await self._wait_until(lambda: not self._connections, self.limits.linger_s)
+        for server in self._servers:
+            await server.wait_closed()
+
+    async def _wait_until(self, condition: Callable[[], bool], timeout_s: float) -> None:
+        try:
+            async with asyncio.timeout(timeout_s):
+                while not condition():
+                    self._changed.clear()
+                    await self._changed.wait()
+        except TimeoutError:
+            pass
+
+    # ------------------------------------------------------------ for connections
+
+    def on_connected(self, connection: ServerConnection) -> None:
+        """Count a new connection, or refuse it."""
+        full = len(self._connections) >= self.limits.connections_max
+        self._connections[connection.id] = connection
+        if full:
+            error = BackpressureError("the server has too many connections")
+            connection.write(connection.connection.refuse(to_wire(error)))
+            connection.close_transport()
+
+    def replace(self, connection: ServedEndpoint) -> None:
+        """Let a connection of another protocol take the place of the native one with its id."""
+        self._connections[connection.id] = connection
+
+    def on_lost(self, connection: ServedEndpoint) -> None:
+        """Forget a connection."""
+        self._connections.pop(connection.id, None)
+        self._changed.set()
+        if isinstance(connection, ServerConnection) and connection.is_greeted:
+            self.handler.on_disconnect(connection)
+
+    def check_unread(self) -> None:
+        """Cut the connection with the most unread answers, if all connections together have too many."""
+        unread = {connection.id: connection.unwritten_bytes for connection in self._connections.values()}
+        if sum(unread.values()) > self.limits.unread_bytes_max:
+            self._connections[max(unread, key=unread.__getitem__)].cut()
+
+    def on_answered(self) -> None:
+        """Take notice that a connection's requests are all answered, while the server closes."""
+        self._changed.set()
+
+    def _sweep(self) -> None:
+        assert self._loop is not None
+        now = self._loop.time()
+        for connection in self.connections:
+            connection.sweep(now)
+        self._sweeper = self._loop.call_later(self.limits.sweep_interval_s, self._sweep)

@@ -1,0 +1,38 @@
+"""The names of accounts in alerts from before a move.
+
+Such an alert stays with the heir of its partition, so that positions hold. The account's name has moved with the account, where
+forgetting and erasing find it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+import msgspec
+
+from tallymark_protocol.messages import AccountsResult, AlertsResult, StoreAlerts, StoreNameList
+from tallymark_protocol.values.account_names import NAMED_MIN
+from tallymark_protocol.values.partitions import Partitioning
+from tallymark_runtime.stores.requests import Asking
+
+
+async def read_alerts(
+    asking: Asking, partitioning: Partitioning, call: StoreAlerts, *, deadline: float | None = None
+) -> AlertsResult:
+    """Read a page of a partition's alerts, with the names of all their accounts. Raises as `Asking.ask`."""
+    page = await asking.ask(call.partition, call, AlertsResult, deadline=deadline)
+    moved: defaultdict[int, set[int]] = defaultdict(set)  # accounts by their homes
+    for alert in page.alerts if partitioning.moves else ():
+        if alert.account_id >= NAMED_MIN and (home := partitioning.home(alert.account_id)) != call.partition:
+            moved[home].add(alert.account_id)
+    names: dict[int, str] = {}
+    for home, accounts in moved.items():
+        question = StoreNameList(home, numbers=sorted(accounts))
+        found = await asking.ask(home, question, AccountsResult, deadline=deadline)
+        names |= {one.account_id: one.account for one in found.accounts}
+    if not names:
+        return page
+    alerts = [
+        msgspec.structs.replace(one, account=names.get(one.account_id, one.account)) for one in page.alerts
+    ]
+    return msgspec.structs.replace(page, alerts=alerts)

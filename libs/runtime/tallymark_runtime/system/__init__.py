@@ -1,0 +1,1 @@
+"""The process and its operating system: clock, randomness, event loop, logs and secret files."""

@@ -1,0 +1,80 @@
+"""Event loops: uvloop where it is installed, stopping on SIGTERM and SIGINT, polling, and work that several callers share."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+from collections.abc import Callable, Coroutine, Iterator
+from typing import Any, TypeVar
+
+from tallymark_framing.polling import Polling
+from tallymark_framing.write_turns import turn_of
+from tallymark_runtime.system.clock import Clock
+
+T = TypeVar("T")
+
+_STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+
+
+def new_event_loop() -> asyncio.AbstractEventLoop:
+    """Make a uvloop loop, or asyncio's own where uvloop is not installed."""
+    try:
+        import uvloop
+    except ImportError:
+        return asyncio.new_event_loop()
+    return uvloop.new_event_loop()
+
+
+def run(main: Callable[[asyncio.Event], Coroutine[Any, Any, T]]) -> T:
+    """Run `main(stop)` to its end on a loop of its own and return what it returns.
+
+    The first SIGTERM or SIGINT sets `stop`: `main` then finishes its work under way and returns. A second signal cancels
+    `main`, which raises `asyncio.CancelledError`.
+    """
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        return runner.run(_with_signals(main))
+
+
+@contextlib.contextmanager
+def polling(window_us: int, clock: Clock) -> Iterator[None]:
+    """Have the running loop poll for so long between requests that follow each other closely; 0: never."""
+    loop = asyncio.get_running_loop()
+    turn = turn_of(loop)
+    if window_us:
+        turn.polling = Polling(loop, window_us * 1_000, clock.monotonic_ns, os.sched_yield)
+    try:
+        yield
+    finally:
+        turn.polling = None
+
+
+def share(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    """Start a task for callers that each await it by `asyncio.shield`.
+
+    The task's error counts as seen: when all callers have given up, asyncio would complain about it.
+    """
+    task = asyncio.get_running_loop().create_task(work)
+    task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+    return task
+
+
+async def _with_signals(main: Callable[[asyncio.Event], Coroutine[Any, Any, T]]) -> T:
+    loop = asyncio.get_running_loop()
+    stop = asyncio.Event()
+    task = asyncio.current_task()
+    assert task is not None, "runs as a task of the runner"
+
+    def on_signal() -> None:
+        if stop.is_set():
+            task.cancel()
+        stop.set()
+
+    for number in _STOP_SIGNALS:
+        loop.add_signal_handler(number, on_signal)
+    try:
+        return await main(stop)
+    finally:
+        for number in _STOP_SIGNALS:
+            loop.remove_signal_handler(number)

@@ -1,0 +1,252 @@
+"""The ledger of a sender: what was reported, as events of a metric. Pure.
+
+A report is the usage of an account in one hour that no earlier report has. Its **plan** is an event in the ledger, timed in that
+hour, and stands there before the report is sent. Each plan has a number in its hour: how many plans the hour had before. The event's
+id is made of hour and number, so of two instances that plan at the same time only one gets its plan stored.
+
+    event id              step        value     meaning
+    <hour>/<n>            planned     +amount   the report n may be sent, by the process that stored this
+    <hour>/<n>/again      adopted     0         any process may send the report n, under the same identifier
+                          withdrawn   -amount   the endpoint has certainly not taken the report n
+    <hour>/<n>/end        sent        0         the endpoint has taken the report n
+                          withdrawn   -amount   the endpoint lacks the report n, as it has said, or as a person has found
+    <hour>/<n>/rejected   rejected    -amount   the endpoint has taken the report n, and doesn't count it
+
+Only the process that stored a plan knows all attempts, so only that process may withdraw the report `again`; that is one id, so
+that it can't once another process has adopted the report. Only a report that was sent can be rejected, so none is taken back twice.
+An hour has at most one **open** plan, which is neither sent nor withdrawn. The sum of an hour's events is what was reported, or is
+open, and usage less that sum is **due**.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from tallymark_protocol.definitions.senders import ledger_code
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.limits import VALUE_MAX
+from tallymark_protocol.model import AggType, DeliveryMode, DimensionFilter, Event, MetricSchema, PeriodType
+from tallymark_protocol.periods.instants import SECOND_NS, Period
+
+STEP: Final = "step"  # the ledger's dimension
+# Further properties.
+END: Final = "end"  # of an hour, in seconds
+TIME: Final = "time"  # that the endpoint gets, in seconds; without it the last second of the hour
+CUSTOMER: Final = "customer"  # whom the report named; in a rejection: whom Stripe doesn't know
+PAYER: Final = "payer"  # the account that the report named: its number, or "own"
+CAUSE: Final = "cause"  # why a report was rejected
+_CAUSE_CHARACTERS_MAX: Final = 200
+
+
+class Step(enum.StrEnum):
+    """What an event of the ledger says about a report."""
+
+    PLANNED = "planned"
+    ADOPTED = "adopted"
+    SENT = "sent"
+    WITHDRAWN = "withdrawn"
+    REJECTED = "rejected"
+
+
+# The steps that the ledger's dimension names. Ledgers of earlier releases name no others, so later steps count as "other" in all.
+DECLARED: Final = (Step.PLANNED, Step.ADOPTED, Step.SENT, Step.WITHDRAWN)
+
+
+class Marks(NamedTuple):
+    """What the ledger has for a span of time."""
+
+    amount: int = 0  # reported, or open
+    planned: int = 0  # reports
+    ended: int = 0  # of them sent or withdrawn
+    rejected: int = 0  # of the sent ones
+
+    @property
+    def open(self) -> int:
+        """The number of reports whose outcome isn't known."""
+        return self.planned - self.ended
+
+    def add(self, step: str | None, count: int, amount: int) -> Marks:
+        """Return these marks with further events of one step; None: of one that the dimension doesn't name."""
+        return Marks(
+            self.amount + amount,
+            self.planned + (count if step == Step.PLANNED else 0),
+            self.ended + (count if step in {Step.SENT, Step.WITHDRAWN} else 0),
+            self.rejected + (0 if step in DECLARED else count),
+        )
+
+
+NO_MARKS: Final = Marks()
+
+
+class PlannedReport(NamedTuple):
+    """A report that the ledger has, or that is about to be written there."""
+
+    account_id: int
+    hour: Period  # it ends early where a billing period does
+    number: int  # in its hour, from 0
+    amount: int
+    stored_ns: int = 0  # when the ledger got it, or shortly before
+    customer: str = ""  # of Stripe, whom all attempts name; "" in ledgers of earlier releases
+    time_ns: int = 0  # that the endpoint gets; 0: the last second of the hour
+    payer: int | None = None  # the account that all attempts name; None in ledgers of earlier releases
+
+    @property
+    def key(self) -> str:
+        """Its name among the reports of its account."""
+        return f"{self.hour.start_ns // SECOND_NS}/{self.number}"
+
+
+class Fate(enum.Enum):
+    """What became of a report."""
+
+    OPEN = "open"  # nobody knows yet
+    SENT = "sent"  # the endpoint has it
+    GONE = "gone"  # it was withdrawn or rejected: another report has its usage, or will
+
+
+class Refusal(NamedTuple):
+    """Why a report was rejected."""
+
+    cause: str = ""  # a sentence; "": a person said so
+    customer: str = ""  # whom Stripe doesn't know; "" for other causes
+
+
+class Filed(NamedTuple):
+    """A report as the ledger has it, with what became of it."""
+
+    plan: PlannedReport
+    fate: Fate
+    sent_ns: int = 0  # when the ledger got to know that the endpoint has the report; 0: it doesn't know that
+    refusal: Refusal | None = None
+    refused_ns: int = 0  # when the ledger got to know of the refusal
+
+
+def report_log_schema(sender_id: str, usage: MetricSchema) -> MetricSchema:
+    """Return the metric that is a sender's ledger."""
+    return MetricSchema(
+        code=ledger_code(sender_id),
+        agg_type=AggType.SUM,
+        period_type=PeriodType.LIFETIME,
+        time_zone=usage.time_zone,
+        filters=[DimensionFilter(key=STEP, values=[str(step) for step in DECLARED])],
+        decimals=usage.places,
+        description=f"What was reported of {usage.code}",
+    )
+
+
+def next_plan(account_id: int, hour: Period, marks: Marks, due: int, most: int = VALUE_MAX) -> PlannedReport:
+    """Return the next report of an hour without an open one. Usage beyond the largest amount follows in further reports."""
+    assert marks.open == 0, "an hour has one open report at most"
+    assert 0 < most <= VALUE_MAX, "an event holds 64 bits"
+    return PlannedReport(account_id, hour, marks.planned, min(max(due, -most), most))
+
+
+def event_of(
+    sender_id: str, plan: PlannedReport, step: Step, refusal: Refusal | None = None, *, is_end: bool = False
+) -> Event:
+    """Return the event that records a step of a report.
+
+    A rejection has a refusal. `is_end` says of a withdrawal that it ends an adopted report.
+    """
+    assert (step is Step.REJECTED) == (refusal is not None), (
+        "a rejection has a refusal, and nothing else has one"
+    )
+    properties = {STEP: str(step), END: str(plan.hour.end_ns // SECOND_NS)}
+    suffix = ""
+    if refusal is not None:
+        suffix = "/rejected"
+        said = {CAUSE: refusal.cause[:_CAUSE_CHARACTERS_MAX], CUSTOMER: refusal.customer}
+        properties |= {key: text for key, text in said.items() if text}
+    elif step is Step.SENT or is_end:
+        suffix = "/end"
+    elif step is not Step.PLANNED:
+        suffix = "/again"
+    else:
+        payer = "" if plan.payer is None else "own" if plan.payer == plan.account_id else str(plan.payer)
+        said = {CUSTOMER: plan.customer, TIME: str(plan.time_ns // SECOND_NS or ""), PAYER: payer}
+        properties |= {key: text for key, text in said.items() if text}
+    value = {Step.PLANNED: plan.amount, Step.WITHDRAWN: -plan.amount, Step.REJECTED: -plan.amount}.get(
+        step, 0
+    )
+    return Event(
+        plan.account_id,
+        ledger_code(sender_id),
+        value,
+        timestamp=plan.hour.start_ns,
+        properties=properties,
+        delivery_mode=DeliveryMode.SYNC,
+        id=plan.key + suffix,
+    )
+
+
+def plan_of(event_id: object, event: Event, stored_ns: int) -> PlannedReport | None:
+    """Return the report that an event of the ledger plans; None for any other event."""
+    if event.properties.get(STEP) != Step.PLANNED or not isinstance(event_id, str):
+        return None
+    hour, _, number = event_id.partition("/")
+    end = event.properties.get(END, "")
+    if not (hour.isdecimal() and number.isdecimal() and end.isdecimal()):
+        return None  # somebody else wrote it
+    assert isinstance(event.account_id, int), "stored events have numbers"
+    assert isinstance(event.value, int), "a ledger is a SUM metric"
+    span = Period(int(hour) * SECOND_NS, int(end) * SECOND_NS)
+    customer, time = event.properties.get(CUSTOMER, ""), event.properties.get(TIME, "")
+    time_ns = int(time) * SECOND_NS if time.isdecimal() else 0
+    named = event.properties.get(PAYER, "")
+    payer = event.account_id if named == "own" else int(named) if named.isdecimal() else None
+    return PlannedReport(
+        event.account_id, span, int(number), event.value, stored_ns, customer, time_ns, payer
+    )
+
+
+def filed_in(entries: Iterable[tuple[object, Event, int]]) -> list[Filed]:
+    """Return the reports of an account, with what became of each, by hour and number.
+
+    Args:
+        entries: the ledger's events of some hours: each event's id, the event, and when it was stored.
+    """
+    found: dict[str, Filed] = {}
+    steps: list[tuple[str, str, Event, int]] = []
+    for event_id, event, stored_ns in entries:
+        plan = plan_of(event_id, event, stored_ns)
+        if plan is not None:
+            found[plan.key] = Filed(plan, Fate.OPEN)
+        elif isinstance(event_id, str):
+            key, _, suffix = event_id.rpartition("/")
+            steps.append((key, suffix, event, stored_ns))
+    for key, suffix, event, stored_ns in sorted(steps, key=lambda step: step[1] == "rejected"):
+        filed = found.get(key)
+        if filed is None:
+            continue  # somebody else wrote it
+        step = event.properties.get(STEP)
+        if suffix == "rejected":
+            refusal = Refusal(event.properties.get(CAUSE, ""), event.properties.get(CUSTOMER, ""))
+            filed = filed._replace(fate=Fate.GONE, refusal=refusal, refused_ns=stored_ns)
+        elif step == Step.WITHDRAWN:
+            filed = filed._replace(fate=Fate.GONE)
+        elif step == Step.SENT and filed.fate is Fate.OPEN:
+            filed = filed._replace(fate=Fate.SENT, sent_ns=stored_ns)
+        found[key] = filed
+    return sorted(found.values(), key=lambda one: (one.plan.hour.start_ns, one.plan.number))
+
+
+def identifier_of(sender_id: str, ledger_uid: int, plan: PlannedReport) -> str:
+    """Return the identifier under which a report is sent, each time the same. A ledger that is made anew has others."""
+    hour = plan.hour.start_ns // SECOND_NS
+    return f"{sender_id}.{ledger_uid}.{plan.account_id}.{hour}.{plan.number}"
+
+
+def parse_identifier(sender_id: str, ledger_uid: int, identifier: str) -> tuple[int, int, int]:
+    """Return the account, the start of the hour in nanoseconds, and the number of the report with an identifier.
+
+    Raises:
+        InvalidRequestError: the sender has made no such identifier.
+    """
+    head, _, rest = identifier.partition(f"{sender_id}.{ledger_uid}.")
+    parts = rest.split(".")
+    if head or len(parts) != 3 or not all(part.isascii() and part.isdecimal() for part in parts):
+        raise InvalidRequestError(f"{identifier!r:.120} is no report of the sender {sender_id}")
+    account_id, hour, number = map(int, parts)
+    return account_id, hour * SECOND_NS, number

@@ -1,0 +1,501 @@
+"""The rounds of a sender: find usage that no report has, and report it.
+
+A round looks at all accounts at once (`survey`), and then at days and hours only where an account's usage and ledger differ (`finding`).
+
+A report is planned in the ledger, sent (`dispatch`), and then marked as sent (`ledger` has the rules). A process that dies in between
+leaves an open report, which the next round sends again under the same identifier. Endpoints know an identifier for a day. After that
+nobody sends the report again: a person says what became of it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from tallymark_alerts.senders.dispatch import HOLD_NS, Dispatch, Suspension
+from tallymark_alerts.senders.due_hours import Tasks, days_of, hours_of_all, hours_of_one, tasks_of_day
+from tallymark_alerts.senders.feedback import FeedbackSources
+from tallymark_alerts.senders.kinds import KINDS
+from tallymark_alerts.senders.metrics import Corrections
+from tallymark_alerts.senders.ports import Customers, Outlet, SenderUsage, UsageSpan, Verdict, Written
+from tallymark_alerts.senders.records import Sender
+from tallymark_alerts.senders.rejections import take_back
+from tallymark_alerts.senders.report_log import (
+    Fate,
+    Filed,
+    PlannedReport,
+    Refusal,
+    Step,
+    identifier_of,
+    next_plan,
+)
+from tallymark_alerts.senders.spans import DELAY_NS, ScanSpan
+from tallymark_alerts.senders.survey import Surveyed, Surveyor
+from tallymark_alerts.senders.tally import Tally
+from tallymark_protocol.periods.boundaries import hour_of
+from tallymark_protocol.periods.instants import Period
+from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
+from tallymark_runtime.system.clock import Clock
+
+FEW: Final = 50  # accounts that are asked for one by one; of more, all are read at once
+REPORTS_MAX: Final = 100  # of an account in one round, beyond the first ones of its hours
+
+
+def lanes_of(accounts: Iterable[int], customers: Mapping[int, str | None]) -> deque[deque[int]]:
+    """Return accounts by customer. Accounts of one customer take turns, as Stripe takes one call at a time for a customer and meter."""
+    lanes: dict[str | int, deque[int]] = {}
+    for account_id in accounts:
+        lanes.setdefault(customers[account_id] or account_id, deque()).append(account_id)
+    return deque(lanes.values())
+
+
+class Reporter:
+    """The rounds of one sender on this instance.
+
+    Args:
+        sender_id: the sender's id.
+        sender: the sender.
+        zone: the clock changes that the metric's days follow.
+        books: usage and ledger.
+        outlet: the way to the endpoint.
+        customers: of accounts.
+        clock: the time.
+        rng: for jitter.
+        heard_ns: up to when it is known which reports Stripe has rejected after it had taken them.
+
+    Attributes:
+        tally: what the last look at all accounts has found, less what was reported since. It is complete at any moment.
+        trouble: why the last round has failed; "" if it hasn't.
+        idle: set while no round is done.
+    """
+
+    def __init__(
+        self,
+        sender_id: str,
+        sender: Sender,
+        zone: ZoneTable,
+        books: SenderUsage,
+        outlet: Outlet,
+        customers: Customers,
+        clock: Clock,
+        rng: random.Random,
+        heard_ns: int = 0,
+    ) -> None:
+        self.tally = Tally()
+        self.trouble = ""
+        self.idle = asyncio.Event()
+        self.idle.set()
+        self._sender_id = sender_id
+        self._sender = sender
+        self._zone = zone
+        self._books = books
+        self._kind = KINDS[sender.kind]
+        self._clock = clock
+        self._surveyor = Surveyor(sender, zone, books)
+        self._dispatch = Dispatch(self._identifier, outlet, clock, rng)
+        self._feedback = self._kind.feedback(
+            FeedbackSources(sender_id, sender, zone, books, outlet, customers, heard_ns)
+        )
+        # By account and kind of span: how many rejected reports have a known cause.
+        self._rejected: dict[tuple[int, bool], int] = {}
+        self._month_ends: dict[int, list[int]] = {}  # by account, for the hours of this round
+        self._undone: set[int] = set()  # accounts of which this round has left something
+
+    def _identifier(self, plan: PlannedReport) -> str:
+        return identifier_of(self._sender_id, self._sender.ledger_uid, plan)
+
+    @property
+    def stopped(self) -> str:
+        """Why the endpoint refuses all reports; "" while it doesn't."""
+        return self._dispatch.stopped or self._feedback.stopped
+
+    @property
+    def heard_ns(self) -> int:
+        """Up to when it is known which reports Stripe has rejected after it had taken them."""
+        return self._feedback.heard_ns
+
+    @property
+    def notes(self) -> list[str]:
+        """What people should know, though reports go on."""
+        return self._feedback.notes
+
+    @property
+    def reports(self) -> int:
+        """How many reports the endpoint has taken."""
+        return self._dispatch.reports
+
+    @property
+    def failures(self) -> int:
+        """How many attempts have failed."""
+        return self._dispatch.failures
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether nothing is sent until a person acts."""
+        return bool(self._sender.paused or self.stopped)
+
+    def end(self) -> None:
+        """Send nothing more. A round that is being done ends, and takes back what it has planned and not sent."""
+        self._dispatch.end()
+
+    async def follow(self) -> None:
+        """Take in what Stripe has rejected after it had taken it. Call this now and then, also while a round is done: it may take long.
+
+        Raises:
+            TallymarkError: the cluster can't answer.
+        """
+        if await self._feedback.poll_rejections(self._clock.now_ns()):
+            self._dispatch.is_halted = True
+
+    async def run(self, corrections: Corrections = Corrections()) -> Tally:  # noqa: B008 - it can't change
+        """Do one round, and return what it has found.
+
+        Args:
+            corrections: of the metric, read before this call.
+
+        Raises:
+            TallymarkError: the cluster can't answer.
+        """
+        self.idle.clear()
+        try:
+            return await self._run(corrections)
+        finally:
+            self.idle.set()
+
+    async def _run(self, corrections: Corrections) -> Tally:
+        now_ns = self._clock.now_ns()
+        tally = Tally(now_ns)
+        tally.last_error = self.tally.last_error
+        await self._feedback.poll_settings(now_ns)
+        self._dispatch.begin(tally, is_paused=self.is_paused)
+        self._undone.clear()
+        self._month_ends.clear()
+        corrections = corrections._replace(steps=await self._books.take_corrections())
+        work = await self._surveyor.survey(now_ns, corrections, tally)
+        # An operator who corrects a customer and then marks a report as missing wants it sent to the new customer.
+        await self._feedback.refresh_customers()
+        for surveyed in work:
+            await self._learn_refusals(surveyed)
+            for account_id in surveyed.tasks:
+                self._customer(tally, account_id)
+            await self._find_open(surveyed, tally)
+        # People may ask at any moment, and a round can take hours: from here on the tally lacks nothing.
+        self.tally = tally
+        await self._close_early(now_ns)
+        for surveyed in work:
+            await self._look(*surveyed)
+            if not self._dispatch.is_halted and not surveyed.look.is_expired:
+                self._surveyor.compared(corrections, surveyed, self._undone)
+        return tally
+
+    async def _learn_refusals(self, surveyed: Surveyed) -> None:
+        """Leave accounts alone whose reports Stripe has rejected later, also where an earlier process has found that."""
+        look, tasks = surveyed
+        for account_id, task in tasks.items():
+            count = task.used.marks.rejected
+            if look.is_expired or count == self._rejected.get((account_id, look.is_day), 0):
+                continue
+            self._rejected[account_id, look.is_day] = count
+            filed = await self._books.filed(account_id, look.span)
+            refused_ns, refusal = max(
+                ((one.refused_ns, one.refusal) for one in filed if one.refusal), default=(0, Refusal())
+            )
+            if refusal.cause and refused_ns > self._sender.retried_ns:
+                # A customer that Stripe doesn't know won't come to be.
+                until_ns = TIME_END_NS if refusal.customer else refused_ns + HOLD_NS
+                self._dispatch.refuse(
+                    account_id, Suspension(refusal.customer or None, until_ns, refusal.cause)
+                )
+
+    async def _find_open(self, surveyed: Surveyed, tally: Tally) -> None:
+        """Add the reports without a known outcome to a tally."""
+        for account_id, task in surveyed.tasks.items():
+            if not task.used.marks.open:
+                continue
+            for hour in await hours_of_one(self._books, surveyed.look, account_id, task):
+                plan = await self._open_plan(account_id, hour) if hour.marks.open else None
+                if plan is None:
+                    continue
+                if self._dispatch.is_old(plan):
+                    tally.unclear(plan)
+                else:
+                    tally.wait(plan)
+
+    async def _open_plan(self, account_id: int, hour: UsageSpan) -> PlannedReport | None:
+        """Return the open report of an hour; None where its outcome was found out a moment ago."""
+        for filed in await self._books.filed(account_id, hour.span):
+            if filed.fate is Fate.OPEN:
+                return filed.plan
+        return None
+
+    async def _close_early(self, now_ns: int) -> None:
+        """Report usage up to the end of a billing period at once: its invoice may be final before the hour is over."""
+        hour = hour_of(now_ns - DELAY_NS, self._zone)
+        past = Period(hour.start_ns, now_ns - DELAY_NS)
+        if self._dispatch.is_halted or not self._feedback.has_period_ends(past):
+            return
+        for account_id, used in (await self._books.totals(past)).items():
+            if self._sender.account_ids and account_id not in self._sender.account_ids:
+                continue
+            self.tally.name(account_id, used)
+            customer = self._customer(self.tally, account_id)
+            if customer and self._feedback.period_ends(customer, past):
+                await self._report_periods(account_id, customer, hour, past.end_ns, is_open=True)
+
+    async def _look(self, look: ScanSpan, tasks: Tasks) -> None:
+        """Report what accounts have to report in a span."""
+        customers = {account_id: self._customer(self.tally, account_id) for account_id in tasks}
+        is_halted = self._dispatch.is_halted
+        wanted = {
+            account_id: task
+            for account_id, task in tasks.items()
+            if task.used.marks.open or not (look.is_expired or is_halted or customers[account_id] is None)
+        }
+        self._undone |= tasks.keys() - wanted.keys()
+        if len(wanted) <= FEW or look.is_expired:
+            await self._work(look, wanted, customers, {})
+        elif look.is_day:
+            hours = await hours_of_all(self._books, look.span, wanted, self._zone)
+            await self._work(look, wanted, customers, hours)
+        else:
+            for day in days_of(look.span, self._zone):
+                if self._dispatch.is_halted and not any(task.used.marks.open for task in wanted.values()):
+                    return
+                await self._look(day, await tasks_of_day(self._books, day.span, wanted))
+
+    async def _work(
+        self,
+        look: ScanSpan,
+        tasks: Tasks,
+        customers: Mapping[int, str | None],
+        hours: Mapping[int, Sequence[UsageSpan]],
+    ) -> None:
+        """Report accounts, several at a time. `hours` has the hours of each, if they are known."""
+
+        async def report(account_id: int) -> None:
+            found = hours.get(account_id)
+            if found is None:
+                found = await hours_of_one(self._books, look, account_id, tasks[account_id])
+            if not await self._account(look, account_id, customers[account_id], found):
+                self._undone.add(account_id)
+
+        # Open reports come first: while the endpoint fails, no further ones are made.
+        lanes = lanes_of(sorted(tasks, key=lambda one: -tasks[one].used.marks.open), customers)
+        dispatch = self._dispatch
+        dispatch.waiting = len(tasks)
+        while lanes:
+            chosen = [lanes.popleft() for _ in range(min(dispatch.pace.accounts, len(lanes)))]
+            batch = [lane.popleft() for lane in chosen]
+            lanes.extend(lane for lane in chosen if lane)
+            dispatch.waiting -= len(batch)
+            failures, reports = dispatch.failures, dispatch.reports
+            # All of them end before the first error is raised, so that no report is left behind without need.
+            for result in await asyncio.gather(*map(report, batch), return_exceptions=True):
+                if isinstance(result, BaseException):
+                    raise result
+            if failures == dispatch.failures and reports < dispatch.reports:
+                dispatch.pace.widen_accounts()
+
+    # ------------------------------------------------------------ an account
+
+    async def _account(
+        self, look: ScanSpan, account_id: int, customer: str | None, hours: Sequence[UsageSpan]
+    ) -> bool:
+        """Report some hours of an account. Return whether nothing is left of them."""
+        due: list[UsageSpan] = []
+        is_done = True
+        await self._learn_month_ends(look, account_id, hours)
+        for hour in hours:
+            if hour.marks.open:
+                if not await self._settle(account_id, customer, hour):
+                    is_done = False
+                    continue
+                hour = hour._replace(marks=hour.marks._replace(ended=hour.marks.planned))
+            cuts = self._month_ends_in(account_id, hour.span)
+            if customer is not None and (
+                cuts or (hour.due and self._feedback.period_ends(customer, hour.span))
+            ):
+                await self._report_periods(account_id, customer, hour.span, hour.span.end_ns)
+                if cuts and not await self._report_months(account_id, customer, hour.span, cuts):
+                    is_done = False
+                    continue
+                (hour,) = await self._books.parts(account_id, hour.span, "hour")
+                if hour.marks.open:
+                    is_done = False
+                    continue
+            if hour.due and not look.is_expired:
+                due.append(hour)
+        budget = REPORTS_MAX
+        while due and customer is not None and budget > 0:
+            count = self._dispatch.pace.hours
+            left = await self._report(account_id, customer, due[:count])
+            if left is None:
+                return False
+            budget -= len(left)  # hours with more than one report can carry
+            due = left + due[count:]
+        return is_done and not due
+
+    def _customer(self, tally: Tally, account_id: int) -> str | None:
+        """Return whom new usage of an account goes to; None where nobody is known, or the endpoint refuses the account."""
+        return self._customer_of(
+            tally, account_id, tally.stayed.get(account_id, account_id), tally.names[account_id]
+        )
+
+    def _customer_of(self, tally: Tally, account_id: int, payer: int, name: str) -> str | None:
+        customer = self._feedback.customer(payer, name)
+        if customer is None:
+            tally.unknown.add(account_id)
+            return None
+        return None if self._dispatch.is_held(account_id, customer) else customer
+
+    async def _learn_month_ends(self, look: ScanSpan, account_id: int, hours: Sequence[UsageSpan]) -> None:
+        """Find the months of an account's payer that end within one of some hours, as those of a zone like India's do."""
+        self._month_ends.pop(account_id, None)
+        if hours and not look.is_expired:
+            span = Period(hours[0].span.start_ns, hours[-1].span.end_ns)
+            if ends := await self._books.month_ends(self.tally.stayed.get(account_id, account_id), span):
+                self._month_ends[account_id] = ends
+
+    def _month_ends_in(self, account_id: int, span: Period) -> list[int]:
+        return [one for one in self._month_ends.get(account_id, ()) if span.start_ns < one < span.end_ns]
+
+    async def _report_months(self, account_id: int, customer: str, hour: Period, cuts: Sequence[int]) -> bool:
+        """Report the usage of an hour up to the end of each month in it. Return whether nothing is left of that."""
+        for end_ns in cuts:
+            filed = await self._books.filed(account_id, hour)
+            if any(one.fate is Fate.OPEN for one in filed):
+                return False
+            sent = [one.plan for one in filed if one.fate is Fate.SENT]
+            earlier = [plan.amount for plan in sent if plan.hour.end_ns <= end_ns]
+            for part in await self._books.parts(account_id, Period(hour.start_ns, end_ns), "hour"):
+                due = part.amount - sum(earlier)
+                if sent and not earlier:  # the hour may have been reported whole, and invoiced
+                    (whole,) = await self._books.parts(account_id, hour, "hour")
+                    due = sorted((0, due, whole.due))[1]
+                left: list[UsageSpan] | None = [part._replace(amount=part.marks.amount + due)] if due else []
+                while left:
+                    left = await self._report(account_id, customer, left)
+                if left is None:
+                    return False
+        return True
+
+    async def _report_periods(
+        self, account_id: int, customer: str, hour: Period, until_ns: int, *, is_open: bool = False
+    ) -> None:
+        """Report the usage of an hour up to the end of each billing period in it. `is_open` says that the hour goes on."""
+        filed = await self._books.filed(account_id, hour)
+        if any(one.fate is Fate.OPEN for one in filed):
+            return
+        covered_ns = max((one.plan.hour.end_ns for one in filed if one.fate is Fate.SENT), default=0)
+        for end_ns in self._feedback.period_ends(customer, hour):
+            if covered_ns <= end_ns <= until_ns:
+                span = Period(hour.start_ns, end_ns)
+                left = [part for part in await self._books.parts(account_id, span, "hour") if part.due]
+                if is_open:  # no look at all accounts has found that this is due
+                    self.tally.add(account_id, sum(part.due for part in left))
+                while left:
+                    found = await self._report(account_id, customer, left)
+                    if found is None:
+                        return
+                    left = found
+
+    # ------------------------------------------------------------ reports
+
+    async def _report(
+        self, account_id: int, customer: str, hours: Sequence[UsageSpan]
+    ) -> list[UsageSpan] | None:
+        """Plan and send what is due in some hours. Return the hours that need a further report; None where the account has to wait."""
+        if self._dispatch.is_halted:
+            return None
+        plans = []
+        for hour in hours:
+            plan = await self._plan(account_id, customer, hour)
+            if plan is None:
+                return None
+            plans.append(plan)
+        written = await self._books.write([(plan, Step.PLANNED) for plan in plans])
+        steps: list[tuple[PlannedReport, Step]] = []
+        is_well = True
+        for plan, one in zip(plans, written, strict=True):
+            if one is not Written.STORED:
+                # Another instance has planned the hour at the same time, or an operation has changed the account.
+                is_well = False
+            elif not is_well:
+                steps.append((plan, Step.WITHDRAWN))
+            else:
+                answer = await self._dispatch.send(plan, self._name_in(plan), plan.customer)
+                if answer.verdict is Verdict.TAKEN:
+                    steps.append((plan, Step.SENT))
+                    self.tally.sent(plan)
+                    continue
+                is_well = False
+                if not answer.may_be_taken:
+                    steps.append((plan, Step.WITHDRAWN))
+        await self._books.write(steps)
+        if not is_well:
+            return None
+        self._dispatch.pace.widen_hours()
+        after = [hour.after(plan) for hour, plan in zip(hours, plans, strict=True)]
+        return [hour for hour in after if hour.due]
+
+    async def _plan(self, account_id: int, customer: str, hour: UsageSpan) -> PlannedReport | None:
+        """Return the next report of an hour; None where its payer has no customer."""
+        payer, due, payers = account_id, hour.due, self._books.payers(account_id)
+        if payers is not None:
+            filed = await self._books.filed(account_id, hour.span) if hour.marks.planned else []
+            payer, due = payers.choose(hour.span, due, filed)
+            found = self._customer_of(self.tally, account_id, payer, payers.names[payer])
+            if found is None:
+                return None
+            customer = found
+        return next_plan(account_id, hour.span, hour.marks, due, self._kind.amount_max)._replace(
+            stored_ns=self._clock.now_ns(),
+            customer=customer,
+            time_ns=self._time_of(account_id, customer, hour.span),
+            payer=payer,
+        )
+
+    def _name_in(self, plan: PlannedReport) -> str:
+        """Return the name of the account that a report names."""
+        payers = self._books.payers(plan.account_id)
+        return self.tally.names[plan.account_id] if payers is None else payers.names[payers.of(plan)]
+
+    def _time_of(self, account_id: int, customer: str, span: Period) -> int:
+        """Return the time that a report carries; 0 for the last second of its hour."""
+        if self._sender.report_time == "end":
+            return 0
+        return max(
+            [
+                span.start_ns,
+                *self._feedback.period_ends(customer, span),
+                *self._month_ends_in(account_id, span),
+            ]
+        )
+
+    async def _settle(self, account_id: int, customer: str | None, hour: UsageSpan) -> bool:
+        """Find out what became of the open report of an hour. Return whether the endpoint has it."""
+        if self._dispatch.is_halted or self._dispatch.is_failing(account_id):
+            return False
+        plan = await self._open_plan(account_id, hour)
+        if plan is None or self._dispatch.is_old(plan):
+            return False
+        # All attempts name one customer: who has the report is known then, whichever attempt was taken.
+        customer = plan.customer or customer
+        if customer is None:
+            return False
+        if await self._books.write([(plan, Step.ADOPTED)]) == [Written.CONFLICT]:
+            return False  # the process that planned it has withdrawn it
+        if (payers := self._books.payers(account_id)) is not None:
+            plan = plan._replace(payer=payers.of(plan))
+        answer = await self._dispatch.send(plan, self._name_in(plan), customer)
+        if answer.verdict is Verdict.REFUSED and plan.customer:
+            # Stripe has no such customer, or has none any more. Either way the report is on no invoice.
+            await take_back(self._books, Filed(plan, Fate.OPEN), Refusal(answer.error, plan.customer))
+        if answer.verdict is not Verdict.TAKEN:
+            return False
+        self.tally.sent(plan)
+        await self._books.write([(plan, Step.SENT)])
+        return True

@@ -1,0 +1,19 @@
+"""The settings of an API instance."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class ApiConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """The settings of an instance."""
+
+    listen: str = "127.0.0.1:0"
+    gateways: list[str] = []  # empty: those registered with the coordinator
+    hosts: list[str] = []  # names by which browsers may reach it, besides localhost and IP addresses
+    frames: list[str] = []  # origins of sites that may show a customer's page in a frame
+    origins: list[str] = []  # of sites whose pages may read with customer tokens
+    brand_color: str = ""  # of a customer's page, as CSS has it
+    brand_logo: str = ""  # the path of a picture for that page
+    version: str = ""
+    waits: bool = False  # whether the HTTP server is loaded only when somebody connects

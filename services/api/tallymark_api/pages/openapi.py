@@ -1,0 +1,147 @@
+"""The API's description: OpenAPI 3.1, made from the routes and the types that decode their documents."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+
+from tallymark_api import limits
+from tallymark_api.requests.route import Repeats, Route
+from tallymark_documents.problems import TITLES, Problem
+
+_REF: Final = "#/components/schemas/{name}"
+_JSON: Final = "application/json"
+_PROBLEMS: Final = (
+    400,
+    401,
+    403,
+    404,
+    408,
+    409,
+    413,
+    422,
+    429,
+    500,
+    503,
+)  # any route may answer most of them
+
+
+def describe(routes: list[Route], version: str) -> dict[str, Any]:
+    """Return the OpenAPI document of routes."""
+    kinds: list[Any] = [Problem]
+    for route in routes:
+        kinds += [kind for kind in (route.body, *route.answers.values()) if kind not in (None, bytes)]
+    schemas, components = msgspec.json.schema_components(kinds, ref_template=_REF)
+    for component in components.values():
+        for field in component.get("properties", {}).values():
+            _describe_default(field)
+    by_kind = list(zip(kinds, schemas, strict=True))
+
+    def schema_of(kind: Any) -> dict[str, Any]:
+        return next(schema for known, schema in by_kind if known is kind)
+
+    def content(kind: Any, media: str = _JSON) -> dict[str, Any]:
+        return {media: {"schema": schema_of(kind)}}
+
+    def response(route: Route, kind: Any) -> dict[str, Any]:
+        if kind is None:
+            return {"description": "Done"}
+        if kind is bytes:
+            return {
+                "description": "The file.",
+                "content": {route.answer_media: {"schema": {"type": "string"}}},
+            }
+        return {"description": (kind.__doc__ or "").splitlines()[0], "content": content(kind)}
+
+    problems = {
+        str(status): {"description": TITLES[status], "content": content(Problem, "application/problem+json")}
+        for status in _PROBLEMS
+    }
+    paths: dict[str, dict[str, Any]] = {}
+    for route in routes:
+        operation: dict[str, Any] = {
+            "operationId": route.handler.__name__,
+            "summary": route.summary,
+            "parameters": _parameters(route),
+            "responses": {
+                **{str(status): response(route, kind) for status, kind in route.answers.items()},
+                **{status: answer for status, answer in problems.items() if int(status) not in route.answers},
+            },
+        }
+        if route.description:
+            operation["description"] = route.description
+        if route.body is not None:
+            body = (
+                {route.media: {"schema": _BINARY}}
+                if route.body is bytes
+                else content(route.body, route.media)
+            )
+            operation["requestBody"] = {"required": not route.may_lack_body, "content": body}
+        paths.setdefault(route.path, {})[route.method.lower()] = operation
+    return {
+        "openapi": "3.1.0",
+        "info": {
+            "title": "Tallymark",
+            "version": version,
+            "description": "Usage metering that counts exactly.",
+            "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
+        },
+        "paths": paths,
+        "components": {"schemas": components, "securitySchemes": {"key": _BEARER}},
+        "security": [{"key": []}, {}],  # a cluster may ask for no key
+    }
+
+
+def _describe_default(field: dict[str, Any]) -> None:
+    """Move a field's default into its description: generators take a field with a default for a required one."""
+    default = field.pop("default", None)
+    if default not in (None, "", [], {}):
+        said = f"Default: {msgspec.json.encode(default).decode()}."
+        field["description"] = f"{field.get('description', '')} {said}".strip()
+
+
+_BINARY: Final = {"type": "string", "format": "binary"}
+_BEARER: Final = {"type": "http", "scheme": "bearer", "description": "A key, or a customer token."}
+_FILTERS: Final[dict[str, Any]] = {
+    "name": "filters",
+    "in": "query",
+    "required": False,
+    "style": "form",
+    "explode": True,  # each entry is a parameter of its own
+    "schema": {
+        "type": "object",
+        "propertyNames": {"pattern": r"^filter\."},
+        "additionalProperties": {"type": "string"},
+    },
+    "description": 'Only events with these values of dimensions, as in {"filter.region": "eu"}.',
+}
+_KEY: Final[dict[str, Any]] = {
+    "name": "Idempotency-Key",
+    "in": "header",
+    "required": False,
+    "schema": {"type": "string", "maxLength": limits.KEY_BYTES_MAX},
+    "description": "A repeated request with the same key has the effect of one.",
+}
+
+
+def _parameters(route: Route) -> list[dict[str, Any]]:
+    found: list[dict[str, Any]] = [
+        {"name": part[1:-1], "in": "path", "required": True, "schema": {"type": "string"}}
+        for part in route.path.split("/")
+        if part.startswith("{")
+    ]
+    fields = msgspec.inspect.type_info(route.params)
+    assert isinstance(fields, msgspec.inspect.StructType), "query parameters are a struct"
+    schema = msgspec.json.schema_components([route.params])[1][route.params.__name__]["properties"]
+    for field in fields.fields:
+        described = dict(schema[field.encode_name])
+        entry = {"name": field.encode_name, "in": "query", "required": field.required, "schema": described}
+        if "description" in described:
+            entry["description"] = described.pop("description")
+        found.append(entry)
+    if route.has_filters:
+        found.append(_FILTERS)
+    if route.repeated is not Repeats.HARMLESS:
+        found.append(_KEY)
+    return found

@@ -1,0 +1,163 @@
+"""Answers with many rows: a few are made at once, row by row, and what waits for slow readers is limited in all.
+
+Requests with short answers never wait for the others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import AsyncIterator, Hashable, Iterable, Mapping
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from aiohttp import web
+
+from tallymark_api import limits
+from tallymark_documents.problems import problem
+from tallymark_framing.turns import Turns
+from tallymark_protocol.errors import BackpressureError
+
+_encoder: Final = msgspec.json.Encoder()
+_ROWS: Final = 128  # of a piece
+
+
+class Pieces(list[bytes]):
+    """The bytes of a document. They are never put together: much memory at once takes long to get."""
+
+    @property
+    def size(self) -> int:
+        """The number of bytes."""
+        return sum(map(len, self))
+
+
+def check_size(size: int) -> None:
+    """Raise ProblemError where an answer has too many bytes."""
+    if size > limits.ANSWER_BYTES_MAX:
+        most = limits.ANSWER_BYTES_MAX // 2**20
+        raise problem(400, "too_large", f"the answer would have more than {most} MiB: ask for less at once")
+
+
+async def with_rows(document: msgspec.Struct, name: str, rows: Iterable[Any]) -> Pieces:
+    """Return a document as JSON, with rows in place of its empty list `name`.
+
+    Raises:
+        ProblemError: the answer would be too long.
+    """
+    empty = f'"{name}":[]'.encode()
+    # A text can't hold the same, as its quotation marks are escaped.
+    head, found, tail = _encoder.encode(document).partition(empty)
+    assert found, "the document has the list"
+    turns, pieces, size = Turns(), Pieces(), 0
+    begin, texts = head + empty[:-1], []
+    for row in rows:
+        texts.append(_encoder.encode(row))
+        if len(texts) == _ROWS:
+            pieces.append(begin + b",".join(texts))
+            begin, texts = b",", []
+            size += len(pieces[-1])
+            check_size(size)
+            await turns.step()
+    pieces.append((begin if texts or not pieces else b"") + b",".join(texts) + b"]" + tail + b"\n")
+    return pieces
+
+
+class _Waiting(NamedTuple):
+    caller: Hashable
+    begun: asyncio.Future[None]
+
+
+class LongAnswers:
+    """The answers with many rows that are being made, and the long ones that are being read.
+
+    A caller that has many of them waits for itself: others have their turn first.
+    """
+
+    def __init__(self) -> None:
+        self._made: Counter[Hashable] = Counter()  # by caller, the answers that are being made
+        self._unread: Counter[Hashable] = Counter()  # by caller, the bytes of answers that are being read
+        self._waiting: list[_Waiting] = []
+
+    @contextlib.asynccontextmanager
+    async def turn(self, caller: Hashable) -> AsyncIterator[None]:
+        """Wait until an answer may be made, which the block does.
+
+        Raises:
+            BackpressureError: others take too long.
+        """
+        waiting = _Waiting(caller, asyncio.get_running_loop().create_future())
+        self._waiting.append(waiting)
+        self._begin_next()
+        try:
+            try:
+                async with asyncio.timeout(limits.ANSWER_WAIT_SECONDS):
+                    await waiting.begun
+            except TimeoutError:
+                raise BackpressureError("too many long answers are being made or read") from None
+            yield
+        finally:
+            if waiting in self._waiting:
+                self._waiting.remove(waiting)
+            else:
+                _subtract(self._made, caller, 1)
+            self._begin_next()
+
+    def _begin_next(self) -> None:
+        """Have those begin whose turn it is: first who has the fewest answers made, then who came first."""
+        while self._made.total() < limits.ANSWERS_AT_ONCE:
+            able = [waiting for waiting in self._waiting if self.has_room(waiting.caller)]
+            if not able:
+                break
+            chosen = min(able, key=lambda waiting: self._made[waiting.caller])
+            self._waiting.remove(chosen)
+            self._made[chosen.caller] += 1
+            if not chosen.begun.done():
+                chosen.begun.set_result(None)
+
+    def check_room(self, caller: Hashable, body: Pieces) -> None:
+        """Refuse an answer that is long, but didn't wait for its turn, where too many are being read. Raises BackpressureError."""
+        if body.size > limits.LONG_BYTES and not self.has_room(caller):
+            raise BackpressureError("too many long answers are being read")
+
+    def has_room(self, caller: Hashable) -> bool:
+        """Return whether a caller may have a further long answer."""
+        return (
+            self._unread.total() < limits.UNREAD_BYTES_MAX
+            and self._unread[caller] < limits.UNREAD_BYTES_MAX // 2
+        )
+
+    async def write(
+        self,
+        request: web.BaseRequest,
+        status: int,
+        headers: Mapping[str, str],
+        body: Pieces,
+        caller: Hashable,
+    ) -> web.StreamResponse:
+        """Write a long answer as fast as its reader reads, and hang up on a reader that doesn't."""
+        response = web.StreamResponse(status=status, headers=headers)
+        response.content_length = size = body.size
+        self._unread[caller] += size
+        try:
+            async with asyncio.timeout(limits.IDLE_SECONDS):
+                await response.prepare(request)
+                for piece in body:
+                    async with asyncio.timeout(limits.STALL_SECONDS):
+                        await response.write(piece)
+                await response.write_eof()
+        except TimeoutError:
+            if request.transport is not None:
+                request.transport.abort()
+        except ConnectionError:
+            pass  # the reader has hung up
+        finally:
+            _subtract(self._unread, caller, size)
+            self._begin_next()
+        return response
+
+
+def _subtract(counts: Counter[Hashable], caller: Hashable, number: int) -> None:
+    counts[caller] -= number
+    if not counts[caller]:
+        del counts[caller]  # callers come and go

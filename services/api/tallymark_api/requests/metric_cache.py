@@ -1,0 +1,87 @@
+"""The metrics and their units, as the coordinator has them: a value in units can't be read without its metric."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+
+import msgspec
+
+from tallymark import MetricSchema
+from tallymark_runtime.catalogs.metrics import MetricCatalog, SourceCatalog, UnitsCatalog
+from tallymark_runtime.coordinator import Coordinator
+
+
+class MetricCache:
+    """Follows the metrics. `start` it, `close` it."""
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._metrics = MetricCatalog(coordinator)
+        self._units = UnitsCatalog(coordinator)
+        self._sources = SourceCatalog(coordinator)
+
+    async def start(self) -> None:
+        """Begin to follow."""
+        await self._metrics.start()
+        await self._units.start()
+        await self._sources.start()
+
+    async def close(self) -> None:
+        """Stop following."""
+        await self._metrics.close()
+        await self._units.close()
+        await self._sources.close()
+
+    def has(self, code: str) -> bool:
+        """Return whether there is a metric, as far as this process knows."""
+        return self._metrics.get(code) is not None
+
+    async def lookup(self, code: str) -> MetricSchema | None:
+        """Return a metric, with its units; None where there is none, also after the coordinator was asked.
+
+        Raises:
+            UnavailableError: the coordinator can't be reached.
+        """
+        record = self._metrics.get(code)
+        if record is not None and record.uid in self._units.known:
+            return self._units.with_units(record).schema
+        if record is None:
+            record = await self._metrics.fetch(code)
+        return None if record is None else (await self._units.read(record)).schema
+
+    async def counting(self, kind: str, *, is_caught_up: bool = False) -> list[MetricSchema]:
+        """Return the metrics that count events of a type. Without any the coordinator is asked, unless the caller has just caught up.
+
+        Raises:
+            UnavailableError: the coordinator can't be reached.
+        """
+        named = self._sources.of_type(kind)
+        if not named and not is_caught_up:
+            await self._sources.catch_up()
+            named = self._sources.of_type(kind)
+        found = []
+        for code, source in named:
+            schema = await self.lookup(code)
+            if schema is not None:
+                found.append(msgspec.structs.replace(schema, source=source))
+        return found
+
+    async def catch_up(self) -> None:
+        """Know the metrics that exist at this call, so that the next event counts for all of them.
+
+        Raises:
+            UnavailableError: the coordinator can't be reached.
+        """
+        await self._sources.catch_up()
+
+    def counting_events_of(self, code: str) -> list[str]:
+        """Return the codes of the metrics that count another metric's events as well."""
+        return [other for other, source in self._sources.of_metrics() if source.metric == code]
+
+    async def second_metrics(self, codes: Container[str]) -> list[MetricSchema]:
+        """Return those of some metrics that count another one's events, each with its source. Raises as `lookup`."""
+        sources = [(code, source) for code, source in self._sources.of_metrics() if code in codes]
+        return [
+            msgspec.structs.replace(schema, source=source)
+            for code, source in sources
+            if (schema := await self.lookup(code))
+        ]

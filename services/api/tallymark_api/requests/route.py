@@ -1,0 +1,207 @@
+"""The routes of the API: for each its path, its documents, its rules, and the function that answers.
+
+The rules of a route are who may make its requests, how many bytes and values a body may have, which answers are short, and how a repeated request is
+known. The service follows them before the function runs, so a function can't forget them.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from tallymark_api import limits
+from tallymark_api.otlp.duplicates import Connection
+from tallymark_api.otlp.state import OtlpMemory
+from tallymark_api.requests.rejections import RefusedRequests
+from tallymark_documents.json_size import json_values
+from tallymark_protocol.rules.access import EVERYTHING, Grants, Right
+
+if TYPE_CHECKING:
+    from tallymark import AsyncClient
+    from tallymark_api.requests.key_clients import KeyClients
+    from tallymark_api.requests.metric_cache import MetricCache
+    from tallymark_api.uploads.messages import Way
+    from tallymark_api.uploads.worker_pool import FileReaders
+
+
+class ApiContext(NamedTuple):
+    """What the functions that answer work with."""
+
+    client: AsyncClient
+    metrics: MetricCache
+    now_ns: Callable[[], int]  # the time
+    otlp: OtlpMemory
+    readers: FileReaders | None = None  # None where no files come
+    way: Callable[[], Way] | None = None  # for the processes that read files
+    refused: RefusedRequests | None = None
+    customers: AbstractAsyncContextManager[None] = (
+        nullcontext()
+    )  # held while customers of accounts are stored
+    key_clients: KeyClients | None = None
+
+
+class Call(NamedTuple):
+    """A request, checked against its route."""
+
+    path: Mapping[str, str]  # the parts of the path that the route names
+    params: Any  # the route's struct of query parameters, or all of them as (name, text)
+    filters: dict[str, list[str]]  # from parameters `filter.KEY`
+    body: bytes
+    document: Any  # the body as the route's type, or what `reads` has made of it
+    headers: Mapping[str, str]
+    grants: Grants = EVERYTHING  # what the caller may do
+    key_digest: bytes = b""  # of the caller's key
+    ends: AsyncExitStack | None = None  # what ends with the request
+    repeat_key: str = ""  # the `Idempotency-Key`
+    # The same for every repeat of a request whose answer is kept: ids and secrets can be made of it.
+    seed: bytes = b""
+    connection: Connection | None = None  # over which a request with a body has come
+    route: str = ""  # the path of its route, if it has a body
+
+    @property
+    def caller(self) -> Hashable:
+        """Who makes the request: a key, or a customer."""
+        return self.key_digest, self.grants.is_customer and tuple(self.grants.accounts or ())
+
+
+class Answer(NamedTuple):
+    """What goes back."""
+
+    status: int
+    document: Any = None  # None: no body; bytes go out as they are
+    media: str = "application/json"
+
+
+class NoParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """No query parameters."""
+
+
+Handler = Callable[[ApiContext, Call], Awaitable[Answer]]
+
+
+# ---------------------------------------------------------------- who may make a request
+
+
+class Need(NamedTuple):
+    """What a request needs of its caller's key: one of some rights, for all accounts and metrics that the request concerns."""
+
+    rights: tuple[Right, ...]
+    accounts: Iterable[int | str] | None = None  # None: all
+    metrics: Iterable[str] | None = None  # None: all
+
+
+class Reading(NamedTuple):
+    """What a function has read in a body, and what a caller's key needs for that."""
+
+    document: Any
+    needs: Sequence[Need]
+
+
+Accounts = Callable[[Call], Iterable[int | str] | None]
+Metrics = Callable[[Call], Iterable[str] | None]
+
+
+def everything(_: Call) -> None:
+    """Return that a request concerns all accounts, or all metrics."""
+
+
+def nothing(_: Call) -> tuple[()]:
+    """Return that a request concerns no account, or no metric."""
+    return ()
+
+
+def covered_metrics(call: Call) -> frozenset[str] | None:
+    """Return the metrics that the caller's key covers: the answer names no others."""
+    return call.grants.metrics
+
+
+def metric_in_path(call: Call) -> list[str]:
+    """Return the metric `{code}` of a path."""
+    return [call.path["code"]]
+
+
+class Permit(NamedTuple):
+    """Who may make a route's requests.
+
+    Attributes:
+        rights: one of them is needed. A caller without any is refused before the body is read.
+        accounts: returns which accounts a request concerns.
+        metrics: returns which metrics a request concerns.
+        for_customers: whether customer tokens cover the requests.
+        reads: reads the body, where only that shows what the request concerns. `accounts` and `metrics` are not asked then.
+    """
+
+    rights: tuple[Right, ...]
+    accounts: Accounts = everything
+    metrics: Metrics = everything
+    for_customers: bool = False
+    reads: Callable[[ApiContext, Call], Awaitable[Reading]] | None = None
+
+
+MANAGING: Final = Permit((Right.MANAGE,))  # what concerns all accounts and metrics
+ADMINISTERING: Final = Permit((Right.ADMIN,))
+
+
+def always(_: Call) -> bool:
+    """Return that the answers to all requests are short."""
+    return True
+
+
+class Repeats(enum.Enum):
+    """What becomes of a request that is repeated with its `Idempotency-Key`."""
+
+    KEPT = enum.auto()  # it gets the answer that was kept, and nothing is done
+    # It is executed, and what it stores has the same ids: for requests that may come by the thousand.
+    BY_IDS = enum.auto()
+    HARMLESS = enum.auto()  # it is executed, as it changes nothing
+
+
+class Route(NamedTuple):
+    """One method of one path."""
+
+    method: str
+    path: str  # parts in braces are parameters
+    summary: str
+    handler: Handler
+    answers: dict[int, Any]  # the document's type by status; None: no body. Errors are problems, everywhere
+    permit: Permit
+    params: type[msgspec.Struct] = NoParams
+    body: Any = None  # the type of the request's document; None: there is none
+    bytes_max: int = limits.DOCUMENT_BYTES_MAX  # of the request's body, unpacked
+    values_max: int | None = (
+        limits.DOCUMENT_VALUES_MAX
+    )  # in the body; None: a process with its own limits reads it
+    values_in: Callable[[bytes, Mapping[str, str]], int] = json_values  # counts them, given the headers
+    media: str = "application/json"  # the type of the request's body
+    answer_media: str = ""  # the type of an answer whose document is `bytes`
+    takes_bytes: bool = False  # whether `reads` or the function reads the body itself
+    may_lack_body: bool = False  # whether no body stands for a document without entries
+    has_filters: bool = False  # whether it takes parameters `filter.KEY`
+    takes_query: bool = False  # whether the function reads the query parameters itself
+    finishes: bool = False  # whether a request goes on once its body is there, though its client hangs up
+    # Whether an answer has few rows; None: unless it is about usage.
+    is_short: Callable[[Call], bool] | None = None
+    repeats: Repeats | None = None  # None: `HARMLESS` for GET, else `KEPT`
+    description: str = ""
+
+    @property
+    def repeated(self) -> Repeats:
+        """What becomes of a repeated request."""
+        return self.repeats or (Repeats.HARMLESS if self.method == "GET" else Repeats.KEPT)
+
+    def is_audited(self, call: Call) -> bool:
+        """Return whether the cluster has to know the caller's key: for an entry of the audit log, or to choose the entries that it may see."""
+        may_change = not call.grants.rights <= {Right.READ, Right.INGEST}
+        return (
+            bool(call.key_digest)
+            and may_change
+            and (self.method != "GET" or Right.ADMIN in self.permit.rights)
+        )
+
+    def is_long(self, call: Call) -> bool:
+        """Return whether the answer may have many rows: then the request waits until its turn comes."""
+        return self.permit.rights == (Right.READ,) if self.is_short is None else not self.is_short(call)

@@ -1,0 +1,84 @@
+"""The list of all routes. A new module in `routes` adds its `ROUTES` here."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tallymark_api.compat.lago import events as lago_events
+from tallymark_api.compat.lago import metrics as lago_metrics
+from tallymark_api.compat.lago import usage as lago_usage
+from tallymark_api.compat.openmeter import events as openmeter_events
+from tallymark_api.compat.openmeter import meters, queries, subjects
+from tallymark_api.requests.route import Route
+from tallymark_api.routes import (
+    accounts,
+    alerts,
+    bills,
+    changes,
+    cluster,
+    corrections,
+    entitlements,
+    erasures,
+    event_lists,
+    events,
+    exports,
+    feature_usage,
+    features,
+    files,
+    grants,
+    joins,
+    keys,
+    latest,
+    least_left,
+    levels,
+    loads,
+    metrics,
+    operations,
+    senders,
+    takes,
+    usage,
+    voids,
+    webhooks,
+)
+from tallymark_api.routes.otlp import endpoints as otlp_routes
+
+ROUTES: Final[list[Route]] = [
+    *events.ROUTES,
+    *levels.ROUTES,
+    *files.ROUTES,
+    *usage.ROUTES,
+    *changes.ROUTES,
+    *bills.ROUTES,
+    *exports.ROUTES,
+    *least_left.ROUTES,
+    *event_lists.ROUTES,
+    *alerts.ROUTES,
+    *latest.ROUTES,
+    *metrics.ROUTES,
+    *accounts.ROUTES,
+    *erasures.ROUTES,
+    *loads.ROUTES,
+    *voids.ROUTES,
+    *corrections.ROUTES,
+    *joins.ROUTES,
+    *operations.ROUTES,
+    *features.ROUTES,
+    *grants.ROUTES,
+    *entitlements.ROUTES,
+    *feature_usage.ROUTES,
+    *takes.ROUTES,
+    *webhooks.ROUTES,
+    *senders.ROUTES,
+    *keys.ROUTES,
+    *cluster.ROUTES,
+]
+OTHER_ROUTES: Final = [  # of other products, whose clients know them
+    *openmeter_events.ROUTES,
+    *meters.ROUTES,
+    *queries.ROUTES,
+    *subjects.ROUTES,
+    *lago_events.ROUTES,
+    *lago_metrics.ROUTES,
+    *lago_usage.ROUTES,
+    *otlp_routes.ROUTES,
+]

@@ -1,0 +1,137 @@
+"""`GET /v1/changes`: whose usage has risen or fallen most from one range of time to another."""
+
+from __future__ import annotations
+
+import heapq
+import unicodedata
+from collections.abc import AsyncIterator, Callable
+from decimal import Decimal, localcontext
+from typing import Annotated, Final, Literal, TypeVar
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import AccountTotal, FeatureUsage, InvalidRequestError
+from tallymark.answers.results import PeriodLike
+from tallymark_api import limits
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
+from tallymark_documents import values
+from tallymark_documents.periods import BOUND, RangeParams, period_of
+from tallymark_protocol.rules.access import Right
+
+ACCOUNTS_MAX: Final = 100_000  # with usage in one of the ranges
+_DIGITS: Final = 100  # more than any total has, so that differences are exact
+
+_Row = TypeVar("_Row", AccountTotal, FeatureUsage)
+_WITHOUT_STROKE: Final = str.maketrans("øłđı", "oldi")
+Search = Annotated[
+    str,
+    Meta(
+        description="Only accounts whose name has each of these words, in any case and without regard to accents."
+    ),
+]
+Order = Literal["total", "rise", "fall", "change"]
+_KEYS: Final[dict[Order, Callable[[Decimal, Decimal], Decimal]]] = {
+    "total": lambda now, _: now,
+    "rise": lambda now, before: now - before,
+    "fall": lambda now, before: before - now,
+    "change": lambda now, before: abs(now - before),
+}
+
+
+class ChangeParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The query parameters of `/v1/changes`."""
+
+    metric: str
+    start: Annotated[str, Meta(description=BOUND)] = msgspec.field(name="from")
+    end: Annotated[str, Meta(description="The end, excluded.")] = msgspec.field(name="to")
+    before_from: Annotated[str, Meta(description="The start of the range to compare with.")]
+    before_to: str
+    order: Annotated[Order, Meta(description="`change`: the largest rises and falls together.")] = "change"
+    search: Search = ""
+    limit: Annotated[int, Meta(ge=0, le=limits.PAGE_MAX)] = 100
+
+
+class AccountChange(msgspec.Struct, frozen=True):
+    """An account's totals in both ranges, in units; 0 without usage."""
+
+    account: str
+    total: str | None
+    before: str | None
+
+
+class Changes(msgspec.Struct, frozen=True):
+    """The accounts with usage in one of the ranges."""
+
+    rows: list[AccountChange]
+    accounts: Annotated[int, Meta(description="How many there are, beyond `limit` too.")]
+    began: Annotated[int, Meta(description="How many of them have no usage in the range before.")]
+    stopped: Annotated[int, Meta(description="How many of them have usage only in the range before.")]
+
+
+async def changes(context: ApiContext, call: Call) -> Answer:
+    """Compare all accounts in two ranges."""
+    params: ChangeParams = call.params
+    now = await _totals(context, params, period_of(RangeParams(start=params.start, end=params.end)))
+    before = await _totals(
+        context, params, period_of(RangeParams(start=params.before_from, end=params.before_to))
+    )
+    key, zero, names = _KEYS[params.order], Decimal(0), sorted(now.keys() | before.keys())
+    with localcontext(prec=_DIGITS):
+        first = heapq.nlargest(
+            params.limit, names, lambda name: key(now.get(name, zero), before.get(name, zero))
+        )
+    rows = [
+        AccountChange(name, values.text_of(now.get(name, zero)), values.text_of(before.get(name, zero)))
+        for name in first
+    ]
+    return Answer(200, Changes(rows, len(names), len(names) - len(before), len(names) - len(now)))
+
+
+async def _totals(context: ApiContext, params: ChangeParams, period: PeriodLike) -> dict[str, Decimal]:
+    """Return by name the totals of the accounts that are searched for."""
+    rows = context.client.list_totals(params.metric, period, timeout=limits.CALL_SECONDS)
+    is_wanted = name_test(params.search)
+    return {
+        row.account: Decimal(row.value.total or 0) async for row in bounded(rows) if is_wanted(row.account)
+    }
+
+
+def name_test(search: str) -> Callable[[str], bool]:
+    """Return a function that tells whether a name has each word of a search."""
+    words = _plain(search).split()
+    return lambda name: not words or all(word in _plain(name) for word in words)
+
+
+def _plain(text: str) -> str:
+    """Return a text in lower case, and without accents."""
+    if text.isascii():
+        return text.lower()
+    letters = unicodedata.normalize("NFKD", text.casefold()).translate(_WITHOUT_STROKE)
+    return "".join(letter for letter in letters if not unicodedata.combining(letter))
+
+
+async def bounded(rows: AsyncIterator[_Row]) -> AsyncIterator[_Row]:
+    """Iterate over the rows of accounts. Raises InvalidRequestError where there are too many accounts."""
+    accounts = set()
+    async for row in rows:
+        accounts.add(row.account_id)
+        if len(accounts) > ACCOUNTS_MAX:
+            raise InvalidRequestError(
+                f"over {ACCOUNTS_MAX:,} accounts have usage, too many to compare here: use `tallymark bills export`"
+            )
+        yield row
+
+
+ROUTES = [
+    Route(
+        "GET",
+        "/v1/changes",
+        "Compare the accounts' usage in two ranges",
+        changes,
+        {200: Changes},
+        Permit((Right.READ,), metrics=lambda call: [call.params.metric]),
+        params=ChangeParams,
+        description=f"Exact over all accounts, of which at most {ACCOUNTS_MAX:,} may have usage in a range.",
+    )
+]

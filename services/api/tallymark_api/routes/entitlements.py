@@ -1,0 +1,92 @@
+"""`GET /v1/entitlements`: how much of a feature an account has left."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import Entitlement
+from tallymark_api import limits
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, always
+from tallymark_api.routes.features import decimals_of
+from tallymark_api.routes.grants import grants_of_call
+from tallymark_api.routes.usage import asked_accounts, named_account
+from tallymark_documents import values
+from tallymark_protocol.model import Limit
+from tallymark_protocol.periods.instants import rfc3339, to_ns
+from tallymark_protocol.rules.access import Right
+
+
+class EntitlementDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """What an account may use of a feature now. `left` null: as much as it likes."""
+
+    account: str
+    feature: str
+    allowed: bool
+    left: str | None
+    used: str
+    held: Annotated[str, Meta(description="By reservations; it is not left.")]
+    overage: Annotated[str, Meta(description="Usage for which no grant had anything left.")]
+    resets_at: Annotated[str | None, Meta(description="When some amount is there anew; null: never.")]
+    as_of: str
+    limit: Limit
+    max_overage: str | None
+
+
+class OwnEntitlementParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The query parameters of `/v1/entitlements`."""
+
+    account: Annotated[str | None, Meta(description="A customer token needn't name its account.")] = None
+    feature: str
+
+
+async def get_entitlement(context: ApiContext, call: Call) -> Answer:
+    """Return what an account may use of a feature."""
+    params: OwnEntitlementParams = call.params
+    account, decimals = named_account(call), await decimals_of(context, params.feature)
+    found = await context.client.entitlement(account, params.feature, timeout=limits.CALL_SECONDS)
+    return Answer(
+        200, entitlement_document(params.account or _own_name(call), params.feature, found, decimals)
+    )
+
+
+def entitlement_document(
+    account: str, feature: str, found: Entitlement, decimals: int | None
+) -> EntitlementDocument:
+    """Return an entitlement as documents have it."""
+    return EntitlementDocument(
+        account=account,
+        feature=feature,
+        allowed=found.allowed,
+        left=values.shown_amount(found.left, decimals),
+        used=values.shown(found.used, decimals),
+        held=values.shown(found.held, decimals),
+        overage=values.shown(found.overage, decimals),
+        resets_at=values.shown_instant(found.resets_at),
+        as_of=rfc3339(to_ns(found.as_of)),
+        limit=found.limit,
+        max_overage=values.shown_amount(found.max_overage, decimals),
+    )
+
+
+def _own_name(call: Call) -> str:
+    """Return the account of a customer token, as its holder knows it."""
+    [(number, name)] = (call.grants.accounts or {}).items()
+    return name or str(number)
+
+
+CUSTOMERS_READING = Permit((Right.READ,), asked_accounts, grants_of_call, for_customers=True)
+ROUTES = [
+    Route(
+        "GET",
+        "/v1/entitlements",
+        "Read what an account may use",
+        get_entitlement,
+        {200: EntitlementDocument},
+        CUSTOMERS_READING,
+        OwnEntitlementParams,
+        is_short=always,
+    ),
+]

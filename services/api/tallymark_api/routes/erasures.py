@@ -1,0 +1,87 @@
+"""`/v1/erasures`: erasing accounts, and seeing what is left of them."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from tallymark.cluster.erasures import Erasure as Found
+from tallymark_api import limits
+from tallymark_api.requests.route import MANAGING, Answer, ApiContext, Call, Repeats, Route
+from tallymark_documents import values
+from tallymark_protocol.periods.instants import rfc3339
+
+
+class NewErasure(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An account to erase."""
+
+    account: Annotated[str | int, Meta(description="Its name or its number.")]
+
+
+class Erasure(msgspec.Struct, frozen=True):
+    """The erasure of an account."""
+
+    account_id: Annotated[str, Meta(description="The number under which the account's totals stay.")]
+    requested_at: str
+    finished_at: Annotated[str | None, Meta(description="When a request found that nothing is left.")]
+    left: Annotated[list[str], Meta(description="Where something is left; empty in a list of erasures.")]
+
+
+class Erasures(msgspec.Struct, frozen=True):
+    """All erasures, the oldest first."""
+
+    erasures: list[Erasure]
+
+
+def _document(found: Found) -> Erasure:
+    finished = None if found.finished_ns is None else rfc3339(found.finished_ns)
+    return Erasure(str(found.account_id), rfc3339(found.requested_ns), finished, list(found.left))
+
+
+async def erase(context: ApiContext, call: Call) -> Answer:
+    """Begin to erase an account."""
+    found = await context.client.accounts.erase(
+        values.account(call.document.account), timeout=limits.CALL_SECONDS
+    )
+    return Answer(200 if found.is_finished else 202, _document(found))
+
+
+async def get_erasure(context: ApiContext, call: Call) -> Answer:
+    """Return what is left of an erased account."""
+    found = await context.client.accounts.erasure(call.path["account"], timeout=limits.CALL_SECONDS)
+    return Answer(200, _document(found))
+
+
+async def list_erasures(context: ApiContext, _: Call) -> Answer:
+    """Return all erasures."""
+    found = await context.client.accounts.erasures(timeout=limits.CALL_SECONDS)
+    return Answer(200, Erasures([_document(one) for one in found]))
+
+
+ROUTES = [
+    Route(
+        "POST",
+        "/v1/erasures",
+        "Erase an account",
+        erase,
+        {202: Erasure, 200: Erasure},
+        MANAGING,
+        body=NewErasure,
+        repeats=Repeats.HARMLESS,  # a second erasure changes nothing, and a kept answer would be out of date
+        description=(
+            "The account loses its name, and its events their ids and properties, for good. Its totals stay under its number. "
+            "202: the cluster is clearing its files. 200: nothing is left."
+        ),
+    ),
+    Route("GET", "/v1/erasures", "List erasures", list_erasures, {200: Erasures}, MANAGING),
+    Route(
+        "GET",
+        "/v1/erasures/{account}",
+        "Read what is left of an erased account",
+        get_erasure,
+        {200: Erasure},
+        MANAGING,
+    ),
+]

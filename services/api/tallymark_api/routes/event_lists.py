@@ -1,0 +1,132 @@
+"""`GET /v1/events` and `GET /v1/alerts`: what was stored, and which totals have reached thresholds, page by page."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import StoredEvent
+from tallymark.history.corrections import voided_among
+from tallymark_api import limits
+from tallymark_api.requests.large_responses import with_rows
+from tallymark_api.requests.periods import listed_range
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
+from tallymark_documents import values
+from tallymark_documents.copied_events import copies_among
+from tallymark_documents.periods import PeriodParams
+from tallymark_documents.usage import EventOut, Events
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.instants import rfc3339
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.rules.access import Right
+
+CURSOR = Meta(description="Of the page before.")
+
+
+class EventParams(PeriodParams, frozen=True, kw_only=True):
+    """The query parameters of `/v1/events`."""
+
+    account: str
+    metric: str | None = None
+    cursor: Annotated[str, CURSOR] = ""
+    limit: Annotated[int, Meta(ge=1, le=limits.PAGE_MAX)] = 1_000
+    whole: values.Whole = "false"
+
+
+async def list_events(context: ApiContext, call: Call) -> Answer:
+    """Return a page of an account's events, in the order of storing."""
+    params: EventParams = call.params
+    account = values.account(params.account)
+    period = await listed_range(context.client, params, params.metric, account) or Period(0, TIME_END_NS)
+    page = await context.client.page_of_events(
+        account,
+        rfc3339(period.start_ns),
+        rfc3339(period.end_ns),
+        metric_code=params.metric,
+        cursor=params.cursor,
+        limit=params.limit,
+        corrected=True,
+        timeout=limits.CALL_SECONDS,
+    )
+    decimals = await shown_decimals(context, params.whole, {event.metric_code for event in page})
+    voided = await voided_among(context.client, account, page, timeout=limits.CALL_SECONDS)
+    schemas = await context.metrics.second_metrics({event.metric_code for event in page})
+    copies = await copies_among(context.client, page, schemas, timeout=limits.CALL_SECONDS)
+    shown = (
+        event_out(event, decimals, is_voided=place in voided, copy_of=copies.get(place, ""))
+        for event in page
+        for place in [(event.partition, event.offset)]
+    )
+    return Answer(200, await with_rows(Events([], page.next or None), "events", shown))
+
+
+def event_out(
+    event: StoredEvent, decimals: dict[str, int | None], *, is_voided: bool = False, copy_of: str = ""
+) -> EventOut:
+    """Return an event as documents have it."""
+    value: Any = event.value
+    return EventOut(
+        account=event.account,
+        metric=event.metric_code,
+        value=value if isinstance(value, str) else values.shown(value, decimals.get(event.metric_code)),
+        time=rfc3339(event.timestamp_ns),
+        stored_at=rfc3339(event.stored_at_ns),
+        id=None if event.id is None else event.id_text,
+        properties=event.properties,
+        operation=event.operation_type.name.lower(),
+        place=f"{event.partition}:{event.offset}",
+        load=event.load or msgspec.UNSET,
+        voided=is_voided or msgspec.UNSET,
+        copy_of=copy_of or msgspec.UNSET,
+        correction=event.correction or msgspec.UNSET,
+    )
+
+
+async def shown_decimals(context: ApiContext, whole: str, codes: set[str]) -> dict[str, int | None]:
+    """Return the decimals with which an answer writes the values of metrics."""
+    return {} if whole == "true" else await decimals_of(context, codes)
+
+
+async def decimals_of(context: ApiContext, codes: set[str]) -> dict[str, int | None]:
+    """Return the decimals of metrics; None for metrics that were deleted."""
+    found = {}
+    for code in codes:
+        schema = await context.metrics.lookup(code)
+        found[code] = None if schema is None else schema.places
+    return found
+
+
+def account_in_query(call: Call) -> list[int | str] | None:
+    """Return the account that the query names; None for all accounts."""
+    return None if call.params.account is None else [values.account(call.params.account)]
+
+
+def metric_in_query(call: Call) -> list[str] | None:
+    """Return the metric that the query names; None for all metrics."""
+    return None if call.params.metric is None else [call.params.metric]
+
+
+def is_short_page(call: Call) -> bool:
+    """Return whether the requested page is small enough to skip the queue for large responses."""
+    return bool(call.params.limit <= limits.SHORT_PAGE)
+
+
+READING = Permit((Right.READ,), account_in_query, metric_in_query)
+_FINDING = Permit(
+    (Right.READ, Right.MANAGE), account_in_query, metric_in_query
+)  # whoever corrects an event has to find it
+ROUTES = [
+    Route(
+        "GET",
+        "/v1/events",
+        "Read an account's events",
+        list_events,
+        {200: Events},
+        _FINDING,
+        params=EventParams,
+        is_short=is_short_page,
+        description="The events timed in the period, by default all, in the order of storing. To go on, pass the page's `cursor`, and the other parameters again.",
+    ),
+]

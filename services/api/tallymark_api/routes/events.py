@@ -1,0 +1,350 @@
+"""`POST /v1/events`: what became of a request's events, so that a naive client draws the right conclusion.
+
+200   every event is in the log, from this request or an earlier one
+422   the listed events are refused, and all others are in the log
+429, 503   something is open: repeat the whole request. Events with ids, or an `Idempotency-Key`, then count once
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+import msgspec
+
+from tallymark import Event, IngestError, Reason, Receipt
+from tallymark_api import limits
+from tallymark_api.requests.event_bodies import (
+    LINES,
+    DerivedIds,
+    check_count,
+    cloud_events_of,
+    events_of,
+    has_cloud_lines,
+)
+from tallymark_api.requests.json_arrays import json_pieces, line_pieces
+from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Repeats, Route
+from tallymark_documents import values
+from tallymark_documents.cloud_events import BATCH, CloudEvent, check, usage_of
+from tallymark_documents.events import _ABSENT, _COUNT, event_of
+from tallymark_documents.problems import (
+    TITLES,
+    Problem,
+    ProblemError,
+    RefusedEvent,
+    problem_of,
+    refused_event,
+)
+from tallymark_documents.usage import NewEvent, Stored
+from tallymark_framing.turns import Turns, in_steps
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.model import MetricSchema
+from tallymark_protocol.rules.access import Right, rights_to_store
+
+_TOGETHER: Final = 5_000  # events that go to the cluster in one call
+SENDERS: Final = (Right.INGEST, Right.MANAGE, Right.CREDIT)  # one of them is needed to store any event
+
+
+class StoreParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """How to read a request's events."""
+
+    whole: values.Whole = "false"
+
+
+class SentEvents(NamedTuple):
+    """A request's events."""
+
+    events: list[Event]  # as the SDK takes them
+    places: list[int]  # their positions in the request
+    refused: list[RefusedEvent]
+    counted: (
+        str  # the code of a metric that counts events, where some of them have a value all the same; else ""
+    )
+    can_repeat: bool  # whether the whole request can be sent again, and each event counts once
+
+
+async def read(context: ApiContext, call: Call) -> Reading:
+    """Read a request's events."""
+    content_type = call.headers.get("Content-Type", "").partition(";")[0].strip().lower()
+    return await _read(context, call, content_type, call.repeat_key)
+
+
+async def store(context: ApiContext, call: Call) -> Answer:
+    """Store the events that `read` has found in a request."""
+    stored, duplicates, refused = await store_events(context, call, call.document)
+    if call.repeat_key:  # the answer is that to the first attempt, which may have stored them
+        stored, duplicates = stored + duplicates, 0
+    return _answer(stored, duplicates, refused, call.document.counted)
+
+
+async def store_events(
+    context: ApiContext, call: Call, sent: SentEvents
+) -> tuple[int, int, list[RefusedEvent]]:
+    """Store events, some at a time: others have their turn in between. Return how many are new and duplicates, and the refused ones."""
+    events, places, refused, _, can_repeat = sent
+    unlogged = [*refused]  # the log has the other refused events, with their reasons
+    stored = duplicates = 0
+    deadline = asyncio.get_running_loop().time() + limits.CALL_SECONDS
+    for first in range(0, len(events), _TOGETHER):
+        part = events[first : first + _TOGETHER]
+        left = max(deadline - asyncio.get_running_loop().time(), 0.0)
+        try:
+            receipt = await context.client.ingest(part, timeout=left)
+        except IngestError as error:
+            found = _open(error, repeats_safely=can_repeat, is_begun=bool(stored or duplicates))
+            raise ProblemError(found) from error
+        stored += receipt.n_stored
+        duplicates += receipt.n_duplicates
+        some = places[first : first + _TOGETHER]
+        found_refused = _refused(receipt, some, part)
+        unsent = {some[bad.index] for bad in receipt._bad}
+        unlogged += [event for event in found_refused if event.index in unsent]
+        refused += found_refused
+    if unlogged and context.refused is not None:
+        context.refused.note_events(context.now_ns(), call.route, unlogged)
+    return stored, duplicates, refused
+
+
+async def _read(context: ApiContext, call: Call, content_type: str, key: str) -> Reading:
+    """Return a request's events as the SDK takes them, and what storing them needs.
+
+    A long body is read in pieces. The decoded documents end with each: kept until the answer, those of all requests under way would
+    fill the processor's caches, and each event would take half as long again.
+    """
+    reader = Reader(context, call, key)
+    has_clouds = has_cloud_lines(call.body, content_type)
+    if content_type in LINES:
+        pieces = line_pieces(call.body)
+    else:
+        is_batch = content_type == BATCH or not call.headers.get("ce-specversion")
+        pieces = await in_steps(json_pieces(call.body, is_batch=is_batch))
+    turns = Turns()
+    counting: set[str] = set()  # the metrics that the types of CloudEvents count for
+    for piece in pieces:
+        if content_type in LINES:
+            await in_steps(json_pieces(piece, is_batch=False))  # a line may have too many values
+        clouds = cloud_events_of(piece, content_type, call.headers, has_lines=has_clouds)
+        if clouds is None:
+            given, refused = events_of(piece, content_type)
+        else:
+            given, refused, metrics = await _counted(context, clouds)
+            counting |= metrics
+        await reader.add(given, refused)
+        await turns.step()
+    return reader.reading(counting)
+
+
+class Reader:
+    """Makes events of a request's documents; `SentEvents` has the same attributes."""
+
+    def __init__(self, context: ApiContext, call: Call, key: str) -> None:
+        self._metrics = context.metrics
+        self._call = call
+        self._ids = DerivedIds(key) if key else None
+        self._is_whole = isinstance(call.params, StoreParams) and call.params.whole == "true"
+        self._before = 0  # documents of earlier pieces
+        self.schemas: dict[str, MetricSchema | None] = {}
+        self.events: list[Event] = []
+        self.places: list[int] = []
+        self.refused: list[RefusedEvent] = []
+        self.counted = ""
+
+    async def add(self, given: list[tuple[int, NewEvent]], refused: list[RefusedEvent]) -> None:
+        """Take the next documents: events, and those that can't be read, by their positions among these."""
+        before, ids, schemas = self._before, self._ids, self.schemas
+        last = max([given[-1][0] if given else -1, *(item.index for item in refused)])
+        if before:
+            refused = [msgspec.structs.replace(item, index=before + item.index) for item in refused]
+        self.refused += refused
+        for index, item in given:
+            # A derived id also for events that are refused below: the ids of the others must not depend on that.
+            identifier = item.id if item.id is not _ABSENT else None if ids is None else ids.next(item)
+            code = item.metric
+            schema = schemas[code] if code in schemas else await self._lookup(code)
+            if schema is None:
+                # A gateway may know a metric that was created a moment ago, but the event's value can't be read without it.
+                text = f"no metric has the code {code!r:.80}: create it first"
+                self.refused.append(
+                    refused_event(before + index, "unknown_metric", text, code, item.account, item.id)
+                )
+                continue
+            try:
+                self.events.append(event_of(item, schema, identifier))
+            except InvalidRequestError as error:
+                self.refused.append(
+                    refused_event(
+                        before + index, "invalid_argument", error.message, code, item.account, item.id
+                    )
+                )
+            else:
+                self.places.append(before + index)
+                if schema.agg_type is _COUNT and item.value is not _ABSENT and item.value != 1:
+                    self.counted = code
+        self._before += last + 1
+        check_count(self._before)
+
+    def reading(self, counting: Iterable[str]) -> Reading:
+        """Return the events for `store`; `counting` has further metrics that the caller's key must cover."""
+        can_repeat = self._ids is not None or all(event.id for event in self.events)
+        found = SentEvents(self.events, self.places, self.refused, self.counted, can_repeat)
+        return Reading(found, _needs(self._call, self.events, {*self.schemas, *counting}))
+
+    async def _lookup(self, code: str) -> MetricSchema | None:
+        schema = await self._metrics.lookup(code)
+        if self._is_whole and schema is not None:
+            schema = msgspec.structs.replace(schema, decimals=None)  # values are what the log has
+        self.schemas[code] = schema
+        return schema
+
+
+async def _counted(
+    context: ApiContext, clouds: tuple[list[tuple[int, CloudEvent]], list[RefusedEvent]]
+) -> tuple[list[tuple[int, NewEvent]], list[RefusedEvent], set[str]]:
+    """Return what CloudEvents count, for each metric that names their type; and these metrics' codes.
+
+    A caller whose key doesn't cover all of these metrics is refused, and hears nothing of what the others look for.
+    """
+    events, refused = clouds
+    found = []
+    # By type: the coordinator is asked once for each unknown one.
+    counting: dict[str, list[MetricSchema]] = {}
+    for index, event in events:
+        try:
+            check(event)
+        except InvalidRequestError as error:
+            refused.append(
+                refused_event(index, "invalid_argument", error.message, None, event.subject, event.id)
+            )
+            continue
+        if event.type not in counting:
+            counting[event.type] = await context.metrics.counting(event.type)
+        schemas = counting[event.type]
+        if not schemas:
+            text = (
+                f"no metric counts events of type {event.type!r:.200}: name the type in a metric's `source`"
+            )
+            refused.append(refused_event(index, "unknown_type", text, None, event.subject, event.id))
+        for schema in schemas:
+            try:
+                found.append((index, usage_of(event, schema)))
+            except InvalidRequestError as error:
+                # The event is missing from the metrics that count this one's events, too.
+                for code in (schema.code, *context.metrics.counting_events_of(schema.code)):
+                    refused.append(
+                        refused_event(index, "invalid_argument", error.message, code, event.subject, event.id)
+                    )
+    return found, refused, {schema.code for schemas in counting.values() for schema in schemas}
+
+
+def _needs(call: Call, events: list[Event], metrics: Iterable[str]) -> list[Need]:
+    """Return what storing events needs: one right for all of a kind."""
+    accounts = None if call.grants.accounts is None else {event.account_id for event in events}
+    return [Need((right,), accounts, metrics) for right in rights_to_store(metrics) or {Right.INGEST}]
+
+
+def code_of(reason: int) -> str:
+    """Return the outcome of an event as documents name it; the number where a newer server has sent it."""
+    try:
+        return Reason(reason).name.lower()
+    except ValueError:
+        return str(int(reason))
+
+
+def _refused(receipt: Receipt, places: list[int], events: list[Event]) -> list[RefusedEvent]:
+    """Return the events that the cluster has refused, with their positions in the request."""
+    if receipt.ok:
+        return []
+    causes = [
+        (item.index, code_of(item.reason), item.message.removeprefix(f"event {item.index}: "))
+        for item in receipt.rejected
+    ]
+    causes += [
+        (item.index, "conflict", "an event with this id but other content is stored already")
+        for item in receipt.conflicts
+    ]
+    return [
+        refused_event(
+            places[index], code, detail, events[index].metric_code, events[index].account_id, events[index].id
+        )
+        for index, code, detail in causes
+    ]
+
+
+def _answer(stored: int, duplicates: int, refused: list[RefusedEvent], counted: str = "") -> Answer:
+    if not refused:
+        if not counted:
+            return Answer(200, Stored(stored, duplicates))
+        note = f"{counted} counts events, each as one, whatever its value: a metric with the aggregation sum adds values up"
+        return Answer(200, Stored(stored, duplicates, note))
+    refused.sort(key=lambda item: item.index)
+    raise ProblemError(
+        Problem(
+            title=TITLES[422],
+            status=422,
+            code="events_refused",
+            detail=f"event {refused[0].index}: {refused[0].detail}"
+            + (f"; {len(refused) - 1} more are refused" if len(refused) > 1 else ""),
+            events=refused,
+            stored=stored + duplicates,
+        )
+    )
+
+
+def _open(error: IngestError, *, repeats_safely: bool, is_begun: bool) -> Problem:
+    """Return the problem of a request whose events are not all known to be stored; `is_begun`: earlier ones of it are.
+
+    Only 429 and 503 leave open what is stored, so a request of which anything may be stored gets no other status.
+    """
+    found = problem_of(error)
+    receipt = error.receipt
+    is_open = is_begun or error.retriable or receipt.n_stored or receipt.n_duplicates or receipt.unknown
+    status = found.status if found.status in {429, 503} or not is_open else 503
+    if status not in {429, 503}:
+        return found
+    advice = (
+        "repeat the whole request: no event counts twice"
+        if repeats_safely
+        else "some events may be stored: only events with an id, or a request with an Idempotency-Key, can be repeated safely"
+    )
+    return Problem(title=TITLES[status], status=status, code=found.code, detail=f"{found.detail}; {advice}")
+
+
+async def store_cloud_events(context: ApiContext, call: Call) -> Answer:
+    """Store events as `store` does; the function's name is that of the operation in the API's description."""
+    return await store(context, call)
+
+
+_STORING: Final = Route(
+    "POST",
+    "/v1/events",
+    "Store events",
+    store,
+    {200: Stored},
+    Permit(SENDERS, reads=read),
+    params=StoreParams,
+    body=NewEvent | list[NewEvent],
+    bytes_max=limits.BODY_BYTES_MAX,
+    values_max=limits.BODY_VALUES_MAX,
+    takes_bytes=True,
+    finishes=True,
+    repeats=Repeats.BY_IDS,
+    description=(
+        "One event, an array, or one event a line (`application/x-ndjson`). 200: every event is in the log. 422: the "
+        "listed events are refused, each for the `metric` that it names, and all others are in the log. 429 and 503: repeat "
+        "the whole request; events with ids, or any with an `Idempotency-Key` header, then count once. CloudEvents 1.0 are "
+        "taken as well, in all three modes; the metrics' `source` says what counts."
+    ),
+)
+ROUTES = [
+    _STORING,
+    # Generators of clients fail on an operation with several types of bodies, so CloudEvents have an operation of their own.
+    _STORING._replace(
+        path="/v1/cloudevents",
+        summary="Store CloudEvents",
+        handler=store_cloud_events,
+        body=list[CloudEvent],
+        media=BATCH,
+        description="Another name of `POST /v1/events`. `subject` is the account, and the metrics' `source` says what counts.",
+    ),
+]

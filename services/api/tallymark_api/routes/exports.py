@@ -1,0 +1,105 @@
+"""`GET /v1/export`: every account's totals of a period as a CSV file, for invoices."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import InvalidRequestError
+from tallymark_api import limits
+from tallymark_api.requests.large_responses import check_size
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
+from tallymark_documents import exports
+from tallymark_documents.periods import RangeParams, period_of
+from tallymark_protocol.definitions.features import grants_metric
+from tallymark_protocol.rules.access import Right
+
+_CSV = "text/csv; charset=utf-8"
+
+
+class ExportParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The query parameters of `/v1/export`."""
+
+    period: Annotated[
+        str,
+        Meta(
+            description="As for `/v1/usage`, such as 2026-11; it stands for an account's own months that end in it."
+        ),
+    ]
+    metric: Annotated[str | None, Meta(description="Default: all metrics.")] = None
+    feature: Annotated[
+        str | None,
+        Meta(description="In place of metrics: how much of a feature was used, included and over."),
+    ] = None
+    hard_limit: Annotated[
+        bool, Meta(description="With a feature: a column for the overage that came under a hard limit.")
+    ] = False
+
+
+async def export(context: ApiContext, call: Call) -> Answer:
+    """Return the file that `tallymark bills export` writes."""
+    params: ExportParams = call.params
+    client, period = context.client, period_of(RangeParams(period=params.period))
+    rows = exports.Rows(client, period, has_hard=params.hard_limit)
+    columns: Sequence[str] = exports.METRIC_COLUMNS
+    if params.feature is not None:
+        if params.metric is not None:
+            raise InvalidRequestError("a feature has other columns than a metric: ask for two files")
+        columns = [*exports.FEATURE_COLUMNS, *[exports.HARD_COLUMN] * params.hard_limit]
+        codes = [grants_metric(params.feature)]
+        sources = [partial(rows.of_features, [params.feature])]
+    elif params.hard_limit:
+        raise InvalidRequestError("hard_limit goes with a feature")
+    else:
+        schemas = (
+            await exports.countable(client)
+            if params.metric is None
+            else [await client.metrics.get(params.metric, timeout=limits.CALL_SECONDS)]
+        )
+        codes = [schema.code for schema in schemas]
+        sources = [partial(rows.of_metrics, schemas, are_all=params.metric is None)]
+    files: list[bytes] = []
+    await exports.write_lines(client, codes, sources, partial(_writer, columns, files))
+    return Answer(200, files[0], _CSV)
+
+
+@contextlib.contextmanager
+def _writer(columns: Sequence[str], files: list[bytes]) -> Iterator[Callable[[list[list[str]]], None]]:
+    """Yield a function that writes rows, and add the file to `files` once it is whole."""
+    file = io.TextIOWrapper(content := io.BytesIO(), "utf-8", newline="", write_through=True)
+    write_rows = exports.csv_rows(file, columns)
+
+    def write(rows: list[list[str]]) -> None:
+        write_rows(rows)
+        check_size(content.tell())
+
+    yield write
+    files.append(content.getvalue())
+
+
+def _metrics(call: Call) -> list[str] | None:
+    params: ExportParams = call.params
+    if params.feature is not None:
+        return [grants_metric(params.feature)]
+    return None if params.metric is None else [params.metric]
+
+
+ROUTES = [
+    Route(
+        "GET",
+        "/v1/export",
+        "Export every account's totals of a period",
+        export,
+        {200: bytes},
+        Permit((Right.READ,), metrics=_metrics),
+        params=ExportParams,
+        answer_media="text/csv",
+        description="The CSV file of `tallymark bills export`: a row for each line of the period's bills, and for each adjustment on a closed bill.",
+    )
+]

@@ -1,0 +1,127 @@
+"""`/v1/billing`, `/v1/feature-usage` and `/v1/refusals`: an account's own months, what it has used in them, and why it was refused."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import FeatureUsage, Refusals
+from tallymark_api import limits
+from tallymark_api.requests.route import Answer, ApiContext, Call, Route, always
+from tallymark_api.routes.entitlements import CUSTOMERS_READING
+from tallymark_api.routes.features import decimals_of
+from tallymark_api.routes.grants import READING, EntitlementParams
+from tallymark_documents import values
+from tallymark_documents.periods import RangeParams, interval, period_of
+from tallymark_documents.usage import Interval
+from tallymark_protocol.periods.instants import rfc3339, to_ns
+
+
+class MonthsParams(RangeParams, frozen=True, kw_only=True):
+    """The query parameters of `/v1/feature-usage`. The period stands for the account's months that end in it."""
+
+    account: str
+    feature: str
+
+
+class MonthDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """What an account has used of a feature in one of its months: `included` and `over` add up to `used`."""
+
+    period: Interval
+    used: str
+    included: Annotated[str, Meta(description="What grants have covered.")]
+    over: str
+
+
+class MonthDocuments(msgspec.Struct, frozen=True):
+    """Months of an account, the oldest first."""
+
+    months: list[MonthDocument]
+
+
+class RefusalDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """A take or a reservation for which too little was left."""
+
+    at: str
+    amount: str
+    left: str
+    over: str
+    is_reservation: bool
+
+
+class RefusalDocuments(msgspec.Struct, frozen=True, kw_only=True):
+    """An account's last refusals of a feature, the newest first, and the count of all."""
+
+    feature: str
+    count: int
+    since: Annotated[str, Meta(description="Earlier refusals aren't known.")]
+    last: list[RefusalDocument]
+
+
+async def list_months(context: ApiContext, call: Call) -> Answer:
+    """Return what an account has used of a feature in some months."""
+    params: MonthsParams = call.params
+    period, decimals = period_of(params), await decimals_of(context, params.feature)
+    found = await context.client.feature_usage(
+        values.account(params.account), params.feature, period, timeout=limits.CALL_SECONDS
+    )
+    return Answer(200, MonthDocuments([_month_document(month, decimals) for month in found]))
+
+
+def _month_document(month: FeatureUsage, decimals: int | None) -> MonthDocument:
+    used, included, over = (
+        values.shown(amount, decimals) for amount in (month.used, month.included, month.over)
+    )
+    return MonthDocument(period=interval(month.period), used=used, included=included, over=over)
+
+
+async def list_refusals(context: ApiContext, call: Call) -> Answer:
+    """Return an account's refusals of a feature."""
+    params: EntitlementParams = call.params
+    found = await context.client.refusals(
+        values.account(params.account), params.feature, timeout=limits.CALL_SECONDS
+    )
+    return Answer(200, await refusal_documents(context, found))
+
+
+async def refusal_documents(context: ApiContext, found: Refusals) -> RefusalDocuments:
+    """Return refusals as documents have them."""
+    decimals = await decimals_of(context, found.feature) if found.last else None
+    last = [
+        RefusalDocument(
+            at=rfc3339(to_ns(one.at)),
+            amount=values.shown(one.amount, decimals),
+            left=values.shown(one.left, decimals),
+            over=values.shown(one.over, decimals),
+            is_reservation=one.is_reservation,
+        )
+        for one in found.last
+    ]
+    return RefusalDocuments(
+        feature=found.feature, count=found.count, since=rfc3339(to_ns(found.since)), last=last
+    )
+
+
+ROUTES = [
+    Route(
+        "GET",
+        "/v1/feature-usage",
+        "Read what an account has used of a feature in its months",
+        list_months,
+        {200: MonthDocuments},
+        CUSTOMERS_READING,
+        MonthsParams,
+    ),
+    Route(
+        "GET",
+        "/v1/refusals",
+        "Read why an account was refused",
+        list_refusals,
+        {200: RefusalDocuments},
+        READING,
+        EntitlementParams,
+        is_short=always,
+    ),
+]

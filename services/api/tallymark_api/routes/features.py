@@ -1,0 +1,261 @@
+"""`/v1/features`, `/v1/grants` and `/v1/entitlements`: what customers may use, and what is left of it."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+from msgspec import UNSET, Meta, UnsetType
+
+from tallymark import Allowance, AlreadyExistsError, Draw, Feature, InvalidRequestError
+from tallymark_api import limits
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, covered_metrics, nothing
+from tallymark_documents import values
+from tallymark_protocol.definitions.features import grants_metric
+from tallymark_protocol.errors import NotFoundError
+from tallymark_protocol.model import Every, Limit
+from tallymark_protocol.rules.access import Right, covers_feature
+
+AMOUNT = Meta(
+    description="In units. Null: as much as the account likes.",
+    extra_json_schema={"type": ["number", "string", "null"]},
+)
+LIMIT = Meta(
+    description="Once nothing is left, a hard limit (the default) says no, and a soft one goes on as overage."
+)
+MAX_OVERAGE = Meta(
+    description="Of a soft limit, in each window, in units. Null: there is none.",
+    extra_json_schema=AMOUNT.extra_json_schema,
+)
+
+
+class DrawDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A metric whose events use a feature up: each event of a COUNT, or each unit of a SUM, as much as `rate` says."""
+
+    metric: str
+    rate: int = 1
+    by: Annotated[str, Meta(description="The dimension on which the rate depends.")] | UnsetType = UNSET
+    rates: Annotated[dict[str, int], Meta(description="By value of that dimension; 0: free.")] | UnsetType = (
+        UNSET
+    )
+    otherwise: (
+        Annotated[int, Meta(description="The rate of events with another value, or none.")] | UnsetType
+    ) = UNSET
+
+
+D = TypeVar("D", Draw, DrawDocument)
+
+
+class AllowanceDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What an account may use while no grant is in force: in each calendar day, month or year, or (null) once."""
+
+    amount: Annotated[Any, AMOUNT]
+    every: Every | None = "month"
+    limit: Annotated[Limit, LIMIT] | UnsetType = UNSET
+    max_overage: Annotated[Any, MAX_OVERAGE] | UnsetType = UNSET
+
+
+class FeatureDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """What customers may use."""
+
+    code: str
+    draws: list[DrawDocument] = []
+    default: AllowanceDocument | None = None
+    time_zone: str = "UTC"
+    description: str = ""
+    alert_at_percent: (
+        Annotated[list[int], Meta(description="Of an account's recurring grants.")] | UnsetType
+    ) = UNSET
+    alert_below: (
+        Annotated[list[Annotated[Any, AMOUNT]], Meta(description="Amounts that an account has left.")]
+        | UnsetType
+    ) = UNSET
+
+
+class FeatureDocuments(msgspec.Struct, frozen=True):
+    """All features, by code."""
+
+    features: list[FeatureDocument]
+
+
+# ---------------------------------------------------------------- features
+
+
+async def create_feature(context: ApiContext, call: Call) -> Answer:
+    """Create a feature; the same one again is no error."""
+    feature = await _feature_of(context, call.document)
+    try:
+        made = await context.client.features.create(feature, timeout=limits.CALL_SECONDS)
+    except AlreadyExistsError as error:
+        if not error.identical:
+            raise
+        return Answer(200, await _document_of(context, feature))
+    return Answer(201, await _document_of(context, made))
+
+
+async def list_features(context: ApiContext, call: Call) -> Answer:
+    """Return the features that the caller's key covers."""
+    found = await context.client.features.list(timeout=limits.CALL_SECONDS)
+    return Answer(
+        200,
+        FeatureDocuments(
+            [
+                await _document_of(context, feature)
+                for feature in found
+                if covers_feature(call.grants, feature.code)
+            ]
+        ),
+    )
+
+
+async def get_feature(context: ApiContext, call: Call) -> Answer:
+    """Return a feature."""
+    code = call.path["code"]
+    return Answer(
+        200,
+        await _document_of(context, await context.client.features.get(code, timeout=limits.CALL_SECONDS)),
+    )
+
+
+async def update_feature(context: ApiContext, call: Call) -> Answer:
+    """Change a feature."""
+    feature = await _feature_of(context, call.document)
+    if feature.code != call.path["code"]:
+        raise InvalidRequestError("the document's code is another than the path's")
+    changed = await context.client.features.update(feature, timeout=limits.CALL_SECONDS)
+    return Answer(200, await _document_of(context, changed))
+
+
+async def delete_feature(context: ApiContext, call: Call) -> Answer:
+    """Delete a feature."""
+    await context.client.features.delete(call.path["code"], timeout=limits.CALL_SECONDS)
+    return Answer(204)
+
+
+def _as(kind: type[D], draw: Draw | DrawDocument) -> D:
+    """Return a draw as the SDK or as a document has it: both leave out the fields that aren't given."""
+    return msgspec.convert(msgspec.to_builtins(draw), kind)
+
+
+async def _feature_of(context: ApiContext, document: FeatureDocument) -> Feature:
+    default, allowance = document.default, None
+    decimals = await _decimals_of_draws(context, document)
+    if default is not None:
+        most = None if default.max_overage is UNSET else amount_of(default.max_overage, decimals)
+        allowance = Allowance(
+            amount_of(default.amount, decimals), default.every, default.limit or "hard", most
+        )
+    return Feature(
+        code=document.code,
+        draws=[_as(Draw, draw) for draw in document.draws],
+        default=allowance,
+        time_zone=document.time_zone,
+        description=document.description,
+        alert_at_percent=document.alert_at_percent or [],
+        alert_below=[amount_of(mark, decimals) or 0 for mark in document.alert_below or []],
+    )
+
+
+async def _document_of(context: ApiContext, feature: Feature) -> FeatureDocument:
+    default, allowance = feature.default, None
+    decimals = await _decimals_of_draws(context, feature)
+    if default is not None:
+        allowance = AllowanceDocument(values.shown_amount(default.amount, decimals), default.every)
+        if default.limit == "soft":
+            most = values.shown_amount(default.max_overage, decimals)
+            allowance = msgspec.structs.replace(allowance, limit="soft", max_overage=most)
+    return FeatureDocument(
+        code=feature.code,
+        draws=[_as(DrawDocument, draw) for draw in feature.draws],
+        default=allowance,
+        time_zone=feature.time_zone,
+        description=feature.description,
+        alert_at_percent=feature.alert_at_percent or UNSET,
+        alert_below=[values.shown(mark, decimals) for mark in feature.alert_below] or UNSET,
+    )
+
+
+async def _decimals_of_draws(context: ApiContext, feature: FeatureDocument | Feature) -> int | None:
+    """Return the decimals of a feature's amounts, which are those of its SUM metrics."""
+    for draw in feature.draws:
+        schema = await context.metrics.lookup(draw.metric)
+        if schema is not None and schema.aggregation.has_values:
+            return schema.places
+    return None
+
+
+# ---------------------------------------------------------------- grants
+
+
+async def decimals_of(context: ApiContext, feature: str) -> int | None:
+    """Return the decimals of a feature's amounts. Raises NotFoundError."""
+    schema = await context.metrics.lookup(grants_metric(feature))
+    if schema is None:
+        raise NotFoundError(f"there is no feature {feature!r:.80}")
+    return schema.decimals
+
+
+def amount_of(given: Any, decimals: int | None) -> int | None:
+    """Return an amount in units as a stored whole number; None means no limit."""
+    if given is None:
+        return None
+    if isinstance(given, bool) or not isinstance(given, values.NUMBERS):
+        raise InvalidRequestError("an amount must be a number, or null")
+    return values.number_of(given, decimals)
+
+
+def _feature(call: Call) -> list[str]:
+    """Return the metrics that a feature concerns: those that draw on it, and that of its grants."""
+    named: FeatureDocument | None = call.document
+    codes = [] if named is None else [grants_metric(named.code), *(draw.metric for draw in named.draws)]
+    return [grants_metric(call.path["code"]), *codes] if "code" in call.path else codes
+
+
+_USERS = (Right.INGEST, Right.READ, Right.MANAGE)
+_DEFINING = Permit((Right.MANAGE,), metrics=_feature)
+ROUTES = [
+    Route(
+        "GET",
+        "/v1/features",
+        "List features",
+        list_features,
+        {200: FeatureDocuments},
+        Permit(_USERS, nothing, covered_metrics),
+    ),
+    Route(
+        "POST",
+        "/v1/features",
+        "Create a feature",
+        create_feature,
+        {201: FeatureDocument, 200: FeatureDocument},
+        _DEFINING,
+        body=FeatureDocument,
+        description="201: it is new. 200: it exists as this very one.",
+    ),
+    Route(
+        "GET",
+        "/v1/features/{code}",
+        "Read a feature",
+        get_feature,
+        {200: FeatureDocument},
+        Permit(_USERS, nothing, _feature),
+    ),
+    Route(
+        "PUT",
+        "/v1/features/{code}",
+        "Change a feature",
+        update_feature,
+        {200: FeatureDocument},
+        _DEFINING,
+        body=FeatureDocument,
+        description="Everything but its code and its time zone, for events from then on.",
+    ),
+    Route(
+        "DELETE",
+        "/v1/features/{code}",
+        "Delete a feature and its grants",
+        delete_feature,
+        {204: None},
+        _DEFINING,
+    ),
+]

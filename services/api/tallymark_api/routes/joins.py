@@ -1,0 +1,142 @@
+"""`/v1/joins`: accounts whose usage counts for another account."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import Join
+from tallymark_api import limits
+from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Route, nothing
+from tallymark_documents import values
+from tallymark_documents.usage import Account
+from tallymark_protocol.definitions.features import grants_metric
+from tallymark_protocol.periods.instants import rfc3339, to_ns
+from tallymark_protocol.rules.access import Right, covers_feature
+
+
+class NewJoin(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Two accounts to join."""
+
+    account: Account
+    into: Annotated[Account, Meta(description="The account that stays.")]
+    move_credits: Annotated[bool, Meta(description="Move what is left of the account's credits.")] = True
+
+
+class Separation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """An account whose join is undone."""
+
+    account: Account
+    move_credits: Annotated[
+        bool, Meta(description="Move back what is left of the credits that came with the join.")
+    ] = True
+
+
+class JoinOut(msgspec.Struct, frozen=True, kw_only=True):
+    """The last join of an account."""
+
+    account: str
+    account_id: str
+    into: str
+    into_id: str
+    is_joined: Annotated[bool, Meta(description="False: the accounts were separated again.")]
+    changed_at: str
+    credits: Annotated[
+        dict[str, str] | None,
+        Meta(
+            description="By feature the credits that moved. Null: the request was cut off, and has to be repeated."
+        ),
+    ]
+
+
+class JoinsOut(msgspec.Struct, frozen=True):
+    """The joins in force, and separations whose credits have yet to move back."""
+
+    joins: list[JoinOut]
+
+
+async def join(context: ApiContext, call: Call) -> Answer:
+    """Join two accounts."""
+    wanted: NewJoin = call.document
+    found = await context.client.accounts.join(
+        values.account(wanted.account),
+        into=values.account(wanted.into),
+        move_credits=wanted.move_credits,
+        timeout=limits.CALL_SECONDS,
+    )
+    return Answer(200, await _document(context, call, found))
+
+
+async def separate(context: ApiContext, call: Call) -> Answer:
+    """Undo a join."""
+    wanted: Separation = call.document
+    found = await context.client.accounts.separate(
+        values.account(wanted.account), move_credits=wanted.move_credits, timeout=limits.CALL_SECONDS
+    )
+    return Answer(200, await _document(context, call, found))
+
+
+async def list_joins(context: ApiContext, call: Call) -> Answer:
+    """List the joins."""
+    found = await context.client.accounts.joins(timeout=limits.CALL_SECONDS)
+    return Answer(200, JoinsOut([await _document(context, call, one) for one in found]))
+
+
+async def _document(context: ApiContext, call: Call, found: Join) -> JoinOut:
+    moved = {}
+    for feature, amount in (found.credits or {}).items():
+        if covers_feature(call.grants, feature):
+            schema = await context.metrics.lookup(grants_metric(feature))
+            moved[feature] = values.shown(amount, None if schema is None else schema.decimals)
+    return JoinOut(
+        account=found.account,
+        account_id=str(found.account_id),
+        into=found.into,
+        into_id=str(found.into_id),
+        is_joined=found.is_joined,
+        changed_at=rfc3339(to_ns(found.changed_at)),
+        credits=None if found.credits is None else moved,
+    )
+
+
+async def _needs(_: ApiContext, call: Call) -> Reading:
+    """Return the rights to change what counts, to read what is left of credits, and to move them."""
+    return Reading(call.document, [Need((right,)) for right in (Right.MANAGE, Right.READ, Right.CREDIT)])
+
+
+_JOINING = Permit((Right.MANAGE,), reads=_needs)
+
+ROUTES = [
+    Route(
+        "POST",
+        "/v1/joins",
+        "Have an account's usage count for another account",
+        join,
+        {200: JoinOut},
+        _JOINING,
+        body=NewJoin,
+        finishes=True,
+        description="The join concerns all periods that aren't sealed. The key needs the rights `manage`, `read` and `credit`.",
+    ),
+    Route(
+        "POST",
+        "/v1/joins/separate",
+        "Undo the join of an account",
+        separate,
+        {200: JoinOut},
+        _JOINING,
+        body=Separation,
+        finishes=True,
+        description="Sealed periods stay joined. The key needs the rights `manage`, `read` and `credit`.",
+    ),
+    Route(
+        "GET",
+        "/v1/joins",
+        "List joined accounts",
+        list_joins,
+        {200: JoinsOut},
+        Permit((Right.READ, Right.MANAGE), metrics=nothing),
+    ),
+]

@@ -1,0 +1,142 @@
+"""`/v1/keys` and `POST /v1/tokens`: who may make which requests."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import Key, NotAllowedError
+from tallymark_api import limits
+from tallymark_api.requests.route import (
+    ADMINISTERING,
+    Answer,
+    ApiContext,
+    Call,
+    Permit,
+    Repeats,
+    Route,
+    always,
+    covered_metrics,
+)
+from tallymark_documents import values
+from tallymark_protocol.limits import TOKEN_SECONDS_MAX
+from tallymark_protocol.periods.instants import rfc3339, to_ns
+from tallymark_protocol.rules.access import Right
+
+RightName = Literal["ingest", "read", "manage", "credit", "admin"]
+
+
+class NewKey(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A key to create."""
+
+    name: str
+    allow: list[RightName]
+    accounts: Annotated[list[str], Meta(description="The only accounts; empty: all.")] = []
+    metrics: Annotated[list[str], Meta(description="The only metrics; empty: all.")] = []
+    expires_in: Annotated[int, Meta(description="Seconds.", ge=1, le=10**9)] | None = None  # null: never
+
+
+class KeyOut(msgspec.Struct, frozen=True, kw_only=True):
+    """A key. Only the answer to its creation has the `secret`, which callers show as `Authorization: Bearer …`."""
+
+    name: str
+    allow: list[str]
+    accounts: list[str]
+    metrics: list[str]
+    created_at: str
+    expires_at: str | None
+    secret: str | msgspec.UnsetType = msgspec.UNSET
+
+
+class KeysOut(msgspec.Struct, frozen=True):
+    """All keys, by name. `required`: whether the cluster serves only callers with a key."""
+
+    keys: list[KeyOut]
+    required: bool
+
+
+class NewToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A customer token to issue."""
+
+    account: str
+    expires_in: Annotated[int, Meta(description="Seconds.", ge=1, le=TOKEN_SECONDS_MAX)] = 3_600
+
+
+class TokenOut(msgspec.Struct, frozen=True):
+    """A customer token: it reads the totals of one account, and ends with the key that issued it."""
+
+    token: str
+
+
+def _document(key: Key) -> KeyOut:
+    return KeyOut(
+        name=key.name,
+        allow=key.allow,
+        accounts=key.accounts,
+        metrics=key.metric_codes,
+        created_at=rfc3339(to_ns(key.created_at)),
+        expires_at=values.shown_instant(key.expires_at),
+        secret=key.secret or msgspec.UNSET,
+    )
+
+
+async def list_keys(context: ApiContext, _: Call) -> Answer:
+    """Return all keys."""
+    found = await context.client.keys.list(timeout=limits.CALL_SECONDS)
+    return Answer(200, KeysOut([_document(key) for key in found], found.required))
+
+
+async def create_key(context: ApiContext, call: Call) -> Answer:
+    """Create a key."""
+    wanted: NewKey = call.document
+    made = await context.client.keys.create(
+        wanted.name,
+        wanted.allow,
+        accounts=wanted.accounts,
+        metric_codes=wanted.metrics,
+        expires_in=wanted.expires_in,
+        timeout=limits.CALL_SECONDS,
+        _seed=call.seed,
+    )
+    return Answer(201, _document(made))
+
+
+async def revoke_key(context: ApiContext, call: Call) -> Answer:
+    """Revoke a key."""
+    await context.client.keys.revoke(call.path["name"], timeout=limits.CALL_SECONDS)
+    return Answer(204)
+
+
+async def issue_token(context: ApiContext, call: Call) -> Answer:
+    """Issue a customer token."""
+    wanted: NewToken = call.document
+    account = values.account(wanted.account)
+    if not call.key_digest:
+        raise NotAllowedError(
+            "a customer token ends with the key that issues it: send a key with the right `read` as `Authorization: Bearer tm_…`"
+        )
+    token = await context.client.keys.token(
+        account, expires_in=wanted.expires_in, timeout=limits.CALL_SECONDS, _issuer=call.key_digest
+    )
+    return Answer(201, TokenOut(token))
+
+
+ROUTES = [
+    Route("GET", "/v1/keys", "List keys", list_keys, {200: KeysOut}, ADMINISTERING),
+    Route("POST", "/v1/keys", "Create a key", create_key, {201: KeyOut}, ADMINISTERING, body=NewKey),
+    Route("DELETE", "/v1/keys/{name}", "Revoke a key", revoke_key, {204: None}, ADMINISTERING),
+    Route(
+        "POST",
+        "/v1/tokens",
+        "Issue a customer token",
+        issue_token,
+        {201: TokenOut},
+        Permit((Right.READ,), lambda call: [values.account(call.document.account)], covered_metrics),
+        is_short=always,
+        repeats=Repeats.HARMLESS,
+        body=NewToken,
+        description="For programs of the customer, such as a usage page in a browser.",
+    ),
+]

@@ -1,0 +1,75 @@
+"""The route that sets a level of a metric over time."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import InvalidRequestError, NotFoundError
+from tallymark_api import limits
+from tallymark_api.requests.route import Answer, ApiContext, Call, Need, Permit, Reading, Route
+from tallymark_documents import values
+from tallymark_documents.usage import Account
+from tallymark_protocol.rules.access import Right
+
+
+class Level(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The amount that an account has from an instant on."""
+
+    account: Account
+    metric: Annotated[str, Meta(description="The code of a `time_sum` or `time_average` metric.")]
+    value: Annotated[Any, Meta(description="In units.", extra_json_schema={"type": ["number", "string"]})]
+    time: Annotated[str | None, Meta(description="From when on: RFC 3339. Default: now.")] = None
+    properties: Annotated[
+        dict[str, Any], Meta(description="Each combination of dimension values has its own level.")
+    ] = {}
+
+
+class LevelSet(msgspec.Struct, frozen=True):
+    """The level is stored."""
+
+    change: Annotated[str, Meta(description="By how much the amount has changed at that instant, in units.")]
+
+
+async def set_level(context: ApiContext, call: Call) -> Answer:
+    """Set a level."""
+    wanted: Level = call.document
+    schema = await context.metrics.lookup(wanted.metric)
+    if schema is None:
+        raise NotFoundError(f"there is no metric {wanted.metric!r:.80}")
+    if isinstance(wanted.value, bool) or not isinstance(wanted.value, values.NUMBERS):
+        raise InvalidRequestError("a level's value must be a number")
+    change = await context.client.set_level(
+        values.account(wanted.account),
+        wanted.metric,
+        values.number_of(wanted.value, schema.places),
+        timestamp=wanted.time,
+        properties={key: values.property_of(key, given) for key, given in wanted.properties.items()},
+        timeout=limits.CALL_SECONDS,
+    )
+    return Answer(200, LevelSet(values.shown(change, schema.places)))
+
+
+async def _needs(_: ApiContext, call: Call) -> Reading:
+    """The change is worked out from the account's totals, and the answer tells it."""
+    account, metric = values.account(call.document.account), call.document.metric
+    return Reading(
+        call.document, [Need((right,), [account], [metric]) for right in (Right.INGEST, Right.READ)]
+    )
+
+
+ROUTES = [
+    Route(
+        "POST",
+        "/v1/levels",
+        "Set a level",
+        set_level,
+        {200: LevelSet},
+        Permit((Right.INGEST,), reads=_needs),
+        body=Level,
+        finishes=True,
+        description="The amount holds until the next level; other changes count on top. The request can be repeated. The key also needs the right to read.",
+    ),
+]

@@ -1,0 +1,272 @@
+"""`/v1/metrics/{code}/loads`: events that count together once they are applied, and can be taken back together."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import Load
+from tallymark_api import limits
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, metric_in_path
+from tallymark_protocol.definitions.loads import MARK_DIGITS
+from tallymark_protocol.messages import LoadsRequest
+from tallymark_protocol.periods.instants import rfc3339, to_ns
+from tallymark_protocol.rules.access import Right
+
+
+class NewLoad(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A load to begin."""
+
+    name: str
+    replace: Annotated[
+        bool, Meta(description="Begin a new version of a load; the applied version counts until then.")
+    ] = False
+
+
+class VersionToApply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Which version of a load counts from then on."""
+
+    version: Annotated[
+        str, Meta(description="Its code, as answers name it. Empty: the newest complete version.")
+    ] = ""
+
+
+class LoadsToApply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The loads that one file has made."""
+
+    name: str
+    versions: Annotated[
+        dict[str, Annotated[str, Meta(min_length=1)]],
+        Meta(min_length=1, description="By metric the code of a version, as `POST /v1/files` returns them."),
+    ]
+
+
+class RepeatsParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The query parameters of `…/repeats`."""
+
+    version: Annotated[str, Meta(description="The code of a version. Default: the newest one.")] = ""
+
+
+class VersionOut(msgspec.Struct, frozen=True, kw_only=True):
+    """A version of a load that doesn't count yet."""
+
+    code: str
+    created_at: str
+    is_complete: Annotated[
+        bool, Meta(description="False: its file is still being stored, or was cut off; it can't be applied.")
+    ]
+
+
+class LoadOut(msgspec.Struct, frozen=True, kw_only=True):
+    """A load. Send its events with `code` as their metric; totals of that metric are those of the load alone."""
+
+    name: str
+    metric: str
+    state: Literal["staged", "applied", "reverted"]
+    code: str
+    is_replaced: Annotated[
+        bool, Meta(description="Whether a staged version waits to replace the applied one.")
+    ]
+    created_at: str
+    changed_at: str | None
+    applied_code: Annotated[
+        str, Meta(description="The code of the events that were applied last; empty: none were.")
+    ] = ""
+    versions: Annotated[list[VersionOut], Meta(description="The staged ones, the oldest first.")] = []
+
+
+class LoadsOut(msgspec.Struct, frozen=True):
+    """The loads of a metric, the oldest first."""
+
+    loads: list[LoadOut]
+
+
+class RepeatedEvent(msgspec.Struct, frozen=True):
+    """An event that the metric has from elsewhere."""
+
+    account: str
+    time: str
+    id: str
+
+
+class RepeatsOut(msgspec.Struct, frozen=True):
+    """The events of a load that the metric has from elsewhere."""
+
+    events: int
+    first: list[RepeatedEvent]  # some of them
+    in_loads: int = 0  # further events that equal those of other loads which count
+
+
+def load_out(load: Load) -> LoadOut:
+    """Return a load as documents have it."""
+    return LoadOut(
+        name=load.name,
+        metric=load.metric_code,
+        state=load.state.value,
+        code=load.code,
+        is_replaced=load.is_replaced,
+        created_at=rfc3339(to_ns(load.created_at)),
+        changed_at=None if load.changed_at is None else rfc3339(to_ns(load.changed_at)),
+        applied_code=load.applied_code,
+        versions=[
+            VersionOut(code=one.code, created_at=rfc3339(to_ns(one.created_at)), is_complete=one.is_complete)
+            for one in load.versions
+        ],
+    )
+
+
+async def list_loads(context: ApiContext, call: Call) -> Answer:
+    """Return the loads of a metric."""
+    code = call.path["code"]
+    found = await context.client.loads.list(code, timeout=limits.CALL_SECONDS)
+    return Answer(200, LoadsOut([load_out(load) for load in found]))
+
+
+async def create_load(context: ApiContext, call: Call) -> Answer:
+    """Begin a load."""
+    wanted: NewLoad = call.document
+    made = await context.client.loads.create(
+        call.path["code"],
+        wanted.name,
+        replace=wanted.replace,
+        mark=call.seed.hex()[:MARK_DIGITS],
+        timeout=limits.CALL_SECONDS,
+    )
+    return Answer(200, load_out(made))
+
+
+async def apply_load(context: ApiContext, call: Call) -> Answer:
+    """Have a load count."""
+    code, name, loads = call.path["code"], call.path["name"], context.client.loads
+    wanted: VersionToApply = call.document
+    # All callers share the client, so the version that it has begun last is nobody's.
+    version = wanted.version or await loads.get(code, name, timeout=limits.CALL_SECONDS)
+    return Answer(200, load_out(await loads.apply(code, name, version, timeout=limits.CALL_SECONDS)))
+
+
+async def apply_loads(context: ApiContext, call: Call) -> Answer:
+    """Have the loads of several metrics count."""
+    wanted: LoadsToApply = call.document
+    await context.client.operations._run(LoadsRequest(wanted.name, wanted.versions), limits.CALL_SECONDS)
+    return Answer(
+        200,
+        LoadsOut([load_out(await context.client.loads.get(code, wanted.name)) for code in wanted.versions]),
+    )
+
+
+async def repeats(context: ApiContext, call: Call) -> Answer:
+    """Return the events of a load that would count twice."""
+    code = call.path["code"]
+    params: RepeatsParams = call.params
+    found = await context.client.loads.repeats(
+        code, call.path["name"], params.version or None, timeout=limits.CALL_SECONDS
+    )
+    first = [
+        RepeatedEvent(
+            event.account,
+            rfc3339(event.timestamp_ns),
+            event.id_text,
+        )
+        for event in found.first
+    ]
+    return Answer(200, RepeatsOut(found.events, first, found.in_loads))
+
+
+async def revert_load(context: ApiContext, call: Call) -> Answer:
+    """Have a load count no more."""
+    found = await context.client.loads.revert(
+        call.path["code"], call.path["name"], timeout=limits.CALL_SECONDS
+    )
+    return Answer(200, load_out(found))
+
+
+async def discard_load(context: ApiContext, call: Call) -> Answer:
+    """Forget a load that doesn't count."""
+    code, name, loads = call.path["code"], call.path["name"], context.client.loads
+    found = await loads.get(code, name, timeout=limits.CALL_SECONDS)
+    last = found.versions[-1].code if found.versions else found  # as for `apply_load`
+    await loads.discard(code, name, last, timeout=limits.CALL_SECONDS)
+    return Answer(204)
+
+
+_PATH = "/v1/metrics/{code}/loads"
+_READING = Permit((Right.READ, Right.MANAGE), metrics=metric_in_path)
+_MANAGING = Permit((Right.MANAGE,), metrics=metric_in_path)
+ROUTES = [
+    Route(
+        "GET",
+        _PATH,
+        "List a metric's loads",
+        list_loads,
+        {200: LoadsOut},
+        _READING,
+    ),
+    Route(
+        "POST",
+        _PATH,
+        "Begin a load",
+        create_load,
+        {200: LoadOut},
+        _MANAGING,
+        body=NewLoad,
+        description=(
+            "Events that are sent with the load's `code` as their metric are stored, and count for the metric once the load is "
+            "applied. The same call again goes on with a load whose events are still staged."
+        ),
+    ),
+    Route(
+        "POST",
+        f"{_PATH}/{{name}}/apply",
+        "Apply a load",
+        apply_load,
+        {200: LoadOut},
+        _MANAGING,
+        body=VersionToApply,
+        may_lack_body=True,
+        description=(
+            "Every total has it from then on, in place of its earlier version. 404: a later version took the place of the version that "
+            "the document names."
+        ),
+    ),
+    Route(
+        "POST",
+        "/v1/loads/apply",
+        "Apply a file's loads to several metrics",
+        apply_loads,
+        {200: LoadsOut},
+        _MANAGING._replace(metrics=lambda call: call.document.versions),
+        body=LoadsToApply,
+        finishes=True,
+        description="One operation applies them all, and an export has all of them or none.",
+    ),
+    Route(
+        "GET",
+        f"{_PATH}/{{name}}/repeats",
+        "Find events that a load would count twice",
+        repeats,
+        {200: RepeatsOut},
+        _READING,
+        params=RepeatsParams,
+        description="These are events whose ids the metric has from elsewhere, as far as they came within 35 days.",
+    ),
+    Route(
+        "POST",
+        f"{_PATH}/{{name}}/revert",
+        "Revert a load",
+        revert_load,
+        {200: LoadOut},
+        _MANAGING,
+        description="No total has it from then on, but for those of sealed periods. It can be applied again.",
+    ),
+    Route(
+        "DELETE",
+        f"{_PATH}/{{name}}",
+        "Discard a load",
+        discard_load,
+        {204: None},
+        _MANAGING,
+        description="Of a load that counts, its staged versions are discarded.",
+    ),
+]

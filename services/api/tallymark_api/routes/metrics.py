@@ -1,0 +1,251 @@
+"""`/v1/metrics` and `/v1/accounts`: the definitions of what to count, and the names of who is counted."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+
+from tallymark import (
+    AggType,
+    AlertThreshold,
+    AlreadyExistsError,
+    DimensionFilter,
+    EventSource,
+    InvalidRequestError,
+    MetricSchema,
+    PeriodType,
+    UniqueType,
+)
+from tallymark_api import limits
+from tallymark_api.requests.route import (
+    Answer,
+    ApiContext,
+    Call,
+    Permit,
+    Route,
+    covered_metrics,
+    metric_in_path,
+    nothing,
+)
+from tallymark_documents import values
+from tallymark_documents.usage import Dimension, Metric, Metrics, PeriodName, Source, Threshold
+from tallymark_protocol.rules.access import Right, check_source
+from tallymark_runtime.auth.delegation import with_right_to_read
+
+_PERIODS: Final[dict[PeriodName, PeriodType]] = {
+    "30-days": PeriodType.FIXED_30_DAYS,
+    "calendar": PeriodType.CALENDAR,
+    "day": PeriodType.DAY,
+    "year": PeriodType.YEAR,
+    "lifetime": PeriodType.LIFETIME,
+}
+_PERIOD_NAMES: Final = {kind: name for name, kind in _PERIODS.items()}
+
+
+def schema_of(metric: Metric) -> MetricSchema:
+    """Return a metric's document as a schema. Raises InvalidRequestError for thresholds that are no numbers."""
+    places = None if metric.aggregation == "count" else metric.decimals
+    return MetricSchema(
+        code=metric.code,
+        agg_type=AggType[metric.aggregation.upper()],
+        filters=[DimensionFilter(key=item.key, values=item.values) for item in metric.dimensions],
+        thresholds=[
+            AlertThreshold(
+                code=item.code,
+                value=_threshold(item.value, places),
+                recurring=item.recurring,
+                retired=item.retired is True,
+            )
+            for item in metric.thresholds
+        ],
+        period_type=_PERIODS[metric.period],
+        billing_cycle_day=metric.billing_cycle_day,
+        time_zone=metric.time_zone,
+        unique_type=UniqueType[metric.unique_type.upper()],
+        grace_seconds=metric.grace_seconds,
+        description=metric.description,
+        retain_raw_days=metric.retain_raw_days,
+        decimals=metric.decimals,
+        source=None
+        if metric.source is None
+        else EventSource(
+            type=metric.source.type,
+            value=metric.source.value,
+            dimensions=metric.source.dimensions,
+            account=metric.source.account or "",
+            where=metric.source.where or {},
+            metric=metric.source.metric,
+        ),
+        time_unit=None if metric.time_unit is msgspec.UNSET else metric.time_unit,
+        ends_with_period=metric.ends_with_period is True,
+    )
+
+
+def _threshold(given: Any, decimals: int | None) -> int:
+    if isinstance(given, bool) or not isinstance(given, values.NUMBERS):
+        raise InvalidRequestError("a threshold's value must be a number")
+    return values.number_of(given, decimals)
+
+
+def document_of(schema: MetricSchema) -> Metric:
+    """Return a schema as a document."""
+    names: Any = {"aggregation": schema.aggregation.name, "unique_type": schema.unique_type.name.lower()}
+    return Metric(
+        code=schema.code,
+        decimals=schema.decimals,
+        dimensions=[Dimension(item.key, list(item.values)) for item in schema.filters],
+        thresholds=[
+            Threshold(
+                item.code,
+                values.shown(item.value, schema.places),
+                item.recurring,
+                item.retired or msgspec.UNSET,
+            )
+            for item in schema.thresholds
+        ],
+        period=_PERIOD_NAMES[schema.period_type],
+        billing_cycle_day=schema.billing_cycle_day,
+        time_zone=schema.time_zone,
+        grace_seconds=schema.grace_seconds,
+        retain_raw_days=schema.retain_raw_days,
+        description=schema.description,
+        source=None
+        if schema.source is None
+        else Source(
+            schema.source.type,
+            schema.source.value,
+            schema.source.dimensions,
+            schema.source.metric,
+            schema.source.account or msgspec.UNSET,
+            schema.source.where or msgspec.UNSET,
+        ),
+        time_unit=schema.time_unit or msgspec.UNSET,
+        ends_with_period=schema.ends_with_period or msgspec.UNSET,
+        **names,
+    )
+
+
+async def create_metric(context: ApiContext, call: Call) -> Answer:
+    """Create a metric; the same one again is no error."""
+    made, is_new = await created(context, call, schema_of(call.document))
+    return Answer(201 if is_new else 200, document_of(made))
+
+
+async def created(context: ApiContext, call: Call, schema: MetricSchema) -> tuple[MetricSchema, bool]:
+    """Create a metric for a request that may do so; return it, and whether it is new.
+
+    Raises:
+        AlreadyExistsError: there is a metric with this code and another schema.
+        NotAllowedError: the caller's key doesn't cover all events that the metric would count.
+    """
+    covered = call.grants.metrics
+    if covered is not None and await context.metrics.lookup(schema.code) is None:
+        check_source(covered, schema.source, None)
+    try:
+        made = await context.client.metrics.create(schema, timeout=limits.CALL_SECONDS)
+    except AlreadyExistsError as error:
+        if not error.identical:
+            raise
+        return schema, False
+    await context.metrics.catch_up()
+    return made, True
+
+
+async def list_metrics(context: ApiContext, call: Call) -> Answer:
+    """Return the metrics that the caller's key covers."""
+    covered = call.grants.metrics
+    found = await context.client.metrics.list(timeout=limits.CALL_SECONDS)
+    return Answer(
+        200, Metrics([document_of(schema) for schema in found if covered is None or schema.code in covered])
+    )
+
+
+async def get_metric(context: ApiContext, call: Call) -> Answer:
+    """Return a metric."""
+    return Answer(
+        200, document_of(await context.client.metrics.get(call.path["code"], timeout=limits.CALL_SECONDS))
+    )
+
+
+async def update_metric(context: ApiContext, call: Call) -> Answer:
+    """Change a metric."""
+    schema = schema_of(call.document)
+    if schema.code != call.path["code"]:
+        raise InvalidRequestError("the document's code is another than the path's")
+    covered = call.grants.metrics
+    if covered is not None:
+        known = await context.client.metrics.get(schema.code, timeout=limits.CALL_SECONDS)
+        check_source(covered, schema.source, known.source)
+    with with_right_to_read():  # new decimals are refused if they would change the meaning of stored usage
+        updated = await context.client.metrics.update(schema, timeout=limits.CALL_SECONDS)
+    return Answer(200, document_of(updated))
+
+
+async def delete_metric(context: ApiContext, call: Call) -> Answer:
+    """Delete a metric."""
+    await context.client.metrics.delete(call.path["code"], timeout=limits.CALL_SECONDS)
+    return Answer(204)
+
+
+def _read_by(call: Call) -> list[str]:
+    """Return the metrics whose events a metric counts: its own, and perhaps its source's; and the metric that the path names."""
+    metric: Metric = call.document
+    source = metric.source
+    codes = [metric.code] if source is None or not source.metric else [metric.code, source.metric]
+    return [call.path["code"], *codes] if "code" in call.path else codes
+
+
+_USERS: Final = (Right.INGEST, Right.READ, Right.MANAGE, Right.ADMIN)
+_DEFINING: Final = Permit((Right.MANAGE,), metrics=_read_by)
+ROUTES = [
+    Route(
+        "GET",
+        "/v1/metrics",
+        "List metrics",
+        list_metrics,
+        {200: Metrics},
+        Permit(_USERS, nothing, covered_metrics),
+    ),
+    Route(
+        "POST",
+        "/v1/metrics",
+        "Create a metric",
+        create_metric,
+        {201: Metric, 200: Metric},
+        _DEFINING,
+        body=Metric,
+        bytes_max=limits.BODY_BYTES_MAX,
+        description="201: it is new. 200: it exists with this very definition.",
+    ),
+    Route(
+        "GET",
+        "/v1/metrics/{code}",
+        "Read a metric",
+        get_metric,
+        {200: Metric},
+        Permit(_USERS, nothing, metric_in_path),
+    ),
+    Route(
+        "PUT",
+        "/v1/metrics/{code}",
+        "Change a metric",
+        update_metric,
+        {200: Metric},
+        _DEFINING,
+        body=Metric,
+        bytes_max=limits.BODY_BYTES_MAX,
+        description=(
+            "Thresholds and dimension values can be added at the end of their lists, and the description, `retain_raw_days` and "
+            "(once) `decimals` set. `decimals` apply to earlier events as well: with 2, a total of 1400 becomes 14."
+        ),
+    ),
+    Route(
+        "DELETE",
+        "/v1/metrics/{code}",
+        "Delete a metric",
+        delete_metric,
+        {204: None},
+        Permit((Right.MANAGE,), metrics=metric_in_path),
+    ),
+]

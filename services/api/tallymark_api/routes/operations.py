@@ -1,0 +1,80 @@
+"""`GET /v1/operations`: running operations, and the audit log."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import InvalidRequestError
+from tallymark.cluster.operations import operation_of
+from tallymark_api import limits
+from tallymark_api.requests import cursors
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, always, nothing
+from tallymark_documents import values
+from tallymark_documents.operations import OperationOut, operation_out
+from tallymark_protocol.limits import AUDIT_PAGE_MAX
+from tallymark_protocol.messages import AuditList, AuditPage
+from tallymark_protocol.rules.access import Right
+
+
+class OperationParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The query parameters of `/v1/operations`."""
+
+    account: Annotated[str | None, Meta(description="Only changes that name this account.")] = None
+    key: Annotated[str | None, Meta(description="Only changes by the key with this name.")] = None
+    running: Annotated[Literal["true", "false"], Meta(description="Only unfinished operations.")] = "false"
+    limit: Annotated[int, Meta(ge=1, le=AUDIT_PAGE_MAX)] = 100
+    cursor: Annotated[str, Meta(description="`next` of the page before.")] = ""
+
+
+class OperationsOut(msgspec.Struct, frozen=True):
+    """A page of the audit log, the newest entry first."""
+
+    operations: list[OperationOut]
+    next: Annotated[
+        str | None, Meta(description="The next page's cursor. A page before the last may be empty.")
+    ]
+
+
+async def list_operations(context: ApiContext, call: Call) -> Answer:
+    """Return a page of the entries that the caller's key covers."""
+    params: OperationParams = call.params
+    account = (
+        None
+        if params.account is None
+        else await context.client.account_number(values.account(params.account))
+    )
+    asked = AuditList(account, params.key, params.running == "true", _position(params.cursor), params.limit)
+    page: AuditPage = await context.client._call_new(asked, AuditPage, limits.CALL_SECONDS)
+    following = page.following and cursors.encoded(msgspec.msgpack.encode(page.following))
+    return Answer(
+        200, OperationsOut([operation_out(operation_of(one, page.names)) for one in page.entries], following)
+    )
+
+
+def _position(cursor: str) -> tuple[int, str] | None:
+    try:
+        return msgspec.msgpack.decode(cursors.decoded(cursor), type=tuple[int, str]) if cursor else None
+    except (ValueError, RecursionError):
+        raise InvalidRequestError(f"{cursor!r:.40} is no cursor") from None
+
+
+def _accounts(call: Call) -> list[int | str]:
+    return [] if call.params.account is None else [values.account(call.params.account)]
+
+
+ROUTES = [
+    Route(
+        "GET",
+        "/v1/operations",
+        "List operations, and the audit log",
+        list_operations,
+        {200: OperationsOut},
+        Permit((Right.MANAGE, Right.ADMIN), _accounts, nothing),
+        params=OperationParams,
+        is_short=always,
+        description="Who has changed what, when and why. A key sees the changes that it covers; those of keys need `admin`.",
+    )
+]

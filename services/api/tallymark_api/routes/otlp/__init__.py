@@ -1,0 +1,1 @@
+"""The routes that receive OpenTelemetry exports and store them as usage."""

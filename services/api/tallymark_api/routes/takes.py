@@ -1,0 +1,211 @@
+"""`/v1/take` and `/v1/reservations`: usage that is stored only if the account has enough left for it."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import InvalidRequestError, LimitReachedError
+from tallymark_api import limits
+from tallymark_api.requests.event_bodies import keyed_digest
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route
+from tallymark_api.routes.features import decimals_of
+from tallymark_documents import values
+from tallymark_documents.usage import Account
+from tallymark_protocol.definitions.features import grants_metric
+from tallymark_protocol.errors import NotFoundError
+from tallymark_protocol.limits import RESERVED_SECONDS_MAX
+from tallymark_protocol.periods.instants import to_ns
+from tallymark_protocol.rules.access import Right
+
+_VALUE = Meta(description="In units.", extra_json_schema={"type": ["number", "string"]})
+_LEFT = Annotated[str | None, Meta(description="After this request. Null: as much as the account likes.")]
+
+
+class TakingEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """An event that is stored only if its metric's feature has enough left."""
+
+    account: Account
+    metric: str
+    value: Annotated[Any, _VALUE] = 1
+    time: Annotated[str | None, Meta(description="When it happened: RFC 3339. Default: now.")] = None
+    id: Annotated[str | None, Meta(description="A repeated request with it takes nothing again.")] = None
+    properties: dict[str, str] = {}
+
+
+class TakeAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether the event is stored."""
+
+    allowed: bool
+    left: _LEFT
+    resets_at: Annotated[str | None, Meta(description="When some amount is there anew; null: never.")]
+    reason: Annotated[
+        str | None, Meta(description="`limit_reached`, or `no_feature`: the metric draws on none.")
+    ]
+    over: Annotated[str, Meta(description="The account's overage in the present window, after this request.")]
+
+
+class NewReservation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """An amount that nobody else takes until the reservation is settled, or expires."""
+
+    account: Account
+    feature: str
+    amount: Annotated[Any, _VALUE]
+    id: str
+    seconds: Annotated[float, Meta(gt=0, le=RESERVED_SECONDS_MAX)] = 600.0
+
+
+class ReservationAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether the amount is reserved."""
+
+    allowed: bool
+    left: _LEFT
+    expires_at: str | None
+
+
+class Settlement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """What was used under a reservation, by metric; nothing: the reservation is released."""
+
+    account: Account
+    feature: str
+    id: str
+    used: dict[str, Annotated[Any, _VALUE]] = {}
+    properties: Annotated[dict[str, str], Meta(description="Of the events that store the usage.")] = {}
+
+
+async def take(context: ApiContext, call: Call) -> Answer:
+    """Store an event if enough is left for it."""
+    wanted: TakingEvent = call.document
+    account = values.account(wanted.account)
+    value, decimals = await _value(context, wanted.metric, wanted.value)
+    found = await context.client.take(
+        account,
+        wanted.metric,
+        value,
+        id=wanted.id or _id_of(call),
+        timestamp=None if wanted.time is None else to_ns(wanted.time),
+        properties=wanted.properties,
+        timeout=limits.CALL_SECONDS,
+    )
+    return Answer(
+        200,
+        TakeAnswer(
+            allowed=found.allowed,
+            left=values.shown_amount(found.left, decimals),
+            resets_at=values.shown_instant(found.resets_at),
+            reason=None if found.reason is None else found.reason.name.lower(),
+            over=values.shown(found.over, decimals),
+        ),
+    )
+
+
+def _id_of(call: Call) -> str | None:
+    """Return the id of an event without one, if a repeated request can be known by its key."""
+    if not call.repeat_key:
+        return None
+    return f"take {keyed_digest(call.repeat_key, call.document).hex()}"
+
+
+async def reserve(context: ApiContext, call: Call) -> Answer:
+    """Reserve an amount."""
+    wanted: NewReservation = call.document
+    account = values.account(wanted.account)
+    decimals = await decimals_of(context, wanted.feature)
+    try:
+        found = await context.client.hold(
+            account,
+            wanted.feature,
+            _number(wanted.amount, decimals),
+            id=wanted.id,
+            seconds=wanted.seconds,
+            timeout=limits.CALL_SECONDS,
+        )
+    except LimitReachedError as error:
+        left = values.shown(error.left or 0, decimals)
+        return Answer(200, ReservationAnswer(allowed=False, left=left, expires_at=None))
+    return Answer(
+        200,
+        ReservationAnswer(
+            allowed=True,
+            left=values.shown_amount(found.left, decimals),
+            expires_at=values.shown_instant(found.resets_at),
+        ),
+    )
+
+
+async def settle(context: ApiContext, call: Call) -> Answer:
+    """Store what was used under a reservation, and end it."""
+    wanted: Settlement = call.document
+    account = values.account(wanted.account)
+    if not wanted.used:  # a settlement with nothing would refuse usage that is reported later
+        await context.client.release(account, wanted.feature, wanted.id, timeout=limits.CALL_SECONDS)
+        return Answer(204)
+    used = {metric: (await _value(context, metric, value))[0] for metric, value in wanted.used.items()}
+    await context.client.settle(
+        account, wanted.feature, wanted.id, used, properties=wanted.properties, timeout=limits.CALL_SECONDS
+    )
+    return Answer(204)
+
+
+async def _value(context: ApiContext, metric: str, given: Any) -> tuple[int, int | None]:
+    """Return an event's value as the log has it, and the metric's decimals."""
+    schema = await context.metrics.lookup(metric)
+    if schema is None:
+        raise NotFoundError(f"no metric has the code {metric!r:.80}")
+    return _number(given, schema.places), schema.places
+
+
+def _number(given: Any, decimals: int | None) -> int:
+    if isinstance(given, bool) or not isinstance(given, values.NUMBERS):
+        raise InvalidRequestError("an amount must be a number")
+    return values.number_of(given, decimals)
+
+
+def _account(call: Call) -> list[int | str]:
+    return [values.account(call.document.account)]
+
+
+ROUTES = [
+    Route(
+        "POST",
+        "/v1/take",
+        "Store an event if enough is left",
+        take,
+        {200: TakeAnswer},
+        Permit((Right.INGEST,), _account, lambda call: [call.document.metric]),
+        body=TakingEvent,
+        finishes=True,
+        repeats=Repeats.BY_IDS,
+        description="Of requests at the same time no more are allowed than there is room for.",
+    ),
+    Route(
+        "POST",
+        "/v1/reservations",
+        "Reserve an amount",
+        reserve,
+        {200: ReservationAnswer},
+        Permit((Right.INGEST,), _account, lambda call: [grants_metric(call.document.feature)]),
+        body=NewReservation,
+        finishes=True,
+        repeats=Repeats.BY_IDS,
+        description="The reservation ends when it is settled, or by itself after `seconds`.",
+    ),
+    Route(
+        "POST",
+        "/v1/reservations/settle",
+        "Store what was used, and end the reservation",
+        settle,
+        {204: None},
+        Permit(
+            (Right.INGEST,),
+            _account,
+            lambda call: [grants_metric(call.document.feature), *call.document.used],
+        ),
+        body=Settlement,
+        finishes=True,
+        repeats=Repeats.BY_IDS,
+        description="The usage counts also above the reserved amount, or after a release. A repeated request stores nothing again.",
+    ),
+]

@@ -1,0 +1,194 @@
+"""`GET /v1/usage`: totals, breakdowns, series and rankings."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime as dt
+from collections.abc import Callable
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import InvalidRequestError, NotFoundError, Totals
+from tallymark_api import limits
+from tallymark_api.requests.large_responses import with_rows
+from tallymark_api.requests.periods import billed_period
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
+from tallymark_documents import values
+from tallymark_documents.periods import PeriodParams, interval
+from tallymark_documents.usage import Usage, UsageRow
+from tallymark_documents.values import shown_group
+from tallymark_protocol.periods.instants import from_ns
+from tallymark_protocol.rules.access import Right
+
+_AHEAD: Final = dt.timedelta(days=3)  # no event is timed so far ahead, by the clocks of any time zone
+
+
+class UsageParams(PeriodParams, frozen=True, kw_only=True):
+    """The query parameters of `/v1/usage`."""
+
+    metric: str
+    account: Annotated[
+        str | None, Meta(description="Without it: all accounts together, and the largest ones.")
+    ] = None
+    group_by: Annotated[
+        str | None, Meta(description="A row for each value of these dimensions, with commas.")
+    ] = None
+    by: Annotated[
+        Literal["minute", "hour", "day", "month"] | None,
+        Meta(description="A row for each minute, hour, day or month."),
+    ] = None
+    time_zone: Annotated[
+        str | None, Meta(description="Whose clocks cut the rows of `by`. Default: the metric's.")
+    ] = None
+    limit: Annotated[int, Meta(ge=0, le=limits.PAGE_MAX, description="Of accounts.")] = 100
+    whole: values.Whole = "false"
+    alone: Annotated[
+        Literal["true", "false"],
+        Meta(description="Count the events that were sent to the account, whichever accounts are joined."),
+    ] = "false"
+
+
+async def usage(context: ApiContext, call: Call) -> Answer:
+    """Answer a question for usage."""
+    params: UsageParams = call.params
+    is_open = params.period == "all" or (params.start is None) != (params.end is None)
+    has_open_series = is_open and params.by is not None
+    latest = _latest(context.now_ns(), params.by) if has_open_series else None
+    if params.time_zone is not None and params.by is None:
+        raise InvalidRequestError("time_zone cuts the rows of a series: give it together with by")
+    filters, alone = call.filters or None, params.alone == "true"
+    client = context.client
+    account = asked_account(call)
+    period = await billed_period(client, params, params.metric, account, latest)
+    named = msgspec.UNSET if params.account is None else params.account
+    schema = None
+    if params.whole == "true":
+        schema = await context.metrics.lookup(params.metric)
+        if schema is None:
+            raise NotFoundError(f"there is no metric {params.metric!r:.80}")
+
+    def shown(totals: Totals) -> str | None:
+        return values.text_of(totals.total if schema is None else values.whole_total(totals, schema))
+
+    if params.group_by:
+        keys = params.group_by.split(",")
+        groups = await client.breakdown(
+            account,
+            params.metric,
+            period,
+            group_by=keys,
+            unit=params.by,
+            time_zone=params.time_zone,
+            filters=filters,
+            alone=alone,
+        )
+        rows = (
+            _row(
+                item.value,
+                shown,
+                group={key: shown_group(item.group[key]) for key in keys},
+                period=msgspec.UNSET if item.period is None else interval(item.period),
+            )
+            for item in groups
+        )
+        return Answer(200, await with_rows(Usage(metric=params.metric, account=named, rows=[]), "rows", rows))
+    if params.by:
+        series = await client.series(
+            account,
+            params.metric,
+            period,
+            unit=params.by,
+            time_zone=params.time_zone,
+            filters=filters,
+            alone=alone,
+        )
+        used = [number for number, (_, item) in enumerate(series) if item.has_usage or not has_open_series]
+        found_series = series[used[0] : used[-1] + 1] if used else []
+        rows = (_row(item, shown, period=interval(bounds)) for bounds, item in found_series)
+        return Answer(200, await with_rows(Usage(metric=params.metric, account=named, rows=[]), "rows", rows))
+    asked = client.query(account, params.metric, period, filters=filters, alone=alone)
+    largest = []
+    if account is None and params.limit and not alone:
+        best = client.top_accounts(params.metric, period, limit=params.limit, filters=filters)
+        found, ranking = await asyncio.gather(asked, best)
+        largest = [_row(item.value, shown, account=item.account) for item in ranking]
+    else:
+        found = await asked
+    return Answer(
+        200,
+        Usage(
+            metric=params.metric,
+            account=named,
+            period=interval(found.period),
+            total=shown(found.value),
+            decimals=msgspec.UNSET if schema is None else schema.total_decimals,
+            count=found.count,
+            accounts=msgspec.UNSET if found.value.accounts is None else found.value.accounts,
+            last_event_at=values.shown_instant(found.value.last_event_at),
+            alert_flags=msgspec.UNSET if account is None else found.value.alert_flags,
+            rows=msgspec.UNSET if account is not None else largest,
+            **_amounts(found.value),
+        ),
+    )
+
+
+def asked_account(call: Call) -> int | str | None:
+    """Return the account that a question is about; None: all."""
+    if call.params.account is not None:
+        return values.account(call.params.account)
+    if call.grants.is_customer and call.grants.accounts is not None:
+        # A customer token is for one account, which its holder needn't name.
+        return next(iter(call.grants.accounts))
+    return None
+
+
+def named_account(call: Call) -> int | str:
+    """Return the account of a question that can't be about all accounts. Raises InvalidRequestError."""
+    account = asked_account(call)
+    if account is None:
+        raise InvalidRequestError("name the account")
+    return account
+
+
+def asked_accounts(call: Call) -> list[int | str] | None:
+    """Return the accounts that a question needs the right for; None: all."""
+    account = asked_account(call)
+    return None if account is None else [account]
+
+
+def _latest(now_ns: int, unit: str | None) -> dt.date:
+    """Return a date behind all events, with which a minute, hour, day or month ends by the clocks of any time zone."""
+    day = (from_ns(now_ns) + _AHEAD).date()
+    return day if unit != "month" else (day.replace(day=1) + dt.timedelta(days=31)).replace(day=1)
+
+
+def _row(totals: Totals, shown: Callable[[Totals], str | None], **fields: Any) -> UsageRow:
+    return UsageRow(total=shown(totals), count=totals.count, **_amounts(totals), **fields)
+
+
+def _amounts(totals: Totals) -> dict[str, Any]:
+    """Return the fields that only a metric over time has."""
+    if totals.held is None:
+        return {}
+    return {"amount": values.text_of(totals.amount), "average": values.text_of(totals.average)}
+
+
+ROUTES = [
+    Route(
+        "GET",
+        "/v1/usage",
+        "Read usage",
+        usage,
+        {200: Usage},
+        Permit((Right.READ,), asked_accounts, lambda call: [call.params.metric], for_customers=True),
+        params=UsageParams,
+        is_short=lambda call: not call.params.by and not call.params.group_by,
+        has_filters=True,
+        description=(
+            "Exactly the events timed in the period, by default the current billing period. `filter.KEY=VALUE` counts only events with this value of a dimension, and "
+            "may be repeated."
+        ),
+    )
+]

@@ -1,0 +1,259 @@
+"""The way of a request from its headers to the function that answers it: every rule of its route holds on it.
+
+A request is refused as early as its excess shows: by its headers, before its body is read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Hashable, Iterator
+from decimal import Decimal
+from typing import Final
+from urllib.parse import unquote
+
+import msgspec
+from aiohttp import web
+
+from tallymark_api import limits
+from tallymark_api.counters import ApiCounters
+from tallymark_api.requests.large_responses import LongAnswers, Pieces
+from tallymark_api.requests.metric_cache import MetricCache
+from tallymark_api.requests.route import Answer, ApiContext, Call, Repeats, Route
+from tallymark_api.server.connection import HttpConnection, invite_body
+from tallymark_api.server.idempotency import KeptAnswers
+from tallymark_api.server.permissions import check_rights, read_and_check, without_others
+from tallymark_api.server.validation import CheckedRoute
+from tallymark_documents.problems import ProblemError, problem, problem_of
+from tallymark_protocol.errors import NotAllowedError, TallymarkError
+from tallymark_protocol.rules.access import EVERYTHING, Grants
+from tallymark_protocol.values.keys import KEY_PREFIX, TOKEN_PREFIX
+from tallymark_runtime.auth.access import ANYBODY, Guard
+from tallymark_runtime.auth.delegation import on_behalf_of
+from tallymark_runtime.cluster.move_switch import Moving
+
+_CREDENTIALS: Final = (KEY_PREFIX, TOKEN_PREFIX)  # whoever shows one of these is held to it
+_encoder: Final = msgspec.json.Encoder(order="sorted")
+
+
+class Executor:
+    """Executes requests by the rules of their routes.
+
+    Args:
+        connected: returns what the functions that answer work with, as soon as there is a gateway.
+        counters: of bytes that are under way.
+        guard: knows the callers.
+        metrics: the metrics, for errors.
+        kept: the answers to earlier requests.
+        long_answers: the answers with many rows.
+        moving: says when the cluster takes no requests.
+    """
+
+    def __init__(
+        self,
+        connected: Callable[[], Awaitable[ApiContext]],
+        counters: ApiCounters,
+        guard: Guard,
+        metrics: MetricCache,
+        kept: KeptAnswers,
+        long_answers: LongAnswers,
+        moving: Moving,
+    ) -> None:
+        self._connected = connected
+        self._counters = counters
+        self._guard = guard
+        self._metrics = metrics
+        self._kept = kept
+        self._long_answers = long_answers
+        self._moving = moving
+
+    async def answer(
+        self, request: web.BaseRequest, checked: CheckedRoute, path: dict[str, str]
+    ) -> tuple[Answer, Hashable]:
+        """Answer a request; the document is in `Pieces`. Return who is answered, too.
+
+        Raises:
+            ProblemError, TallymarkError: the request is refused, or can't be executed now.
+        """
+        route = checked.route
+        grants, digest = self._caller(request)
+        check_rights(grants, route.permit)
+        params, filters = checked.params(request.query.items())
+        context = await self._connected()
+        key = "" if route.repeated is Repeats.HARMLESS else request.headers.get("Idempotency-Key", "")
+        if len(key) > limits.KEY_BYTES_MAX:
+            text = f"the Idempotency-Key has over {limits.KEY_BYTES_MAX} characters"
+            raise problem(400, "invalid_argument", text)
+        connection = request.protocol
+        assert isinstance(connection, HttpConnection), "the service makes all connections"
+        if route.body is None:
+            if route.finishes:
+                connection.unfinished = None
+            call = Call(path, params, filters, b"", None, request.headers, grants, digest, repeat_key=key)
+            return await self._answer_once(context, request, route, call), call.caller
+        try:
+            with self._counted() as count:
+                body = await self._body(request, route.bytes_max, count)
+                grants, digest = self._caller(request)  # the key may have been revoked while the body came
+                document = checked.document(body, request.headers)
+                call = Call(
+                    path,
+                    params,
+                    filters,
+                    body,
+                    document,
+                    request.headers,
+                    grants,
+                    digest,
+                    repeat_key=key,
+                    connection=connection,
+                    route=route.path,
+                )
+                if route.finishes:
+                    connection.unfinished = None
+                return await self._answer_once(context, request, route, call), call.caller
+        except (ProblemError, TallymarkError) as error:
+            if route.repeated is Repeats.BY_IDS and context.refused is not None:  # a route that stores events
+                context.refused.note(context.now_ns(), route.path, problem_of(error))
+            raise
+
+    async def _answer_once(
+        self, context: ApiContext, request: web.BaseRequest, route: Route, call: Call
+    ) -> Answer:
+        """Execute a request, unless the answer to an earlier attempt was kept."""
+        if not call.repeat_key or route.repeated is not Repeats.KEPT:
+            return await self._execute(context, request, route, call)
+
+        async def execute(seed: bytes, was_begun: bool) -> Answer:
+            try:
+                answer = await self._execute(context, request, route, call._replace(seed=seed))
+            except (ProblemError, TallymarkError) as error:
+                found = problem_of(error)
+                if was_begun and found.status == 404 and 204 in route.answers:
+                    return Answer(204)  # the earlier attempt has deleted it
+                raise
+            made_before = was_begun and answer.status == 200 and 201 in route.answers
+            body = None if answer.document is None else b"".join(answer.document)
+            return answer._replace(status=201 if made_before else answer.status, document=body)
+
+        return _in_pieces(await self._kept.answer(_identity(request, call), execute))
+
+    async def _execute(
+        self, context: ApiContext, request: web.BaseRequest, route: Route, call: Call
+    ) -> Answer:
+        """Check who makes a request, and have its route's function answer it."""
+        if self._moving.is_draining:
+            raise self._moving.refusal()
+        try:
+            async with contextlib.AsyncExitStack() as ends:
+                call = await read_and_check(context, call._replace(ends=ends), route.permit)
+                is_long = route.is_long(call)
+                if is_long:
+                    await ends.enter_async_context(self._long_answers.turn(call.caller))
+                if context.key_clients is not None and route.is_audited(call):
+                    client = await ends.enter_async_context(context.key_clients.of(call.key_digest))
+                    context = context._replace(client=client)
+                with on_behalf_of(call.grants):
+                    answer = _in_pieces(await route.handler(context, call))
+                if not is_long and route.method == "GET" and answer.document is not None:
+                    self._long_answers.check_room(call.caller, answer.document)
+                return answer
+        except (TallymarkError, ProblemError) as error:
+            covered = call.grants.metrics
+            if covered is None:
+                raise
+            said = unquote(request.rel_url.raw_path_qs).encode() + call.body
+            raise ProblemError(without_others(error, covered, said, self._metrics.has)) from error
+
+    @contextlib.contextmanager
+    def _counted(self) -> Iterator[Callable[[int], None]]:
+        """Return a function that counts the bytes of a body, which are pending until the block ends."""
+        taken = 0
+
+        def count(size: int) -> None:
+            nonlocal taken
+            taken += size
+            self._counters.pending_bytes += size
+
+        try:
+            yield count
+        finally:
+            self._counters.pending_bytes -= taken
+
+    async def _body(self, request: web.BaseRequest, bytes_max: int, count: Callable[[int], None]) -> bytes:
+        """Read the body of a request. `count` takes the size of each piece."""
+        body = bytearray()
+        self._check_length(bytes_max, request.content_length or 0)
+        await invite_body(request)
+        try:
+            if request.content.is_eof():  # the body came with the request's head
+                whole = request.content.read_nowait()
+                count(len(whole))
+                self._check_length(bytes_max, 0, len(whole))
+                return whole
+            async with asyncio.timeout(limits.BODY_SECONDS):
+                async for piece in request.content.iter_any():
+                    body += piece
+                    count(len(piece))
+                    self._check_length(bytes_max, 0, len(body))
+        except TimeoutError:
+            raise problem(408, "timeout", f"the body took over {limits.BODY_SECONDS:.0f} s") from None
+        except (web.HTTPException, web.RequestPayloadError, ValueError) as error:
+            cause = " ".join(str(error).split())
+            raise problem(400, "malformed", f"the body can't be read: {cause:.200}") from None
+        return bytes(body)
+
+    def _caller(self, request: web.BaseRequest) -> tuple[Grants, bytes]:
+        """Return what the caller may do, and the digest of the caller's key."""
+        access = self._guard.access
+        if access is None:
+            return EVERYTHING, b""
+        kind, _, credential = request.headers.get("Authorization", "").partition(" ")
+        if kind and kind.lower() != "bearer":
+            raise problem(401, "not_allowed", "send a key as `Authorization: Bearer tm_…`")
+        caller = access.identify(credential.strip())
+        try:
+            return access.grants(caller), caller.digest
+        except NotAllowedError as error:
+            if not access.catalog.is_required and not credential.strip().startswith(_CREDENTIALS):
+                # Clients of other products send some text, also where nobody asks for a key.
+                return access.grants(ANYBODY), b""
+            advice = (
+                error.message
+                if credential.strip()
+                else "this cluster asks for a key: send one as `Authorization: Bearer tm_…`"
+            )
+            raise problem(401, "not_allowed", advice) from None
+
+    def _check_length(self, bytes_max: int, announced: int, length: int = 0) -> None:
+        if max(announced, length) > bytes_max:
+            raise problem(413, "too_large", f"the body has over {bytes_max} bytes: send less at once")
+        if self._counters.pending_bytes + announced > limits.PENDING_BYTES_MAX:
+            raise problem(429, "overloaded", "too many bytes are under way")
+
+
+def _identity(request: web.BaseRequest, call: Call) -> bytes:
+    """Return what makes a request the same one: its sender, its key and what it asks for, however its JSON is written."""
+    parts = (
+        request.method.encode(),
+        request.rel_url.raw_path_qs.encode(),
+        request.headers.get("Authorization", "").encode("utf-8", "surrogateescape"),
+        call.repeat_key.encode("utf-8", "surrogateescape"),
+        call.body if call.document is None else _encoder.encode(_with_text_keys(call.document)),
+    )
+    return b"".join(len(part).to_bytes(8, "little") + part for part in parts)
+
+
+def _with_text_keys(document: object) -> object:
+    """Return a document whose entries can be sorted, also where numbers are their keys."""
+    return msgspec.to_builtins(document, str_keys=True, builtin_types=(Decimal,))
+
+
+def _in_pieces(answer: Answer) -> Answer:
+    """Return an answer with its document in pieces, which a slow reader gets one by one."""
+    document = answer.document
+    if document is None or isinstance(document, Pieces):
+        return answer
+    body = document if isinstance(document, bytes) else msgspec.json.encode(document) + b"\n"  # for terminals
+    size = limits.LONG_BYTES
+    return answer._replace(document=Pieces(body[at : at + size] for at in range(0, len(body), size)))

@@ -1,0 +1,72 @@
+"""Which pages in browsers may make requests: the server's own, and those of named sites that read with a customer token."""
+
+from __future__ import annotations
+
+import functools
+import ipaddress
+from collections.abc import Collection
+from typing import Final, NamedTuple
+from urllib.parse import urlsplit
+
+from aiohttp import web
+
+from tallymark_documents.problems import problem
+from tallymark_protocol.values.keys import TOKEN_PREFIX
+
+_FOREIGN_SITES: Final = frozenset({"cross-site", "same-site"})
+_LOCAL_NAMES: Final = frozenset({"localhost"})
+_PREFLIGHT: Final = {
+    "Access-Control-Allow-Headers": "Authorization",
+    "Access-Control-Allow-Methods": "GET",
+    "Access-Control-Max-Age": "7200",
+}
+
+
+class Origins(NamedTuple):
+    """The names of this server, and the sites whose pages may read with customer tokens."""
+
+    hosts: Collection[str]
+    sites: Collection[str]
+
+    def checked(self, request: web.BaseRequest) -> dict[str, str]:
+        """Return the headers that let a page of another site read the answer; none for other requests.
+
+        Raises:
+            ProblemError: the request names another host, or comes from a page that may not make it.
+        """
+        host = request.headers.get("Host", "")
+        name = _name_to_check(host)
+        if name is not None and name not in self.hosts:
+            text = f"this server has no name {name!r:.100}: allow the name by the setting api_hosts"
+            raise problem(403, "foreign_host", text)
+        origin = request.headers.get("Origin")
+        if origin is not None and origin in self.sites:
+            if request.method == "OPTIONS":
+                return {"Access-Control-Allow-Origin": origin, **_PREFLIGHT}
+            # Without a token a cluster that asks for no keys would answer for all accounts.
+            if request.method == "GET" and request.headers.get("Authorization", "").startswith(
+                f"Bearer {TOKEN_PREFIX}"
+            ):
+                return {"Access-Control-Allow-Origin": origin, "Access-Control-Expose-Headers": "Retry-After"}
+        # A browser sends no origin with what a page embeds, but says whose page that is.
+        if request.headers.get("Sec-Fetch-Site") in _FOREIGN_SITES:
+            raise problem(403, "foreign_origin", "requests from pages of other sites are refused")
+        if origin is not None and origin.partition("://")[2] != host:
+            raise problem(403, "foreign_origin", f"requests from {origin!r:.100} are refused")
+        return {}
+
+
+@functools.lru_cache(maxsize=256)  # a client says the same in every request
+def _name_to_check(host: str) -> str | None:
+    """Return the name in a `Host` header; None for an address, and for a name that every machine has."""
+    try:
+        name = (urlsplit(f"//{host}").hostname or "") if host.isprintable() else ""
+    except ValueError:  # half of an IPv6 address
+        return ""
+    if name in _LOCAL_NAMES:
+        return None
+    try:
+        ipaddress.ip_address(name)
+    except ValueError:
+        return name
+    return None

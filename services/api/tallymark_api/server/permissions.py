@@ -1,0 +1,107 @@
+"""What the caller of a request may do. The role checks its callers itself, because the cluster knows it as a node.
+
+The service asks `check_rights` before it reads a body, and `check` before a route's function runs; `delegation` checks
+what that function does. Errors of the cluster pass
+`without_others` on their way to the caller.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from tallymark_api.requests.route import ApiContext, Call, Need, Permit
+from tallymark_documents.problems import Problem, ProblemError, problem_of
+from tallymark_protocol.errors import NotAllowedError, TallymarkError
+from tallymark_protocol.rules.access import (
+    EVERYTHING,
+    Grants,
+    Right,
+    check_accounts,
+    check_metrics,
+    check_right,
+    check_shown,
+    hide_others,
+)
+
+
+def check_rights(grants: Grants, permit: Permit) -> None:
+    """Refuse a caller whose key covers no request of a route, whatever the body says. Raises NotAllowedError."""
+    if grants is EVERYTHING:
+        return
+    check_right(grants, *permit.rights)
+    if grants.is_customer and not permit.for_customers:
+        raise NotAllowedError("a customer token reads its account's totals, and nothing else")
+
+
+async def read_and_check(context: ApiContext, call: Call, permit: Permit) -> Call:
+    """Refuse a request that its caller's key doesn't cover. Return the request, with what the permit has read in its body.
+
+    Raises:
+        NotAllowedError: the message says what is missing.
+    """
+    if permit.reads is not None:
+        reading = await permit.reads(context, call)
+        await check(context, call.grants, reading.needs)
+        return call._replace(document=reading.document)
+    if call.grants is not EVERYTHING:
+        need = Need(permit.rights, permit.accounts(call), permit.metrics(call))
+        await check(context, call.grants, [need])
+    return call
+
+
+async def check(context: ApiContext, grants: Grants, needs: Sequence[Need]) -> None:
+    """Refuse a request whose needs a key doesn't cover. Raises NotAllowedError."""
+    if grants is EVERYTHING:
+        return
+    for need in needs:
+        check_right(grants, *need.rights)
+        codes = None if need.metrics is None else list(need.metrics)
+        if grants.metrics is not None:
+            if codes is None:
+                raise NotAllowedError("the key is bound to metrics, and this request concerns others as well")
+            check_metrics(grants, codes)
+        if grants.accounts is not None:
+            await _check_accounts(context, grants, need, codes or ())
+
+
+async def _check_accounts(context: ApiContext, grants: Grants, need: Need, codes: Sequence[str]) -> None:
+    if Right.READ in need.rights:
+        for code in codes:
+            check_shown(code)
+    if need.accounts is None:
+        raise NotAllowedError("the key is bound to accounts, and this request concerns others as well")
+    for account in need.accounts:  # the first strange name ends the request, before the others are asked for
+        if isinstance(account, str) and account.isascii() and account.isdecimal():
+            # The answer to a question would tell the caller whether the number is that of another customer's name.
+            account = int(account)
+        number = await context.client.account_number(account) if isinstance(account, str) else account
+        check_accounts(grants, [number])
+
+
+def without_others(
+    error: TallymarkError | ProblemError,
+    covered: frozenset[str],
+    said: bytes,
+    is_metric: Callable[[str], bool],
+) -> Problem:
+    """Return the problem of an error, with no metric but the covered ones, and those that the caller has `said` itself.
+
+    The role makes its calls as a node, and nodes are told everything.
+    """
+    if isinstance(error, TallymarkError):
+        hide_others(error, covered, said)
+    found = problem_of(error)
+    if isinstance(found.events, msgspec.UnsetType):
+        return found
+    # An event that is missing from another metric is missing from the covered metric whose events that one counts.
+    events = [
+        event
+        for event in found.events
+        if event.metric is None
+        or event.metric in covered
+        or event.metric.encode() in said
+        or not is_metric(event.metric)
+    ]
+    return msgspec.structs.replace(found, events=events)

@@ -1,0 +1,1 @@
+"""Usage files that arrive over HTTP. Worker processes read them, so that a large file never blocks the server."""

@@ -1,0 +1,169 @@
+"""The processes that read files: a bounded place of their own, so that no file holds up the server.
+
+`file_reader` is the program. A process ends with the request that it works for, also where it wouldn't notice by itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from typing import Any, Final
+
+from tallymark_api import limits
+from tallymark_api.uploads.messages import LENGTH, Failed, Message, decoded, encoded
+from tallymark_documents.problems import ProblemError, problem
+from tallymark_protocol.errors import BackpressureError, UnavailableError
+
+_log = logging.getLogger(__name__)
+
+_CLOSE_SECONDS: Final = 5.0
+_WORKBOOKS: Final = (b"PK", b"\xd0\xcf")  # how they begin
+# One process reads one file: threads of libraries, and pools of memory for many, would only cost.
+_SETTINGS: Final = {
+    "OPENBLAS_NUM_THREADS": "1",
+    "OMP_NUM_THREADS": "1",
+    "ARROW_DEFAULT_MEMORY_POOL": "system",
+    "MALLOC_ARENA_MAX": "2",
+}
+
+
+class FileReader:
+    """A process that reads one file."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, memory_bytes: int) -> None:
+        self._reader = reader
+        self._writer = writer
+        self._memory_bytes = memory_bytes
+
+    async def ask(self, message: Message, more: bytes = b"", *, seconds: float) -> Any:
+        """Send a message, and bytes that belong to it; return the answer.
+
+        Raises:
+            ProblemError: the file can't be read or stored, or not within the limits.
+        """
+        try:
+            async with asyncio.timeout(seconds):
+                self._writer.write(encoded(message))
+                self._writer.write(more)
+                await self._writer.drain()
+                (size,) = LENGTH.unpack(await self._reader.readexactly(LENGTH.size))
+                if size > limits.FILE_ANSWER_BYTES_MAX:
+                    raise _beyond("gives too long an answer")
+                answer = decoded(await self._reader.readexactly(size))
+        except TimeoutError:
+            raise _beyond(f"takes over {seconds:.0f} s") from None
+        except (asyncio.IncompleteReadError, ConnectionError):
+            # The system has ended the process, which had too little memory, or too little time on the processor.
+            raise _beyond(f"takes over {self._memory_bytes // 2**20} MiB of memory") from None
+        if isinstance(answer, Failed):
+            if answer.trace:
+                _log.error("a file could not be read: %s", answer.trace)
+            raise ProblemError(answer.problem)
+        return answer
+
+
+def _beyond(what: str) -> ProblemError:
+    return problem(413, "too_large", f"reading the file {what}: load it with `tallymark ingest`")
+
+
+class FileReaders:
+    """Starts processes that read files, a few at a time. Use it on one event loop, and close it at the end."""
+
+    def __init__(self) -> None:
+        self._places = asyncio.Semaphore(limits.FILE_PLACES)
+        self._turn = asyncio.Lock()  # held by the request that waits for its places
+        self._waiting = 0  # requests that wait for room
+        self._program: subprocess.Popen[bytes] | None = None  # forks for each file
+        self._control: socket.socket | None = None
+
+    @contextlib.asynccontextmanager
+    async def reader(self, file: bytes) -> AsyncIterator[FileReader]:
+        """Return a process for a file, which ends with the block.
+
+        Raises:
+            BackpressureError: others have too many files read.
+        """
+        if self._waiting >= limits.FILES_WAITING_MAX:
+            raise BackpressureError("too many files wait to be read")
+        is_large = len(file) > limits.WORKBOOK_BYTES and file.startswith(_WORKBOOKS)
+        places = limits.FILE_PLACES if is_large else 1
+        taken = 0
+        try:
+            self._waiting += 1
+            try:
+                async with asyncio.timeout(limits.FILE_WAIT_SECONDS), self._turn:
+                    while taken < places:
+                        await self._places.acquire()
+                        taken += 1
+            except TimeoutError:
+                raise BackpressureError("other files take too long to be read") from None
+            finally:
+                self._waiting -= 1
+            talk, life = self._forked(places)
+            try:
+                reader, writer = await asyncio.open_connection(sock=talk)
+                try:
+                    yield FileReader(reader, writer, places * limits.FILE_MEMORY_BYTES)
+                finally:
+                    writer.transport.abort()
+            finally:
+                os.close(life)
+        finally:
+            for _ in range(taken):
+                self._places.release()
+
+    def _forked(self, places: int) -> tuple[socket.socket, int]:
+        """Have the program fork; return the socket for messages, and the descriptor whose closing ends the new process."""
+        talk, theirs = socket.socketpair()
+        end, life = os.pipe()
+        try:
+            for _ in range(2):
+                if self._control is None:
+                    self._control = self._start()
+                try:
+                    socket.send_fds(self._control, [bytes([places])], [theirs.fileno(), end])
+                    break
+                except OSError:  # the program has ended
+                    self._end()
+            else:
+                raise UnavailableError(
+                    "the program that reads files doesn't start: the server's log says why"
+                )
+        finally:
+            theirs.close()
+            os.close(end)
+        talk.setblocking(False)
+        return talk, life
+
+    def _start(self) -> socket.socket:
+        control, theirs = socket.socketpair()
+        with theirs:
+            self._program = subprocess.Popen(
+                # Without -P a file of the working directory could take a module's place.
+                [sys.executable, "-P", "-m", "tallymark_api.uploads.worker", str(theirs.fileno())],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                pass_fds=[theirs.fileno()],
+                env={**os.environ, **_SETTINGS},
+            )
+        return control
+
+    def _end(self) -> None:
+        """End the program. Its processes end with their requests."""
+        if self._control is not None:
+            self._control.close()
+            self._control = None
+        if self._program is not None:
+            self._program.kill()
+            self._program.wait(_CLOSE_SECONDS)
+            self._program = None
+
+    def close(self) -> None:
+        """End all processes. Call it once, when no request is under way."""
+        self._end()

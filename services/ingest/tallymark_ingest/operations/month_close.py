@@ -1,0 +1,123 @@
+"""The steps that close a month's bills; a query node makes each. Other operations on the accounts come before or after."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from tallymark_ingest.operations.run import Outcome, Run
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.messages import (
+    BillsPage,
+    BillsReview,
+    CloseRequest,
+    ClosingEnd,
+    ClosingResult,
+    ClosingStep,
+)
+from tallymark_protocol.periods.bill_periods import month_bounds, month_name
+from tallymark_protocol.periods.boundaries import DAY_NS
+
+_STEP_S: Final = 30.0
+_UNANSWERED_MAX: Final = 1_000  # after which a closing gives up
+_NAMED_MAX: Final = 20  # of these, whose reasons the operation keeps
+
+
+class _State(msgspec.Struct, frozen=True):
+    ended_ns: int
+    offsets: dict[int, int]  # by partition, from which on it marks what reaches into the month
+    partition: int = -1  # whose bills are next; -1: the adjustments have yet to be made
+    after: int = -1
+    skipped: list[int] = []  # accounts of this partition
+    has_calendar: bool = True
+    result: ClosingResult = ClosingResult(is_new=False)
+
+
+async def close(run: Run, request: CloseRequest) -> Outcome:
+    """Close the bills of one partition after the other, or those of one account."""
+    client, count, account = run.client, run.partitioning.partition_count, request.account_id
+    state = run.saved(_State)
+    if state is None or (account is None and len(state.offsets) != count):  # or the cluster has moved
+        ended_ns = run.record.entry.requested_ns
+        ended_ns = (ended_ns // DAY_NS - request.days) * DAY_NS if request.days else ended_ns
+        if ended_ns <= month_bounds(request.month).start_ns:
+            raise InvalidRequestError(f"no bill of {month_name(request.month)} has ended yet")
+        begun = await _step(run, ClosingStep("begin", request.month, ended_ns, account))
+        state = await run.save(_State(ended_ns, begun.offsets))
+    if state.partition < 0:
+        await client._query(BillsReview(account, operation=run.record.entry.name), BillsPage, _STEP_S)
+        state = await run.save(msgspec.structs.replace(state, partition=0))
+    while state.partition < (count if account is None else 1):
+        run.advance(state.partition * 100 + (state.after + 1) * 100 // 2**64, count * 100)
+        page = await _step(
+            run, ClosingStep("page", request.month, state.ended_ns, account, state.partition, state.after)
+        )
+        state = _with_page(state, page)
+        if page.after is None:
+            state = await _end_partition(run, request, state)
+        run.note(state)
+        run.heartbeat()
+    return _outcome(request, state.result)
+
+
+def _with_page(state: _State, page: ClosingResult) -> _State:
+    known = state.result
+    if len(known.unanswered) + len(page.unanswered) > _UNANSWERED_MAX:
+        raise InvalidRequestError(
+            f"more than {_UNANSWERED_MAX:,} bills can't be made, as this one: {page.unanswered[0].reason}"
+        )
+    # The coordinator keeps no names of accounts.
+    unanswered = [
+        msgspec.structs.replace(one, account="", reason=one.reason if number < _NAMED_MAX else "")
+        for number, one in enumerate(page.unanswered, len(known.unanswered))
+    ]
+    result = ClosingResult(
+        known.closed + page.closed,
+        known.closed_before + page.closed_before,
+        known.running + page.running,
+        known.unanswered + unanswered,
+        has_calendar=known.has_calendar and page.has_calendar,
+        is_new=known.is_new or page.is_new,
+    )
+    return msgspec.structs.replace(
+        state,
+        after=-1 if page.after is None else page.after,
+        skipped=state.skipped + [one.account_id for one in page.unanswered],
+        has_calendar=state.has_calendar and page.has_calendar,
+        result=result,
+    )
+
+
+async def _end_partition(run: Run, request: CloseRequest, state: _State) -> _State:
+    result = state.result
+    if request.account_id is None:
+        end = ClosingEnd(
+            request.month, state.ended_ns, state.has_calendar, state.skipped, state.offsets[state.partition]
+        )
+        ended = await _step(
+            run, ClosingStep("end", request.month, state.ended_ns, None, state.partition, end=end)
+        )
+        result = msgspec.structs.replace(result, is_new=result.is_new or (ended.is_new and not request.days))
+    return _State(state.ended_ns, state.offsets, state.partition + 1, result=result)
+
+
+def _outcome(request: CloseRequest, result: ClosingResult) -> Outcome:
+    if request.account_id is not None and not request.days:
+        for one in result.unanswered:
+            raise InvalidRequestError(one.reason)
+        if not result.closed and not result.closed_before:
+            name = month_name(request.month)
+            raise InvalidRequestError(
+                f"the account's bill of {name} hasn't ended yet"
+                if result.running
+                else f"no period of the account ends in {name}"
+            )
+    return Outcome(result.is_new or bool(result.unanswered), result)
+
+
+async def _step(run: Run, step: ClosingStep) -> ClosingResult:
+    found: ClosingResult = await run.client._query(
+        msgspec.structs.replace(step, operation=run.record.entry.name), ClosingResult, _STEP_S
+    )
+    return found

@@ -1,0 +1,57 @@
+"""A caller's request while the gateway works on it, and its answer."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from tallymark_ingest.split import Parts
+from tallymark_protocol.messages import ChunkOutcome, EventOutcome, PartitionFailure, PartitionRun, Room
+
+
+class Answer(msgspec.Struct, frozen=True):
+    """A frame to send to a caller."""
+
+    connection: Any
+    request_id: int
+    kind: int
+    body: bytes
+
+
+class Repeatable(msgspec.Struct):
+    """A chunk at a cluster that has come from a move: the old cluster may have seen it (`earlier_receipts`)."""
+
+    first_sent_ns: int
+    round: AppendBatch
+    chunk: int  # its number in the round
+    inherited: dict[int, ChunkOutcome] = {}  # by partition, the outcome from before a move
+
+
+class Request(msgspec.Struct, eq=False):
+    """One caller's chunk under way."""
+
+    connection: Any
+    request_id: int
+    kind: int  # of its frame: what shall become of its events
+    body: bytes | None  # None once it is split
+    events: int
+    metrics: int
+    deadline_ns: int
+    arrived_ns: int
+    left: dict[int, int] = {}  # once split: partition -> events, of the partitions without an answer
+    runs: list[PartitionRun] = []
+    outcomes: list[EventOutcome] = []
+    failures: list[PartitionFailure] = []
+    rooms: list[Room] = []
+    repeatable: Repeatable | None = None  # once split, at a cluster that has come from a move
+
+
+class AppendBatch(msgspec.Struct, eq=False):
+    """The appends of one split."""
+
+    part: Parts  # see `split.Split`
+    firsts: list[int]  # see `split.Split`
+    left: int = 0  # appends that requests to come should wait for
+    requests: int = 0  # of the round, once it counts among the rounds that requests wait for
+    linger_ns: int = 0  # how long the next round waits for the callers of this round

@@ -1,0 +1,322 @@
+"""Making a data directory from a backup: for `tallymark dev`, or for the first store of a cluster.
+
+The restored cluster is another one than the cluster that was backed up (`new_cluster`). Each partition gets the log that the backup has,
+the checkpoint, and the archive under the new copy's id. A start does the rest, as after any other stop; the file RESTORED tells
+it to begin new histories.
+
+All files are written to a folder beside the data directory, which is renamed last: a folder with the data directory's name is whole.
+The coordinator's keys are a file in it, or are written to a coordinator that runs already (`keys`).
+"""
+
+from __future__ import annotations
+
+import random
+import shutil
+from collections.abc import Callable, Collection, Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import numpy as np
+
+from tallymark_node.backup import encryption, layout, new_cluster
+from tallymark_node.backup.keys import check_free, write_keys
+from tallymark_node.backup.layout import Backup, BackupObject, PartitionBackup
+from tallymark_node.backup.new_cluster import NewCluster
+from tallymark_protocol.chunks.payload import COLUMNS
+from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_runtime.auth.access import KEYS, KeyRecord
+from tallymark_runtime.catalogs.erasures import ERASURES, Erasure, account_in, erasure_key, key_without
+from tallymark_runtime.catalogs.operations import RECORDS, OperationRecord, without_erased
+from tallymark_runtime.cluster.records import decode_value
+from tallymark_runtime.coordinator import Coordinator, KeyValue
+from tallymark_runtime.coordinator.local import write_image
+from tallymark_runtime.coordinator.state import Image
+from tallymark_runtime.disk import Disk, RealDisk
+from tallymark_runtime.object_stores.targets import Target
+from tallymark_store.checkpoints import checkpoint
+from tallymark_store.checkpoints.integrity import check_files
+from tallymark_store.checkpoints.loader import restore as restore_checkpoint
+from tallymark_store.engine import histories
+from tallymark_store.partition.folder import folder
+from tallymark_store.partition.partition import Partition
+from tallymark_store.replicas.packed_records import unpack_records
+from tallymark_store.wal import Wal
+
+_SYNC_BYTES: Final = 8 * 1024 * 1024  # of the log between two syncs
+
+
+class Restorer:
+    """Restores one backup.
+
+    Args:
+        target: has the backup's objects.
+        backup: its manifest.
+        data_dir: the folder to make; it must be missing or empty.
+        node_id: of the restored cluster's only node.
+        rng: for ids.
+        segment_bytes: of the log.
+        secrets: one is that of the cluster that was backed up, with which the backup's secrets are encrypted.
+        drops_secrets: whether to leave out webhooks, senders and the secrets of customer tokens.
+        erased: accounts that are erased at the first start, beside those that the backup knows as erased.
+        progress: told what is done now.
+
+    Attributes:
+        digests: by partition, of the restored state, where the backup has a digest to compare it with.
+        key_names: names of the keys that work again.
+        erased: all accounts that the restored cluster erases.
+    """
+
+    def __init__(
+        self,
+        target: Target,
+        backup: Backup,
+        data_dir: Path,
+        *,
+        node_id: str,
+        rng: random.Random,
+        segment_bytes: int,
+        secrets: Sequence[str] = (),
+        drops_secrets: bool = False,
+        erased: Collection[int] = (),
+        progress: Callable[[str], None] = lambda _: None,
+    ) -> None:
+        self._target = target
+        self._backup = backup
+        self._data_dir = data_dir
+        self._work = data_dir.with_name(f".{data_dir.name}.restoring")
+        self._segment_bytes = segment_bytes
+        self._secrets = secrets
+        self._drops_secrets = drops_secrets
+        self._progress = progress
+        self._new = NewCluster(backup.cluster, node_id, rng)
+        self.digests: dict[int, str] = {}
+        self.key_names: list[str] = []
+        self.erased = set(erased)
+
+    def restore(self) -> None:
+        """Make the data directory, with the coordinator's keys in it.
+
+        Raises:
+            InvalidRequestError: the data directory is in use, or the cluster's secret is another one.
+            RemoteProtocolError: the backup is damaged; there is no data directory.
+            DiskError, OSError: a disk refuses; there is no data directory.
+        """
+        stored = self._stored_keys()  # before the store is made, which may take hours
+        self._make_store()
+        revision, items = self._keys(stored)
+        write_image(self._work / "coordinator", Image(revision, 1, items))
+        self._publish()
+
+    async def restore_into(self, coordinator: Coordinator, now_ns: int) -> None:
+        """Make the data directory, and write the keys to a coordinator that has no other ones.
+
+        `now_ns` is the time since 1970. Raises as `restore` and `keys.write_keys`.
+        """
+        _, items = self._keys(self._stored_keys())
+        await check_free(coordinator, items)  # before the store is made, which may take hours
+        self._make_store()
+        await write_keys(coordinator, items, seen=self._new.seen, now_ns=now_ns)
+        self._publish()
+
+    def _make_store(self) -> None:
+        """Make the store's folder, under a temporary name."""
+        new_cluster.check_unused(self._data_dir, "restore")
+        if self._work.exists():
+            shutil.rmtree(self._work)  # of a restore that was interrupted
+        disk = RealDisk(self._work / "store")
+        wal = self._new.open_log(disk, self._segment_bytes)
+        try:
+            for part in self._backup.partitions:
+                self._restore_partition(disk, wal, part)
+            self._new.end_log(disk, wal)
+            self._write_restored(disk, wal)
+        finally:
+            wal.close()
+
+    def _publish(self) -> None:
+        new_cluster.publish(self._work, self._data_dir)
+
+    # ------------------------------------------------------------ one partition
+
+    def _restore_partition(self, disk: Disk, wal: Wal, part: PartitionBackup) -> None:
+        number = part.partition
+        end = self._restore_log(wal, part)
+        if end != part.end:
+            raise RemoteProtocolError(
+                f"the backup of partition {number} has its log up to offset {end}, not {part.end}"
+            )
+        if part.checkpoint:
+            self._restore_checkpoint(disk.at("checkpoints").at(folder(number)), part)
+        if part.archive:
+            self._restore_archive(disk.at("archive").at(folder(number)), part)
+        elif part.archive_problem and part.raw_start > 0:
+            from tallymark_store.archive import manifest as manifests
+
+            lacks = manifests.Lacks(part.raw_start, part.archive_problem)
+            manifests.write_lacks(disk.at("archive").at(folder(number)), lacks)
+        if part.digest:
+            self._check_digest(disk, wal, part)
+        wal.sync_all()
+
+    def _restore_log(self, wal: Wal, part: PartitionBackup) -> int:
+        number, end = part.partition, 0
+        if not part.log and part.checkpoint:
+            # The partition's log was dropped whole, as others had filled the segments since. It begins at the checkpoint.
+            manifest = self._manifest(part)
+            end = manifest.offset
+            wal.reset(number, end, epoch=manifest.epoch, append_ns=manifest.last_append_ns)
+        for place, piece in enumerate(part.log):
+            self._progress(f"partition {number}: log, {place + 1} of {len(part.log)}")
+            data = b"".join(layout.read_object(self._target, piece.object, piece.bytes, piece.crc32c))
+            if place == 0 and piece.start > 0:
+                wal.reset(number, piece.start, epoch=piece.start_epoch, append_ns=piece.start_append_ns)
+                end = piece.start
+            waiting = 0
+            for meta, payload in unpack_records(number, memoryview(data)):
+                if meta.base_offset != end:
+                    raise RemoteProtocolError(
+                        f"the backup of partition {number} has a record at offset {meta.base_offset} behind the end at {end}"
+                    )
+                wal.append(meta, [payload])
+                end += meta.count
+                waiting += len(payload)
+                if waiting >= _SYNC_BYTES:
+                    wal.sync_all()
+                    waiting = 0
+            wal.sync_all()
+        return end
+
+    def _copy(self, disk: Disk, item: BackupObject) -> None:
+        file = disk.create(item.name)
+        try:
+            position = 0
+            for data in layout.read_object(self._target, item.object, item.bytes, item.crc32c):
+                file.write(position, [data])
+                position += len(data)
+            file.sync()
+        finally:
+            file.close()
+
+    def _manifest(self, part: PartitionBackup) -> checkpoint.Manifest:
+        try:
+            return msgspec.msgpack.decode(part.checkpoint, type=checkpoint.Manifest)
+        except msgspec.DecodeError as error:
+            raise RemoteProtocolError(f"the backup's checkpoint makes no sense: {error}") from None
+
+    def _restore_checkpoint(self, disk: Disk, part: PartitionBackup) -> None:
+        manifest = self._manifest(part)
+        wanted = set(checkpoint.files_of(manifest))
+        if wanted != {item.name for item in part.checkpoint_files} or manifest.offset > part.end:
+            raise RemoteProtocolError(
+                f"the backup of partition {part.partition} lacks files of its checkpoint"
+            )
+        for item in part.checkpoint_files:
+            self._progress(f"partition {part.partition}: {item.name}")
+            self._copy(disk, item)
+        disk.sync_dir()
+        try:
+            check_files(disk, manifest)
+        except checkpoint.CheckpointError as error:
+            raise RemoteProtocolError(
+                f"the backup of partition {part.partition} has a damaged checkpoint: {error}"
+            ) from None
+        checkpoint.publish(disk, manifest)
+
+    def _restore_archive(self, disk: Disk, part: PartitionBackup) -> None:
+        from tallymark_store.archive import manifest as manifests
+
+        try:
+            manifest = msgspec.json.decode(part.archive, type=manifests.Manifest)
+        except msgspec.DecodeError as error:
+            raise RemoteProtocolError(f"the backup's archive makes no sense: {error}") from None
+        if manifest.format_version > manifests.LACKS_VERSION:
+            raise RemoteProtocolError(
+                f"the backup's archive has format version {manifest.format_version}, which this software can't read"
+            )
+        if {file.name for file in manifest.files} != {item.name for item in part.archive_files}:
+            raise RemoteProtocolError(f"the backup of partition {part.partition} lacks files of its archive")
+        for item in part.archive_files:
+            self._progress(f"partition {part.partition}: {item.name}")
+            self._copy(disk, item)
+        # The restored log gives the offsets behind its end to other records, which may be other erasures.
+        files = tuple(
+            msgspec.structs.replace(file, erased_below=min(file.erased_below, part.end))
+            for file in manifest.files
+        )
+        manifests.publish(
+            disk, msgspec.structs.replace(manifest, copy_id=self._new.copy_ids[part.partition], files=files)
+        )
+
+    def _check_digest(self, disk: Disk, wal: Wal, part: PartitionBackup) -> None:
+        """See that the restored state equals the state in the backup. Raises RemoteProtocolError."""
+        self._progress(f"partition {part.partition}: comparing the state")
+        partition = Partition(
+            part.partition,
+            dedup_window_ns=self._backup.cluster.dedup_window_ns,
+            indexes=wal.partitions,
+        )
+        folded = disk.at("checkpoints").at(folder(part.partition))
+        manifest = checkpoint.load_manifest(folded)
+        if manifest is not None:
+            restore_checkpoint(partition, folded, manifest, 0)
+        columns = np.zeros(COLUMNS, dtype=np.int64)
+        while partition.applied < part.end:
+            found = wal.read(part.partition, partition.applied)
+            assert found is not None, "it was written a moment ago"
+            partition.apply_logged(*found, columns)
+        self.digests[part.partition] = partition.digest()
+        if partition.digest() != part.digest:
+            raise RemoteProtocolError(
+                f"the restored state of partition {part.partition} is not the state in the backup at offset {part.end}"
+            )
+
+    # ------------------------------------------------------------ what stands around the partitions
+
+    def _write_restored(self, disk: Disk, wal: Wal) -> None:
+        """Have the first start begin a new history of each partition. From there on sealing waits for the operator."""
+        ends = {}
+        for number in self._new.copy_ids:
+            index = wal.partitions.get(number)
+            ends[number] = 0 if index is None else index.last_append_ns()
+        # The start gives the histories their name: somebody may copy the directory first, and start each copy.
+        histories.write(disk, histories.Restored(ends=ends))
+
+    def _stored_keys(self) -> list[KeyValue]:
+        """Return the coordinator's keys as the backup has them, with readable secrets."""
+        item = self._backup.items
+        data = b"".join(layout.read_object(self._target, item.object, item.bytes, item.crc32c))
+        items = layout.decode_items(data)
+        if self._drops_secrets:
+            return self._with_erasures(encryption.without(items))
+        return self._with_erasures(encryption.unseal(items, self._secrets, self._backup.cluster.cluster_id))
+
+    def _with_erasures(self, items: list[KeyValue]) -> list[KeyValue]:
+        """Return the coordinator's keys with every erasure as newly requested, and without erased accounts in keys and in the audit log."""
+        requested = dict.fromkeys(self.erased, self._backup.taken_ns)
+        for item in items:
+            if (account := account_in(item.key)) is not None:
+                requested[account] = decode_value(Erasure, item).requested_ns
+        self.erased = set(requested)
+        kept = []
+        for item in items:
+            if item.key.startswith(KEYS) and not self.erased.isdisjoint(
+                decode_value(KeyRecord, item).accounts
+            ):
+                if (key := key_without(decode_value(KeyRecord, item), self.erased)) is not None:
+                    kept.append(msgspec.structs.replace(item, value=msgspec.msgpack.encode(key)))
+            elif item.key.startswith(RECORDS):
+                record = without_erased(decode_value(OperationRecord, item), self.erased)
+                kept.append(msgspec.structs.replace(item, value=msgspec.msgpack.encode(record)))
+            elif not item.key.startswith(ERASURES):
+                kept.append(item)
+        revision = self._backup.revision
+        return kept + [
+            KeyValue(erasure_key(account), msgspec.msgpack.encode(Erasure(at_ns)), revision, revision, 1)
+            for account, at_ns in sorted(requested.items())
+        ]
+
+    def _keys(self, stored: list[KeyValue]) -> tuple[int, list[KeyValue]]:
+        """Return the new cluster's revision and keys, as `NewCluster.keys` does."""
+        self.key_names = [decode_value(KeyRecord, key).name for key in stored if key.key.startswith(KEYS)]
+        return self._new.keys(stored, self._backup.revision)

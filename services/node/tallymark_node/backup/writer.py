@@ -1,0 +1,366 @@
+"""Taking a backup while the cluster serves.
+
+The keys and the partitions of a backup are those of one cut (`cuts`). The partitions are read one after the other, and
+their logs before anything else, as stores can't drop any of their logs meanwhile. Where a store is lost on the way, a new cut is made.
+
+Objects that the target has are not read again: a file's name tells its content, and the log is read from the end of the newest
+backup's log on, if the leader's log is the same there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import google_crc32c
+import msgspec
+
+from tallymark_node.backup import encryption, layout
+from tallymark_node.backup.cuts import Cut, Cutter, Loan, UnsettledError
+from tallymark_node.backup.layout import Backup, BackupObject, LogPart, PartitionBackup
+from tallymark_protocol.errors import (
+    ErrorCode,
+    InvalidRequestError,
+    RemoteProtocolError,
+    ServerError,
+    UnavailableError,
+)
+from tallymark_protocol.messages import BackupFile, BackupPiece
+from tallymark_runtime.cluster.records import read_cluster
+from tallymark_runtime.coordinator import Coordinator, KeyValue
+from tallymark_runtime.object_stores.targets import Target, write_object
+from tallymark_store.checkpoints.checkpoint import Manifest, files_of
+from tallymark_store.replicas.packed_records import unpack_records
+
+T = TypeVar("T")
+
+PART_BYTES: Final = 8 * 1024 * 1024  # of the log in one object; the next backup replaces a smaller one
+CUTS_MAX: Final = 8  # cuts that are tried, with a pause that grows
+ATTEMPTS: Final = 5  # at reading a partition's log, or its files, of one cut
+RETRY_S: Final = 0.5  # the first pause
+
+
+class Incomplete(msgspec.Struct, frozen=True):
+    """A partition whose archive the backup lacks."""
+
+    partition: int
+    reason: str
+    raw_events_from: int  # offset
+
+
+class _ArchiveDamagedError(RemoteProtocolError):
+    """A file of an archive is damaged, missing or unreadable."""
+
+
+class Summary(msgspec.Struct):
+    """The figures of a backup."""
+
+    number: int = 0  # of the backup
+    bytes: int = 0  # of all its objects
+    written_bytes: int = 0  # of objects that the target lacked
+    objects: int = 0
+    written_objects: int = 0
+    ends: list[int] = []  # by partition: the offset that its state is of
+    incomplete: list[Incomplete] = []
+    plain_secrets: int = 0  # webhooks, senders and others whose secrets anybody can read in the backup
+
+
+class Taker:
+    """Takes one backup.
+
+    Args:
+        target: gets the objects.
+        coordinator: of the cluster.
+        rng: for the jitter of reconnecting.
+        digests: have the stores tell their states' digests.
+        secret: the cluster's, with which other secrets are encrypted; "": they aren't.
+        timeout_s: for each call.
+        progress: told what is done now.
+    """
+
+    def __init__(
+        self,
+        target: Target,
+        coordinator: Coordinator,
+        rng: random.Random,
+        *,
+        digests: bool = False,
+        secret: str = "",
+        timeout_s: float = 30.0,
+        progress: Callable[[str], None] = lambda _: None,
+    ) -> None:
+        self._target = target
+        self._coordinator = coordinator
+        self._cutter = Cutter(coordinator, rng, digests=digests, timeout_s=timeout_s)
+        self._secret = secret
+        self._progress = progress
+        self._summary = Summary()
+        self._logs: dict[int, tuple[LogPart, ...]] = {}  # by partition: what the target has of its log
+        self._written: set[str] = set()  # names of objects
+
+    async def take(self, now_ns: int) -> Summary:
+        """Take the backup.
+
+        Raises:
+            TallymarkError: a leader can't be reached, data is damaged, or the metrics never stopped changing; no backup was made.
+            OSError: the target refuses; no backup was made.
+        """
+        try:
+            return await self._take(now_ns)
+        finally:
+            await self._cutter.close()
+
+    async def _take(self, now_ns: int) -> Summary:
+        cluster = await read_cluster(self._coordinator)
+        known = await asyncio.to_thread(layout.numbers, self._target)
+        newest = await self._newest(known, cluster.cluster_id)
+        if newest is not None:
+            self._logs = {part.partition: part.log for part in newest.partitions}
+        cut, partitions = await self._read(cluster.partition_count)
+        items = cut.items
+        if self._secret:
+            items = await asyncio.to_thread(encryption.seal, items, self._secret, cluster.cluster_id)
+        else:
+            self._summary.plain_secrets = encryption.count(items)
+        backup = Backup(
+            format_version=layout.SEALED_VERSION if encryption.is_sealed(items) else layout.FORMAT_VERSION,
+            number=0,  # writing the manifest gives it one
+            taken_ns=now_ns,
+            cluster=cluster,
+            revision=cut.revision,
+            items=await self._keys(items),
+            partitions=tuple(partitions),
+        )
+        number, manifest_bytes = await asyncio.to_thread(layout.write_manifest, self._target, backup)
+        summary, objects = self._summary, backup.objects
+        written = self._written & objects.keys()  # without objects of failed attempts
+        summary.number, summary.bytes = number, backup.bytes + manifest_bytes
+        summary.objects, summary.written_objects = len(objects) + 1, len(written) + 1
+        summary.written_bytes = sum(objects[name] for name in written) + manifest_bytes
+        summary.incomplete = [
+            Incomplete(part.partition, part.archive_problem, part.raw_start) for part in backup.incomplete
+        ]
+        summary.ends = [partition.end for partition in backup.partitions]
+        return summary
+
+    async def _newest(self, known: list[int], cluster_id: str) -> Backup | None:
+        """Return the newest readable backup, if it is of this cluster: its parts of logs needn't be read again."""
+        for number in reversed(known):
+            try:
+                backup = await asyncio.to_thread(layout.load_manifest, self._target, number)
+            except (RemoteProtocolError, OSError):
+                continue
+            return backup if backup.cluster.cluster_id == cluster_id else None
+        return None
+
+    async def _keys(self, items: list[KeyValue]) -> BackupObject:
+        data = msgspec.msgpack.encode(items)
+        crc = int(google_crc32c.value(data))
+        name = layout.object_name("coordinator", "keys", crc, len(data))
+        if not await self._is_there(name, len(data)):
+            await self._write(name, data)
+        return BackupObject(name, "keys", len(data), crc)
+
+    # ------------------------------------------------------------ one cut
+
+    async def _read(self, partition_count: int) -> tuple[Cut, list[PartitionBackup]]:
+        """Read all partitions as of one cut; begin anew where a store is lost, or where the keys have changed."""
+        for attempt in range(CUTS_MAX):
+            try:
+                async with self._cutter.cut(partition_count) as cut:
+                    return cut, await self._read_partitions(cut)
+            except UnavailableError as error:
+                if attempt == CUTS_MAX - 1:
+                    if isinstance(error, UnsettledError):  # servers do answer
+                        raise ServerError(error.message, code=error.code) from error
+                    raise
+                self._progress(f"beginning again: {error.message}")
+                await asyncio.sleep(RETRY_S * (attempt + 1))
+        raise AssertionError("the last attempt returns or raises")
+
+    async def _read_partitions(self, cut: Cut) -> list[PartitionBackup]:
+        for loan in cut.loans:
+            log = await self._repeated(cut, loan, partial(self._log, loan, self._logs.get(loan.number, ())))
+            self._logs[loan.number] = tuple(log)
+            await loan.release_log()
+        found = []
+        for loan in cut.loans:
+            found.append(await self._repeated(cut, loan, partial(self._partition, cut, loan)))
+            await loan.end()
+        return found
+
+    async def _repeated(self, cut: Cut, loan: Loan, read: Callable[[], Awaitable[T]]) -> T:
+        """Read something of a loan, again where that fails: the state is still the same."""
+        for attempt in range(ATTEMPTS):
+            cut.check()
+            try:
+                return await read()
+            except UnavailableError as error:
+                if not error.retriable:
+                    raise
+                if attempt == ATTEMPTS - 1:
+                    if await loan.keep():  # another cut wouldn't help
+                        raise ServerError(error.message, code=error.code) from error
+                    raise
+                await asyncio.sleep(RETRY_S * (attempt + 1))
+        raise AssertionError("the last attempt returns or raises")
+
+    # ------------------------------------------------------------ one partition
+
+    async def _partition(self, cut: Cut, loan: Loan) -> PartitionBackup:
+        """Read the files of a partition, whose log was read."""
+        number, plan = loan.number, loan.plan
+        self._progress(f"partition {number}")
+        archive, problem, archive_files = plan.archive, plan.archive_problem, []
+        checkpoint_files = []
+        for file in await loan.list_checkpoint():
+            checkpoint_files.append(await self._file(loan, file))
+            cut.check()
+        wanted = files_of(msgspec.msgpack.decode(plan.checkpoint, type=Manifest)) if plan.checkpoint else []
+        if {file.name for file in checkpoint_files} != set(wanted):
+            raise RemoteProtocolError(
+                f"partition {number}: the store lists other files than its checkpoint has"
+            )
+        for file in plan.files:
+            if file.kind not in ("checkpoint", "archive"):
+                raise RemoteProtocolError(f"the store backs up a file of an unknown kind: {file.kind!r:.40}")
+            if file.kind == "checkpoint" or problem:
+                continue
+            try:
+                archive_files.append(await self._file(loan, file))
+            except _ArchiveDamagedError as error:
+                # An archive that lacks a file would look whole, so it is left out. State and log are worth having without it.
+                archive, problem, archive_files = b"", error.message, []
+            cut.check()
+        return PartitionBackup(
+            partition=number,
+            end=plan.log_end,
+            checkpoint=plan.checkpoint,
+            archive=archive,
+            checkpoint_files=tuple(checkpoint_files),
+            archive_files=tuple(archive_files),
+            log=self._logs[number],
+            digest=plan.digest,
+            archive_problem=problem,
+        )
+
+    async def _file(self, loan: Loan, file: BackupFile) -> BackupObject:
+        number = loan.number
+        name = layout.object_name(f"{file.kind}-{number:04d}", file.name, file.crc32c, file.bytes)
+        found = BackupObject(name, file.name, file.bytes, file.crc32c)
+        if await self._is_there(name, file.bytes):
+            return found
+        writer = await asyncio.to_thread(self._target.create, name)
+        try:
+            position = crc = 0
+            while position < file.bytes:
+                try:
+                    data = (await loan.read(file.name, position)).data
+                except UnavailableError as error:
+                    if file.kind == "archive" and error.code == ErrorCode.PARTITION_DAMAGED:
+                        raise _ArchiveDamagedError(error.message) from error
+                    raise
+                if not data:
+                    if file.kind == "archive":
+                        raise _ArchiveDamagedError(f"its file {file.name} ends at byte {position}")
+                    raise UnavailableError(f"{file.name} ends at {position} bytes", retriable=False)
+                crc = google_crc32c.extend(crc, data)
+                await asyncio.to_thread(writer.write, data)
+                position += len(data)
+                self._progress(f"partition {number}: {file.name}, {position} of {file.bytes} bytes")
+            if (position, crc) != (file.bytes, file.crc32c):
+                if file.kind == "archive":
+                    raise _ArchiveDamagedError(f"its file {file.name} is damaged: its checksum is wrong")
+                raise RemoteProtocolError(
+                    f"partition {number}: the store's file {file.name} is damaged: its checksum has changed"
+                )
+        except BaseException:
+            await asyncio.to_thread(writer.abort)
+            raise
+        await asyncio.to_thread(writer.commit)  # some targets send the bytes only now
+        self._written.add(name)
+        return found
+
+    async def _is_there(self, name: str, size: int) -> bool:
+        return await asyncio.to_thread(self._target.size, name) == size
+
+    async def _write(self, name: str, data: bytes) -> None:
+        await asyncio.to_thread(write_object, self._target, name, data)
+        self._written.add(name)
+
+    # ------------------------------------------------------------ the log
+
+    async def _log(self, loan: Loan, earlier: tuple[LogPart, ...]) -> list[LogPart]:
+        number, plan = loan.number, loan.plan
+        state_end = msgspec.msgpack.decode(plan.checkpoint, type=Manifest).offset if plan.checkpoint else 0
+        if state_end < plan.log_start:
+            raise UnavailableError(
+                f"partition {number}: the store has no state from below its log", retriable=False
+            )
+        kept = await self._kept(loan, earlier)
+        offset = kept[-1].end if kept else plan.log_start
+        parts, skip = list(kept), 0
+        data = bytearray()
+        first: BackupPiece | None = None  # of the object that is being made
+        start = offset
+        while offset < plan.log_end:
+            piece = await loan.read("", offset, skip=skip)
+            if not piece.data:
+                raise UnavailableError(
+                    f"partition {number}: its log ends at offset {offset}", retriable=False
+                )
+            first = first or piece
+            data += piece.data
+            offset, skip = piece.next_offset, piece.next_skip
+            self._progress(f"partition {number}: log, offset {offset} of {plan.log_end}")
+            if skip == 0 and (len(data) >= PART_BYTES or offset >= plan.log_end):
+                parts.append(await self._part(number, bytes(data), start, offset, first))
+                data, first, start = bytearray(), None, offset
+        return parts
+
+    async def _kept(self, loan: Loan, earlier: tuple[LogPart, ...]) -> list[LogPart]:
+        """Return the parts of an earlier backup that are of this very log, and are still needed."""
+        plan = loan.plan
+        parts = [part for part in earlier if part.end <= plan.log_end]
+        if parts and parts[-1].bytes < PART_BYTES:
+            parts.pop()  # else there would be many small parts some day
+        needed = [part for part in parts if part.end > plan.log_start]
+        if not needed or needed[0].start > plan.log_start:
+            return []
+        for part in needed:
+            if await asyncio.to_thread(self._target.size, part.object) != part.bytes:
+                return []
+        # Two logs in which records of one epoch end at one offset are the same below.
+        last = needed[-1]
+        try:
+            piece = await loan.read("", last.end)
+        except InvalidRequestError:
+            return []  # no record ends there
+        if (piece.epoch, piece.append_ns) != (last.end_epoch, last.end_append_ns):
+            return []
+        return needed
+
+    async def _part(self, number: int, data: bytes, start: int, end: int, first: BackupPiece) -> LogPart:
+        """Check packed records, and make an object of them."""
+        offset, epoch, append_ns = start, first.epoch, first.append_ns
+        for meta, _ in unpack_records(number, memoryview(data)):
+            if meta.base_offset != offset:
+                raise RemoteProtocolError(
+                    f"partition {number}: a record at offset {meta.base_offset} follows the end at {offset}"
+                )
+            offset, epoch, append_ns = offset + meta.count, meta.epoch, meta.append_ns
+        if offset != end:
+            raise RemoteProtocolError(f"partition {number}: the log's records end at {offset}, not {end}")
+        crc = int(google_crc32c.value(data))
+        name = layout.object_name(f"log-{number:04d}", f"{start:020d}-{end:020d}", crc, len(data))
+        if not await self._is_there(name, len(data)):
+            await self._write(name, data)
+        return LogPart(name, start, end, len(data), crc, first.epoch, first.append_ns, epoch, append_ns)
+
+
+def document(summary: Summary) -> dict[str, Any]:
+    """Return a summary as JSON has it."""
+    return dict(msgspec.to_builtins(summary))

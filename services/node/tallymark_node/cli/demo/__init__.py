@@ -1,0 +1,1 @@
+"""`tallymark demo`: a server with example usage, of a made-up service or of a git repository."""

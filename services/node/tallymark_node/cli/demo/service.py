@@ -1,0 +1,235 @@
+"""`tallymark demo`: four months of a made-up service, with plans, limits and alerts.
+
+The service has sold plans since the start of the last month. From then on it asks for tokens by `take`, so limits refuse some requests
+and the rest of a paid plan is overage. Earlier usage is stored before the feature exists, because it would be overage otherwise.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from tallymark import (
+    Allowance,
+    AlreadyExistsError,
+    AsyncClient,
+    Draw,
+    Event,
+    Feature,
+    InvalidRequestError,
+    Period,
+)
+from tallymark_node import output
+from tallymark_node.cli.demo import git_history, made_up_usage
+from tallymark_node.cli.demo.made_up_usage import ACCOUNTS, CALLS, DAY_NS, SEATS, TOKENS
+from tallymark_node.cli.demo.server import Outcome, ServerOptions, bar, serve, show_alerts
+from tallymark_protocol.model import Limit
+from tallymark_protocol.periods.boundaries import month_of
+from tallymark_protocol.periods.zones import UTC
+from tallymark_runtime.system.clock import RealClock
+
+MONTHS: Final = 4  # with the running one
+FEATURE: Final = "included_tokens"
+ACCOUNTS_SHOWN: Final = 10
+_DESCRIPTION: Final = "made up by tallymark demo"
+METRICS: Final = [msgspec.structs.replace(one, description=_DESCRIPTION) for one in made_up_usage.METRICS]
+
+
+class DemoPlan(msgspec.Struct, frozen=True):
+    """A plan of the made-up service."""
+
+    name: str
+    tokens: int  # included in each month
+
+
+SCALE, PRO, FREE = DemoPlan("scale", 2_000_000), DemoPlan("pro", 1_000_000), DemoPlan("free", 400_000)
+# The paying accounts. Their limits are soft; the other accounts have the free plan, whose limit is hard.
+PAID: Final = dict.fromkeys(ACCOUNTS[:2], SCALE) | dict.fromkeys(ACCOUNTS[2:6], PRO)
+
+
+async def run(options: ServerOptions, stop: asyncio.Event, report: Callable[[str], None]) -> int:
+    """Store the usage, show the queries, and with `stay` wait. Return the exit status.
+
+    Raises:
+        InvalidRequestError: the data folder is not a demo's.
+    """
+
+    async def fill_and_show(client: AsyncClient) -> Outcome:
+        now_ns = RealClock().now_ns()
+        await fill(client, now_ns)
+        return await show(client, now_ns)
+
+    subject = "a made-up service that sells a language model by the token"
+    return await serve(options, subject, fill_and_show, stop, report)
+
+
+def _months(now_ns: int) -> list[Period]:
+    """Return the demo's months, the running one last."""
+    months = [month_of(now_ns, UTC)]
+    while len(months) < MONTHS:
+        months.insert(0, month_of(months[0].start_ns - 1, UTC))
+    return months
+
+
+# --- storing -------------------------------------------------------------------------------------------------
+
+
+async def fill(client: AsyncClient, now_ns: int) -> None:
+    """Create the metrics and plans, and store the usage of each day that an earlier run hasn't stored.
+
+    Raises:
+        InvalidRequestError: the server's data is not a demo's.
+    """
+    await _check_data(client)
+    for schema in METRICS:
+        with contextlib.suppress(AlreadyExistsError):
+            await client.metrics.create(schema)
+    months = _months(now_ns)
+    plans_ns = months[-2].start_ns
+    events = await _missing_events(client, Period(months[0].start_ns, months[-1].end_ns), now_ns)
+    await _ingest(client, [event for at, event in events if event.metric_code == TOKENS and at < plans_ns])
+    await _create_plans(client, plans_ns)
+    taken = await client.take_all(
+        event for at, event in events if event.metric_code == TOKENS and at >= plans_ns
+    )
+    await _ingest(client, [event for _, event in events if event.metric_code != TOKENS])
+    refused = sum(not answer for answer in taken)
+    output.line(
+        f"{len(events) - refused:,} events of {len(ACCOUNTS)} customers are stored, and limits have refused {refused:,}. "
+        "All names and numbers are made up."
+    )
+
+
+async def _check_data(client: AsyncClient) -> None:
+    """Refuse a data folder with real usage, whose invoices and limits the made-up usage would change."""
+    schemas = await client.metrics.list()
+    if any(schema.description == _DESCRIPTION for schema in schemas):
+        return
+    if others := [schema.code for schema in schemas if schema.code not in git_history.CODES]:
+        raise InvalidRequestError(
+            f"the data folder has metrics of its own, such as {others[0]}: give --data-dir a new folder for the made-up usage"
+        )
+
+
+async def _missing_events(client: AsyncClient, span: Period, now_ns: int) -> list[tuple[int, Event]]:
+    """Return the events of the days without calls, with their times, the oldest first.
+
+    Calls are stored last. The ids keep a run from storing the tokens of an interrupted run again.
+    """
+    stored = {
+        day.start_ns // DAY_NS for day, totals in await client.series(None, CALLS, span) if totals.count
+    }
+    days = (now_ns - span.start_ns) // DAY_NS + 1
+    events = [
+        (at, msgspec.structs.replace(event, id=f"day-{at // DAY_NS}"))
+        for at, event in made_up_usage.daily_events(days=days, now_ns=now_ns)
+        if at // DAY_NS not in stored
+    ]
+    return sorted(events, key=lambda pair: pair[0])
+
+
+async def _ingest(client: AsyncClient, events: list[Event]) -> None:
+    if events and (receipt := await client.ingest(events)).n_rejected:
+        raise InvalidRequestError(f"the server has rejected {receipt.n_rejected:,} of the demo's events")
+
+
+async def _create_plans(client: AsyncClient, start_ns: int) -> None:
+    feature = Feature(
+        FEATURE,
+        [Draw(TOKENS)],
+        default=Allowance(FREE.tokens, "month"),
+        alert_at_percent=[80, 100],
+        description=_DESCRIPTION,
+    )
+    with contextlib.suppress(AlreadyExistsError):
+        await client.features.create(feature)
+    for account in ACCOUNTS:  # the default allowance holds only from today on
+        plan = PAID.get(account, FREE)
+        limit: Limit = "soft" if account in PAID else "hard"
+        with contextlib.suppress(AlreadyExistsError):  # an earlier run's grant has another start
+            await client.grant(
+                account, FEATURE, plan.tokens, id=plan.name, every="month", starts_at=start_ns, limit=limit
+            )
+
+
+# --- queries -------------------------------------------------------------------------------------------------
+
+
+async def show(client: AsyncClient, now_ns: int) -> Outcome:
+    """Print the tables. Those of one month have the last month, because the running month may have just begun."""
+    months = _months(now_ns)
+    last = _name(months[-2])
+    output.line()
+    await _show_months(client, months)
+    output.line()
+    await _show_invoices(client, months[-2])
+    output.line()
+    await _show_limits(client)
+    output.line()
+    await show_alerts(client, METRICS)
+    output.line()
+    output.line("To meter a git repository's history instead, run `tallymark demo --git PATH`.")
+    return Outcome(
+        status=0,
+        commands=(
+            "metrics list",
+            f"top {TOKENS} --period {last}",
+            f"usage {ACCOUNTS[0]} {TOKENS} --period {last} --by model",
+            f"entitlement {ACCOUNTS[0]} {FEATURE}",
+            f"export {last} --feature {FEATURE}",
+            f"alerts {ACCOUNTS[0]}",
+        ),
+        screen=f"overview?metric={TOKENS}",
+        screen_content="from the month's totals down to a customer's plan and events",
+    )
+
+
+def _name(month: Period) -> str:
+    return output.moment(month.start_ns)[:7]
+
+
+async def _show_months(client: AsyncClient, months: list[Period]) -> None:
+    series = await client.series(None, TOKENS, Period(months[0].start_ns, months[-1].end_ns), unit="month")
+    most = max(totals.sum for _, totals in series)
+    output.table(
+        ("month", TOKENS, ""),
+        [(_name(month), output.number(totals.sum), bar(totals.sum, most=most)) for month, totals in series],
+        title="All customers, by month, up to today",
+        numbers={1},
+    )
+
+
+async def _show_invoices(client: AsyncClient, month: Period) -> None:
+    rows = []
+    for entry in await client.top_accounts(TOKENS, month, limit=ACCOUNTS_SHOWN):
+        account = entry.account
+        usage = await client.entitlement(account, FEATURE, period=month)
+        calls, seats = [(await client.query(account, code, month)).value for code in (CALLS, SEATS)]
+        amounts = (entry.value.sum, usage.included, usage.over, calls.sum, seats.max)
+        rows.append((account, PAID.get(account, FREE).name, *map(output.number, amounts)))
+    output.table(
+        ("customer", "plan", TOKENS, "included", "overage", CALLS, SEATS),
+        rows,
+        title=f"For the invoices of {_name(month)}: the largest customers",
+        numbers={2, 3, 4, 5, 6},
+    )
+
+
+async def _show_limits(client: AsyncClient) -> None:
+    rows = []
+    for account in ACCOUNTS[:ACCOUNTS_SHOWN]:
+        plan = PAID.get(account, FREE)
+        found = await client.entitlement(account, FEATURE)
+        refusals = await client.refusals(account, FEATURE)
+        amounts = (plan.tokens, found.left, found.overage, refusals.count)
+        rows.append((account, plan.name, found.limit, *map(output.number, amounts)))
+    output.table(
+        ("customer", "plan", "limit", "tokens a month", "left now", "overage now", "refusals so far"),
+        rows,
+        title="Limits: a soft limit bills overage, and a hard limit refuses",
+        numbers={3, 4, 5, 6},
+    )

@@ -1,0 +1,97 @@
+"""Showing an account's months of a feature, and its refusals."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from tallymark import AsyncClient, FeatureUsage, Refusals
+
+
+def show_months(months: Sequence[FeatureUsage], decimals: int, *, as_json: bool) -> None:
+    """Show what was used, included and over in some months."""
+    from tallymark_node import output
+
+    if as_json:
+        output.document(
+            [
+                {
+                    "period": output.period_json(month.period.start_ns, month.period.end_ns),
+                    **output.exact(used=month.used, included=month.included, over=month.over),
+                }
+                for month in months
+            ]
+        )
+    elif months:
+        rows = [
+            (
+                output.moment(month.period.start_ns),
+                output.moment(month.period.end_ns),
+                *(output.number(amount, decimals) for amount in (month.used, month.included, month.over)),
+            )
+            for month in months
+        ]
+        output.table(("from (UTC)", "to", "used", "included", "over"), rows, numbers={2, 3, 4})
+    else:
+        output.line("no month of the account ends in that period")
+
+
+async def known_refusals(client: AsyncClient, account: int | str, feature: str) -> Refusals | None:
+    """Return an account's refusals; None where the server's release keeps none."""
+    from tallymark import InvalidRequestError
+    from tallymark.answers.feature_usage import is_unknown_call
+
+    try:
+        return await client.refusals(account, feature)
+    except InvalidRequestError as error:
+        if is_unknown_call(error):
+            return None
+        raise
+
+
+def refusals_json(refusals: Refusals | None) -> dict[str, Any]:
+    """Return the entry of a document for some refusals; nothing where there was none."""
+    from tallymark_node import output
+    from tallymark_protocol.periods.instants import to_ns
+
+    if refusals is None or not refusals.count:
+        return {}
+    last = [
+        {
+            "at": output.iso(to_ns(one.at)),
+            **output.exact(amount=one.amount, left=one.left, over=one.over),
+            "is_reservation": one.is_reservation,
+        }
+        for one in refusals.last
+    ]
+    return {
+        "refusals": {
+            "feature": refusals.feature,
+            "count": refusals.count,
+            "since": output.iso(to_ns(refusals.since)),
+            "last": last,
+        }
+    }
+
+
+def show_refusals(refusals: Refusals | None, decimals: int) -> None:
+    """Show an account's last refusals, if it has any."""
+    from tallymark_node import output
+    from tallymark_protocol.periods.instants import to_ns
+
+    if refusals is None or not refusals.count:
+        return
+    output.line(
+        f"refusals of {refusals.feature} since {output.moment(to_ns(refusals.since))} UTC: {refusals.count:,}"
+    )
+    rows = [
+        (
+            output.moment(to_ns(one.at)),
+            "reservation" if one.is_reservation else "take",
+            *(output.number(amount, decimals) for amount in (one.amount, one.left, one.over)),
+        )
+        for one in refusals.last
+    ]
+    output.table(("refused at (UTC)", "call", "amount", "left", "over"), rows, numbers={2, 3, 4})

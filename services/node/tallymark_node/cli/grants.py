@@ -1,0 +1,186 @@
+"""`tallymark grants`: create, list, change and end an account's grants."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, client_command, connected
+
+if TYPE_CHECKING:
+    from tallymark import AsyncClient, GrantState
+    from tallymark_protocol.model import EventId
+from tallymark_node.cli.features import EVERY, UNLIMITED, feature_decimals, limit_terms, parse_amount
+
+
+@click.command(short_help="Let an account use an amount of a feature.")
+@click.argument("account", type=ACCOUNT)
+@click.argument("feature")
+@click.argument("amount")
+@click.option(
+    "--id", "grant_id", metavar="ID", help="Make the grant with this ID once, however often it is repeated."
+)
+@click.option(
+    "--every", type=click.Choice(EVERY), help="Renew the amount every day, month or year. [default: once]"
+)
+@click.option("--starts", type=INSTANT, metavar="WHEN", help="[default: now]")
+@click.option("--expires", type=INSTANT, metavar="WHEN", help="[default: never]")
+@click.option(
+    "--overage", metavar="AMOUNT", help="Make the limit soft, with so much overage at most; or unlimited."
+)
+@client_command
+async def grant(
+    options: Options,
+    account: int | str,
+    feature: str,
+    amount: str,
+    grant_id: str | None,
+    every: Any,
+    starts: int | None,
+    expires: int | None,
+    overage: str | None,
+) -> None:
+    """Let ACCOUNT use AMOUNT of FEATURE; `unlimited` for as much as it likes."""
+    from tallymark_node import output
+
+    async with connected(options) as client:
+        decimals = (await feature_decimals(client)).get(feature)
+        made = await client.grant(
+            account,
+            feature,
+            parse_amount(amount, decimals),
+            id=grant_id,
+            every=every,
+            starts_at=starts,
+            expires_at=expires,
+            **limit_terms(overage, decimals),
+        )
+    if options.as_json:
+        output.document({"granted": made})
+    else:
+        output.line(f"granted {amount} of {feature}" if made else "the account has this very grant already")
+
+
+@click.command("list", short_help="List an account's grants.")
+@click.argument("account", type=ACCOUNT)
+@click.argument("feature", required=False)
+@client_command
+async def list_grants(options: Options, account: int | str, feature: str | None) -> None:
+    """List the grants of ACCOUNT, for FEATURE or for all features, with what is left of each."""
+    from tallymark_documents.grants import grant_document
+    from tallymark_node import output
+
+    async with connected(options) as client:
+        decimals = await feature_decimals(client)
+        found = [
+            (code, grant_document(one, decimals.get(code)))
+            for code in ([feature] if feature else decimals)
+            for one in await client.grants(account, code)
+        ]
+    if options.as_json:
+        import msgspec
+
+        output.document([{"feature": code, **msgspec.to_builtins(one)} for code, one in found])
+    elif not found:
+        output.line("the account has no grants; create one with `tallymark grants create`")
+    else:
+        output.table(
+            ("feature", "grant", "amount", "every", "limit", "left", "starts", "expires"),
+            [
+                (
+                    code,
+                    str(one.id),
+                    one.amount or UNLIMITED,
+                    one.every or "once",
+                    one.limit,
+                    one.left or UNLIMITED,
+                    (one.starts_at or "")[:19],
+                    (one.expires_at or "never")[:19],
+                )
+                for code, one in found
+            ],
+        )
+
+
+@click.command(short_help="Change a grant's amount, overage or expiry.")
+@click.argument("account", type=ACCOUNT)
+@click.argument("feature")
+@click.argument("grant_id", metavar="ID")
+@click.option("--amount", metavar="AMOUNT", help="The new amount, or unlimited.")
+@click.option(
+    "--overage", metavar="AMOUNT", help="Make the limit soft, with this much overage at most; or unlimited."
+)
+@click.option("--hard", is_flag=True, help="Make the limit hard: no overage.")
+@click.option("--expires", type=INSTANT, metavar="WHEN", help="The new expiry.")
+@click.option("--never-expires", is_flag=True, help="Remove the expiry.")
+@client_command
+async def change(
+    options: Options,
+    account: int | str,
+    feature: str,
+    grant_id: str,
+    amount: str | None,
+    overage: str | None,
+    hard: bool,
+    expires: int | None,
+    never_expires: bool,
+) -> None:
+    """Change the grant ID from now on. Terms without an option stay as they are, and so does the usage so far."""
+    if (hard and overage is not None) or (never_expires and expires is not None):
+        raise click.UsageError("--hard excludes --overage, and --never-expires excludes --expires")
+    async with connected(options) as client:
+        decimals = (await feature_decimals(client)).get(feature)
+        terms: dict[str, Any] = {"limit": "hard"} if hard else limit_terms(overage, decimals)
+        if amount is not None:
+            terms["amount"] = parse_amount(amount, decimals)
+        if never_expires or expires is not None:
+            terms["expires_at"] = expires
+        if not terms:
+            raise click.UsageError(
+                "nothing to change: give --amount, --overage, --hard, --expires or --never-expires"
+            )
+        found_id, _ = await _find(client, account, feature, grant_id)
+        await client.change_grant(account, feature, found_id, **terms)
+    _report(options, "changed", grant_id)
+
+
+@click.command(short_help="End a grant now.")
+@click.argument("account", type=ACCOUNT)
+@click.argument("feature")
+@click.argument("grant_id", metavar="ID")
+@client_command
+async def end(options: Options, account: int | str, feature: str, grant_id: str) -> None:
+    """End the grant ID now. What is left of it is gone, and the usage that it has covered stays covered."""
+    from tallymark_protocol.periods.instants import to_ns
+
+    async with connected(options) as client:
+        found_id, found = await _find(client, account, feature, grant_id)
+        now_ns = client._gateways.now_ns()
+        if found.expires_at is None or to_ns(found.expires_at) > now_ns:
+            await client.change_grant(account, feature, found_id, expires_at=now_ns)
+    _report(options, "ended", grant_id)
+
+
+async def _find(
+    client: AsyncClient, account: int | str, feature: str, shown_id: str
+) -> tuple[EventId, GrantState]:
+    """Return the grant that `grants list` shows under an id, with the id itself: that may be a number, a UUID or bytes."""
+    from tallymark import NotFoundError
+
+    grants = await client.grants(account, feature)
+    found = [(one.id, one) for one in grants if one.id is not None and str(one.id) == shown_id]
+    if not found:
+        raise NotFoundError(
+            f"the account has no grant {shown_id!r:.80} of {feature}; see `tallymark grants list`"
+        )
+    return next((pair for pair in found if pair[0] == shown_id), found[0])
+
+
+def _report(options: Options, what: str, grant_id: str) -> None:
+    from tallymark_node import output
+
+    if options.as_json:
+        output.document({what: grant_id})
+    else:
+        output.line(f"{what} the grant {output.printable(grant_id)}")

@@ -1,0 +1,141 @@
+"""Runs a server in the foreground: signals, exit status, and one clear line when it fails to start."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import click
+
+from tallymark_node.cli.common import STATUS_REFUSED, STATUS_UNAVAILABLE, Failure, failure
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from tallymark_node.config import Settings
+
+
+def print_progress(text: str) -> None:
+    """Write a line about the server to standard error."""
+    click.echo(text, err=True)
+
+
+def run_server(
+    settings: Settings | None,
+    main: Callable[[asyncio.Event], Coroutine[Any, Any, int]],
+    *,
+    role: str | None = None,
+) -> None:
+    """Run `main(stop)` until it returns, and exit with its status. If it can't start, report why in one line.
+
+    `role` is the only one that runs; None: all.
+    """
+    _stop_early()
+    from tallymark_runtime.system.process import tune
+
+    tune()
+    import asyncio
+
+    from tallymark_core import CoreMissingError
+    from tallymark_protocol.errors import TallymarkError
+    from tallymark_runtime.disk import DiskError
+    from tallymark_runtime.system.loops import run as run_loop
+
+    try:
+        if settings is not None:
+            _check_port(settings.host, settings.port)
+        status = run_loop(main)
+    except CoreMissingError as error:
+        raise Failure(str(error), STATUS_REFUSED) from error
+    except TallymarkError as error:
+        problem = failure(error)
+        if problem.exit_code == STATUS_UNAVAILABLE and not error.retriable:
+            # The error's status is that of a client without a server. Here the server itself can't start, as its
+            # folder is in use.
+            problem = Failure(problem.message, STATUS_REFUSED)
+        raise problem from error
+    except (DiskError, OSError) as error:
+        raise Failure(_start_problem(error, settings, role), STATUS_REFUSED) from error
+    except asyncio.CancelledError:
+        raise Failure("stopped at once, at the second signal", 130) from None
+    sys.exit(status)
+
+
+def _check_port(host: str, port: int) -> None:
+    """Raise the OSError for a port that is in use, before anything is written."""
+    import contextlib
+    import errno
+    import socket
+
+    if not port:
+        return
+    # Other problems with the address are reported when the server listens.
+    with contextlib.suppress(socket.gaierror):
+        for family, kind, protocol, _, address in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM):
+            with socket.socket(family, kind, protocol) as probe:
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                try:
+                    probe.bind(address)
+                except OSError as error:
+                    if error.errno == errno.EADDRINUSE:
+                        raise
+
+
+def _stop_early() -> None:
+    """Let SIGTERM and Ctrl-C end the process with status 0 until the server starts."""
+
+    def stop(number: int, frame: object) -> NoReturn:  # noqa: ARG001
+        sys.exit(0)
+
+    signal.signal(signal.SIGTERM, stop)
+    signal.signal(signal.SIGINT, stop)
+
+
+def _start_problem(error: Exception, settings: Settings | None, role: str | None) -> str:
+    import errno
+    import socket
+
+    number = getattr(error, "errno", None)
+    path = getattr(error, "filename", None)
+    where = f"{settings.host}:{settings.port}" if settings is not None else "that port"
+    if number == errno.EADDRINUSE:
+        way = "with --port" if role is None else "by TALLYMARK_PORT, or `port` in the file of --config"
+        return f"{where} is in use: is another server running? choose another {way}, or stop that one"
+    if isinstance(error, socket.gaierror) or (
+        number in {errno.EADDRNOTAVAIL, errno.EACCES} and "bind" in str(error)
+    ):
+        return f"can't listen on {where}: {error}"
+    if settings is not None and number is not None and path is not None:
+        way = "with --data-dir" if role is None else "by TALLYMARK_DATA_DIR"
+        return f"can't keep data in {settings.data_dir}: {path}: {os.strerror(number)}; choose another folder {way}"
+    return f"can't start: {error}"
+
+
+async def until(
+    stop: asyncio.Event, failed: tuple[asyncio.Event, ...], report: Callable[[str], object] = print_progress
+) -> int:
+    """Wait until one of the events is set. Return the exit status: 0 if it was `stop`."""
+    import asyncio
+
+    waiting = [asyncio.ensure_future(event.wait()) for event in (stop, *failed)]
+    done = asyncio.get_running_loop().create_future()
+
+    def end(_: object) -> None:
+        if not done.done():
+            done.set_result(None)
+
+    for task in waiting:
+        task.add_done_callback(end)
+    try:
+        await done
+    finally:
+        for task in waiting:
+            task.cancel()
+        await asyncio.gather(*waiting, return_exceptions=True)
+    if any(event.is_set() for event in failed):
+        report("the store failed; see above. All acknowledged events are on disk: start it again")
+        return 1
+    return 0

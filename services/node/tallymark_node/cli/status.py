@@ -1,0 +1,118 @@
+"""`tallymark status`: whether the server works, and what needs attention."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+import click
+
+from tallymark_node.cli.cluster import open_gateway
+from tallymark_node.cli.cluster_status import named_partitions, store_state
+from tallymark_node.cli.common import STATUS_REFUSED, Options, client_command, connected
+
+if TYPE_CHECKING:
+    from tallymark import AsyncClient
+
+
+class _Summary(NamedTuple):
+    """One line of the status."""
+
+    text: str
+    problems: list[str]
+
+
+async def _cluster(options: Options, _: AsyncClient) -> _Summary:
+    async with open_gateway(options) as gateway:
+        info = await gateway.status()
+    unwell = [store for store in info.stores if not store.is_up or store.error or store.is_full]
+    problems = [f"the store {store.node_id} is {store_state(store)}" for store in unwell]
+    leaderless = [one for one in info.partitions if not one.leader]
+    if leaderless:
+        problems.append(f"no leader for {named_partitions(leaderless)}; see `tallymark cluster status`")
+    served = len(info.partitions) - len(leaderless)
+    healthy = len(info.stores) - len(unwell)
+    text = f"{healthy} of {len(info.stores)} stores healthy, {served} of {len(info.partitions)} partitions served"
+    return _Summary(text, problems)
+
+
+async def _metrics(_: Options, client: AsyncClient) -> _Summary:
+    return _Summary(str(sum(not schema.is_internal for schema in await client.metrics.list())), [])
+
+
+async def _features(_: Options, client: AsyncClient) -> _Summary:
+    return _Summary(str(len(await client.features.list())), [])
+
+
+async def _operations(_: Options, client: AsyncClient) -> _Summary:
+    running = [one async for one in client.operations.list(running=True)]
+    problems = [f"the operation {one.name} waits for {one.waits_for}" for one in running if one.waits_for]
+    return _Summary(f"{len(running)} running", problems)
+
+
+async def _senders(_: Options, client: AsyncClient) -> _Summary:
+    found = await client.senders.list()
+    problems = [f"the sender {one.id} is paused: {one.paused}" for one in found if one.paused]
+    problems += [
+        f"the sender {one.id} has usage that it can't report; see `tallymark senders show {one.id}`"
+        for one in found
+        if one.unclear_count or one.unknown.accounts or one.refused.accounts or one.expired.accounts
+    ]
+    return _Summary(str(len(found)), problems)
+
+
+async def _webhooks(_: Options, client: AsyncClient) -> _Summary:
+    found = await client.webhooks.list()
+    problems = [f"the webhook {one.id} is paused: {one.paused}" for one in found if one.paused]
+    problems += [f"the webhook {one.id} has {one.dead} undelivered alerts" for one in found if one.dead]
+    return _Summary(str(len(found)), problems)
+
+
+_LINES = {
+    "cluster": _cluster,
+    "metrics": _metrics,
+    "features": _features,
+    "operations": _operations,
+    "senders": _senders,
+    "webhooks": _webhooks,
+}
+_LINE_SECONDS = 5.0
+
+
+@click.command(short_help="Show whether the server works, and what needs attention.")
+@client_command
+async def status(options: Options) -> int | None:
+    """Show a summary of the server: stores, definitions, running operations, senders and webhooks.
+
+    Lines that your key doesn't cover say so. Exit status 1: something needs attention.
+    """
+    import asyncio
+
+    from tallymark import NotAllowedError, TallymarkError
+    from tallymark_node import output
+
+    async def summarise(name: str, client: AsyncClient) -> _Summary:
+        try:
+            async with asyncio.timeout(min(options.timeout, _LINE_SECONDS)):
+                return await _LINES[name](options, client)
+        except TimeoutError:
+            return _Summary("unknown", [f"{name}: the server didn't answer in time"])
+        except TallymarkError as error:
+            if isinstance(error, NotAllowedError):
+                return _Summary("not covered by your key", [])
+            return _Summary("unknown", [f"{name}: {error.message}"])
+        except click.ClickException as error:
+            if isinstance(error.__cause__, NotAllowedError):
+                return _Summary("not covered by your key", [])
+            raise
+
+    async with connected(options) as client:
+        found = await asyncio.gather(*(summarise(name, client) for name in _LINES))
+    lines = {"server": options.server} | {name: one.text for name, one in zip(_LINES, found, strict=True)}
+    problems = [problem for one in found for problem in one.problems]
+    if options.as_json:
+        output.document({**lines, "problems": problems})
+    else:
+        output.facts(lines.items())
+        for problem in problems:
+            output.line(f"attention: {output.printable(problem)}")
+    return STATUS_REFUSED if problems else None

@@ -1,0 +1,122 @@
+"""The tree of commands: where each command stands, and how `tallymark --help` groups them.
+
+A command that has moved keeps its earlier spelling as a hidden alias, so scripts go on working.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator
+from typing import Final
+
+import click
+
+from tallymark_node.cli import grants
+from tallymark_node.cli.accounts import accounts
+from tallymark_node.cli.alerts import alerts
+from tallymark_node.cli.backup import backup, restore
+from tallymark_node.cli.bills import bill, bills
+from tallymark_node.cli.cluster import cluster
+from tallymark_node.cli.compare import compare
+from tallymark_node.cli.corrections import corrections, explain, voided
+from tallymark_node.cli.entitlements import entitlement
+from tallymark_node.cli.events import events
+from tallymark_node.cli.examples import EXAMPLES
+from tallymark_node.cli.export import export
+from tallymark_node.cli.features import features
+from tallymark_node.cli.ingest import ingest
+from tallymark_node.cli.keys import keys
+from tallymark_node.cli.loads import loads
+from tallymark_node.cli.metrics import metrics
+from tallymark_node.cli.move import move
+from tallymark_node.cli.operations import operations
+from tallymark_node.cli.recount import recount
+from tallymark_node.cli.send import level, send
+from tallymark_node.cli.senders import senders
+from tallymark_node.cli.serve import bench, demo, dev, run
+from tallymark_node.cli.statements import statement
+from tallymark_node.cli.status import status
+from tallymark_node.cli.tls import tls
+from tallymark_node.cli.usage import top, usage
+from tallymark_node.cli.verify import verify
+from tallymark_node.cli.voids import amend, void
+from tallymark_node.cli.webhooks import webhooks
+
+_GRANTS: Final = click.Group("grants", help="Give accounts allowances and credits.")
+_CHECK: Final = click.Group("check", help="Check stored data and totals.")
+
+SECTIONS: Final[dict[str, list[click.Command]]] = {
+    "Run": [dev, run, demo],
+    "Define": [metrics, features, _GRANTS, accounts],
+    "Record": [send, ingest],
+    "Ask": [usage, events, entitlement, alerts],
+    "Bill": [bills, senders],
+    "Correct": [corrections, loads],
+    "Operate": [status, cluster, _CHECK, keys, webhooks, operations],
+}
+
+# Commands that are defined apart from their group: by group, each with its name there.
+_PLACED: Final[dict[click.Group, dict[str, click.Command]]] = {
+    metrics: {"top": top},
+    _GRANTS: {"create": grants.grant, "list": grants.list_grants, "change": grants.change, "end": grants.end},
+    bills: {
+        "show": bill,
+        "export": export,
+        "explain": explain,
+        "adjustments": statement.commands["difference"],
+        "settle": statement.commands["settle"],
+        "statement": statement.commands["create"],
+    },
+    corrections: {"void": void, "amend": amend, "voided": voided},
+    _CHECK: {"data": verify, "total": recount, "file": compare, "statement": statement.commands["verify"]},
+    cluster: {"backup": backup, "restore": restore, "move": move, "certificates": tls.commands["init"]},
+}
+
+_HIDDEN: Final = (
+    *(amend, backup, bench, bill, compare, explain, export, grants.grant, level, move, recount, restore),
+    *(statement, tls, top, verify, void, voided),
+)
+
+
+class RootCommand(click.Group):
+    """The `tallymark` command, whose help lists commands by section."""
+
+    def format_commands(self, _: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the sections."""
+        width = max(len(command.name or "") for section in SECTIONS.values() for command in section)
+        for title, section in SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl([(f"{one.name:{width}}", one.get_short_help_str(100)) for one in section])
+
+
+def assemble(root: click.Group) -> None:
+    """Add all commands to the root, each with its example."""
+    for group, placed in _PLACED.items():
+        for name, command in placed.items():
+            group.add_command(command, name)
+    for section in SECTIONS.values():
+        for command in section:
+            root.add_command(command)
+    for path, command in visible_commands(root):
+        if command is not root:
+            command.epilog = "\b\nExample:\n" + "\n".join(f"  {line}" for line in examples_of(path, command))
+    for command in _HIDDEN:
+        alias = copy.copy(command)
+        alias.hidden = True
+        root.add_command(alias)
+
+
+def visible_commands(command: click.Command, path: str = "tallymark") -> Iterator[tuple[str, click.Command]]:
+    """Yield a command and all commands below it that help lists, each with its words on the command line."""
+    yield path, command
+    for name, below in getattr(command, "commands", {}).items():
+        if not below.hidden:
+            yield from visible_commands(below, f"{path} {name}")
+
+
+def examples_of(path: str, command: click.Command) -> list[str]:
+    """Return the example lines of a command; for a group, those of its first command."""
+    name = path.removeprefix("tallymark ")
+    if isinstance(command, click.Group):
+        name = next(below for below in EXAMPLES if below.startswith(f"{name} "))
+    return [f"tallymark {name} {arguments}".strip() for arguments in EXAMPLES[name]]

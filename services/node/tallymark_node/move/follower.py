@@ -1,0 +1,217 @@
+"""One partition of the old cluster is copied into a `PartitionSplit`, and its log is followed.
+
+The follower always holds a loan, and takes the next one before it ends the last: so the store keeps the log from the follower's
+offset on. Where a store's death has ended the loan, and the log was dropped since, the partition is copied anew.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import google_crc32c
+import msgspec
+
+from tallymark_node.backup.cuts import KEEP_S, Loan
+from tallymark_node.backup.writer import PART_BYTES
+from tallymark_node.move.old_cluster import OldCluster
+from tallymark_protocol.errors import ErrorCode, RemoteProtocolError, ServerError, UnavailableError
+from tallymark_protocol.messages import BackupFile
+from tallymark_runtime.disk import Disk, RealDisk
+from tallymark_store.archive import manifest as archives
+from tallymark_store.checkpoints import checkpoint
+from tallymark_store.partition.folder import folder
+from tallymark_store.partition.freeze import to_the_end
+from tallymark_store.replicas.packed_records import unpack_records
+from tallymark_store.replication.ports import Member
+from tallymark_store.split.partition_split import PartitionSplit, RecordEnd
+from tallymark_store.split.successors import Successors
+
+
+class Follower:
+    """Follows one partition. Close it at the end.
+
+    Args:
+        old: the old cluster.
+        successors: of the partition.
+        scratch: a folder of its own.
+        store: the new store's folder.
+        dedup_window_ns: of the cluster.
+        rng: for ids and names.
+        progress: told what is done now.
+
+    Attributes:
+        clock_ahead_ns: the leader's clock less the loop's, as of the last loan.
+    """
+
+    def __init__(
+        self,
+        old: OldCluster,
+        successors: Successors,
+        scratch: Path,
+        store: Path,
+        *,
+        dedup_window_ns: int,
+        rng: random.Random,
+        progress: Callable[[str], None],
+    ) -> None:
+        self.clock_ahead_ns = 0
+        self._old = old
+        self._successors = successors
+        self._number = successors.partition
+        self._scratch = scratch
+        self._store = store
+        self._dedup_window_ns = dedup_window_ns
+        self._rng = rng
+        self._progress = progress
+        self._split: PartitionSplit | None = None  # None while there is no whole copy
+        self._loan: Loan | None = None
+        self._keeping = asyncio.get_running_loop().create_task(self._keep())
+
+    async def close(self) -> None:
+        """End the loan, and close the copy."""
+        self._keeping.cancel()
+        await self._hold(None)
+        self._drop_copy()
+
+    def _drop_copy(self) -> None:
+        split, self._split = self._split, None
+        if split is not None:
+            split.close()
+
+    async def _keep(self) -> None:
+        while True:
+            await asyncio.sleep(KEEP_S)
+            if self._loan is not None:
+                await self._loan.keep()
+
+    async def _hold(self, loan: Loan | None) -> None:
+        """Hold a loan in place of the last one."""
+        last, self._loan = self._loan, loan
+        if loan is not None:
+            self.clock_ahead_ns = loan.plan.now_ns - int(asyncio.get_running_loop().time() * 1e9)
+        if last is not None:
+            await last.end()
+
+    # ------------------------------------------------------------ the steps of a move
+
+    async def catch_up(self, *, flushes: bool = False) -> None:
+        """Reach the log's present end; with `flushes`, the successors get its events. Raises TallymarkError, DiskError."""
+        split = self._split or await self._copy()
+        await self._follow(split, is_last=False)
+        if flushes:
+            await _in_thread(split.flush)
+
+    async def finish(self, copies: dict[int, Member]) -> RecordEnd:
+        """Reach the end of the closed cluster's log, make the successors whole, and return that end. Raises as `catch_up`."""
+        split = self._split
+        if split is None:
+            raise UnavailableError(f"partition {self._number} has to be copied anew")
+        await self._follow(split, is_last=True)
+        await _in_thread(split.finish, copies)
+        return split.log_end
+
+    # ------------------------------------------------------------ the log
+
+    async def _follow(self, split: PartitionSplit, *, is_last: bool) -> None:
+        try:
+            loan = await self._old.borrow(self._number, log_from=split.log_end.offset, is_last=is_last)
+        except UnavailableError as error:
+            if error.details.get("is_gone"):
+                self._drop_copy()
+            raise
+        await self._hold(loan)
+        await self._read_log(split, loan)
+
+    async def _read_log(self, split: PartitionSplit, loan: Loan) -> None:
+        while (end := split.log_end).offset < loan.plan.log_end:
+            self._progress(f"partition {self._number}: log, offset {end.offset} of {loan.plan.log_end}")
+            piece = await loan.read("", end.offset)
+            if (piece.epoch, piece.append_ns) != (end.epoch, end.append_ns):
+                self._drop_copy()
+                raise UnavailableError(f"partition {self._number}: its log was put back")
+            data = bytearray(piece.data)
+            while piece.next_skip or (len(data) < PART_BYTES and piece.next_offset < loan.plan.log_end):
+                piece = await loan.read("", piece.next_offset, skip=piece.next_skip)
+                data += piece.data
+                if not piece.data:
+                    raise RemoteProtocolError(
+                        f"partition {self._number}: its log ends before offset {loan.plan.log_end}"
+                    )
+            await _in_thread(split.take, unpack_records(self._number, memoryview(data)))
+
+    # ------------------------------------------------------------ the first copy
+
+    async def _copy(self) -> PartitionSplit:
+        """Copy checkpoint, archive and log as they are now."""
+        loan = await self._old.borrow(self._number)
+        await self._hold(loan)
+        plan = loan.plan
+        if plan.archive_problem:
+            raise ServerError(f"partition {self._number} would lose its archive: {plan.archive_problem}")
+        try:
+            manifest = (
+                msgspec.msgpack.decode(plan.checkpoint, type=checkpoint.Manifest) if plan.checkpoint else None
+            )
+            archive = msgspec.json.decode(plan.archive, type=archives.Manifest) if plan.archive else None
+        except msgspec.DecodeError as error:
+            raise RemoteProtocolError(
+                f"partition {self._number}: a manifest makes no sense: {error}"
+            ) from None
+        split: PartitionSplit = await _in_thread(self._new_split)
+        with contextlib.ExitStack() as unless_whole:
+            unless_whole.callback(split.close)
+            for file in await loan.list_checkpoint():
+                await self._fetch(loan, file, split.checkpoint_folder)
+            first = await loan.read("", plan.log_start)
+            await _in_thread(
+                split.begin, manifest, archive, RecordEnd(plan.log_start, first.epoch, first.append_ns)
+            )
+            for listed in () if archive is None else archive.files:
+                await self._fetch(
+                    loan,
+                    BackupFile("archive", listed.name, listed.bytes, listed.crc32c),
+                    split.archive_folder,
+                )
+                await _in_thread(split.add_archived, listed)
+            await self._read_log(split, loan)
+            await _in_thread(split.split_cold)
+            unless_whole.pop_all()
+        self._split = split
+        return split
+
+    def _new_split(self) -> PartitionSplit:
+        """Remove what an earlier attempt has written, and begin."""
+        written = [
+            self._store / kind / folder(new)
+            for kind in ("checkpoints", "archive")
+            for new in self._successors.numbers
+        ]
+        for path in (self._scratch, *written):
+            if path.exists():
+                shutil.rmtree(path)
+        disks = RealDisk(self._scratch), RealDisk(self._store)
+        return PartitionSplit(self._successors, *disks, dedup_window_ns=self._dedup_window_ns, rng=self._rng)
+
+    async def _fetch(self, loan: Loan, listed: BackupFile, disk: Disk) -> None:
+        with contextlib.closing(disk.create(listed.name)) as file:
+            position = crc = 0
+            while position < listed.bytes and (data := (await loan.read(listed.name, position)).data):
+                await _in_thread(file.write, position, [data])
+                position, crc = position + len(data), google_crc32c.extend(crc, data)
+                self._progress(f"partition {self._number}: {listed.name}, {position} of {listed.bytes} bytes")
+        if (position, crc) != (listed.bytes, listed.crc32c):
+            raise UnavailableError(
+                f"partition {self._number}: the store's file {listed.name} is damaged: its checksum is wrong",
+                code=ErrorCode.PARTITION_DAMAGED,
+            )
+
+
+async def _in_thread(step: Callable[..., Any], *arguments: Any) -> Any:
+    """Run a step in a thread. A caller that is cancelled waits for its end: the next step may remove its files."""
+    return await to_the_end(asyncio.to_thread(step, *arguments))

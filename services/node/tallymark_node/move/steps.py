@@ -1,0 +1,394 @@
+"""The steps of a move.
+
+    copy      each partition is copied and split, and then followed, while the old cluster serves
+    switch    the old cluster is closed, the rest is split, and the new folder is made whole; then the old cluster is marked as moved
+    publish   the new folder gets its name, or its keys go to etcd first
+    end       the old cluster's processes end
+
+The mark is the point of no return. Until then the old cluster serves again whatever fails, and another run begins anew. The note
+MOVED in the new folder is written just before the mark: by it another run finds a folder that has only to be published.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import shutil
+from collections.abc import Callable, Coroutine, Iterable
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple, TypeVar
+
+import msgspec
+
+from tallymark_alerts.senders.records import Sender
+from tallymark_ingest.node_releases import ALL_ROLES, OlderReleaseError, check_nodes
+from tallymark_node.backup import new_cluster
+from tallymark_node.backup.keys import check_free, write_keys
+from tallymark_node.backup.new_cluster import NewCluster
+from tallymark_node.data_folder import enclosing_data_dir
+from tallymark_node.move import switch as switching
+from tallymark_node.move.follower import Follower
+from tallymark_node.move.old_cluster import OldCluster
+from tallymark_protocol import limits
+from tallymark_protocol.errors import InvalidRequestError, ServerError, UnavailableError
+from tallymark_protocol.values.partitions import Move
+from tallymark_runtime.catalogs.erasures import ERASURES, Erasure
+from tallymark_runtime.cluster.move_switch import Stage, Switch
+from tallymark_runtime.cluster.records import (
+    CLUSTER,
+    MOVED_VERSION,
+    SENDERS,
+    Cluster,
+    decode_value,
+    read_cluster,
+)
+from tallymark_runtime.coordinator import Coordinator, FileCoordinator, KeyValue
+from tallymark_runtime.coordinator.local import write_image
+from tallymark_runtime.coordinator.state import Image
+from tallymark_runtime.disk import DiskError, RealDisk
+from tallymark_runtime.system.clock import Clock
+from tallymark_store.replication.ports import Member
+from tallymark_store.split.successors import Successors
+from tallymark_store.wal import Wal
+
+T = TypeVar("T")
+
+NOTE: Final = "MOVED"
+COPIES_MAX: Final = 2  # partitions that are copied at a time: each has all its cells in memory for a while
+FOLLOW_S: Final = 1.0  # between two looks at a partition's log while others are copied
+NEAR_S: Final = (
+    0.5  # the switch begins after a round that has taken no longer, or hardly less than the round before
+)
+ROUND_S_MAX: Final = 20.0  # a switch behind such a round would refuse calls for too long
+_GAIN: Final = 0.8
+_END_S: Final = 5.0  # for which the old cluster is told to end
+
+
+class MoveTarget(NamedTuple):
+    """Where a cluster moves to."""
+
+    data_dir: Path  # absolute
+    partition_count: int
+    node_id: str  # of the new cluster's first store
+    segment_bytes: int  # of its log
+    coordinator: Coordinator | None = None  # of the new cluster; None: its keys lie in the data directory
+
+
+class Note(msgspec.Struct, frozen=True):
+    """The content of the note in a whole new folder."""
+
+    successor: str  # the new cluster's id
+    partition_count: int
+    old_partition_count: int
+    seen: int  # the highest epoch or uid
+
+
+class Outcome(NamedTuple):
+    """What a run has done."""
+
+    note: Note
+    # How long the old cluster had refused calls at the end; None: an earlier run has switched.
+    closed_s: float | None
+    has_ended: bool  # whether the old cluster was told to end
+
+
+class Mover:
+    """Moves one cluster, or finishes a move that was cut off.
+
+    Args:
+        old: the old cluster.
+        plan: the new one.
+        clock: for the lease and the epochs.
+        rng: for ids.
+        progress: told what is done now.
+    """
+
+    def __init__(
+        self,
+        old: OldCluster,
+        plan: MoveTarget,
+        clock: Clock,
+        rng: random.Random,
+        progress: Callable[[str], None],
+    ) -> None:
+        self._old = old
+        self._plan = plan
+        self._clock = clock
+        self._rng = rng
+        self._progress = progress
+        self._work = plan.data_dir.with_name(f".{plan.data_dir.name}.moving")
+        self._made = self._work / "data"  # becomes the data directory
+        self._followers: list[Follower] = []
+        self._closed_at: float | None = None  # on the loop's clock
+
+    async def move(self) -> Outcome:
+        """Do all steps that are left.
+
+        Raises:
+            InvalidRequestError: the folder is in use, or the number of partitions doesn't fit.
+            TallymarkError: the old cluster is away for long, or damaged.
+            DiskError, OSError: the disk refuses.
+        """
+        note = _note_in(self._plan.data_dir)
+        if note is None:
+            self._check_new_folder()
+        else:
+            await self._check_finished_folder(note)
+        async with contextlib.AsyncExitStack() as stack:
+            self._lock(stack)
+            stack.callback(self._clean)
+            stack.push_async_callback(self._close_followers)
+            if note is None:
+                note = await self._earlier_switch() or await self._copy_and_switch()
+                await self._publish(note)
+            has_ended = await self._end(note)
+            closed_s = (
+                None if self._closed_at is None else asyncio.get_running_loop().time() - self._closed_at
+            )
+        return Outcome(note, closed_s, has_ended)
+
+    def _check_new_folder(self) -> None:
+        new_cluster.check_unused(self._plan.data_dir, "move")
+        if (enclosing := enclosing_data_dir(self._plan.data_dir)) is not None:
+            raise InvalidRequestError(
+                f"{self._plan.data_dir} lies in the data directory {enclosing}, and would be deleted with it: move into a folder beside it"
+            )
+
+    async def _check_finished_folder(self, note: Note) -> None:
+        """See that a folder which an earlier run has finished is the successor of the server, if one answers."""
+        is_successor = note.partition_count == self._plan.partition_count
+        with contextlib.suppress(UnavailableError):
+            if (await read_cluster(await self._old.coordinator())).cluster_id == note.successor:
+                raise InvalidRequestError(f"the server has moved already, and runs on {self._plan.data_dir}")
+            is_successor = is_successor and await self._has_moved(note.successor)
+        if not is_successor:
+            raise InvalidRequestError(
+                f"{self._plan.data_dir} has the data of another move, or of one that was taken back: move into a new folder"
+            )
+
+    def _lock(self, stack: contextlib.AsyncExitStack) -> None:
+        disk = RealDisk(self._work)
+        try:
+            disk.lock("LOCK")
+        except DiskError:
+            raise InvalidRequestError(f"another move into {self._plan.data_dir} is running") from None
+        stack.callback(disk.unlock)
+
+    async def _close_followers(self) -> None:
+        await asyncio.gather(*(follower.close() for follower in self._followers))
+
+    def _clean(self) -> None:
+        """Remove the work, unless the old cluster may have moved into it."""
+        if _note_in(self._made) is None:
+            shutil.rmtree(self._work, ignore_errors=True)
+
+    async def _earlier_switch(self) -> Note | None:
+        """Return the note of an earlier run that has marked the old cluster; else remove what earlier runs have left."""
+        note = _note_in(self._made)
+        await self._old.patiently(self._old.coordinator, 0.0)  # a wrong address fails after a few attempts
+        if await self._old.patiently(partial(self._has_moved, "" if note is None else note.successor)):
+            return note
+        (self._made / NOTE).unlink(missing_ok=True)
+        for path in self._work.iterdir():
+            if path.is_dir():
+                shutil.rmtree(path)
+        return None
+
+    async def _has_moved(self, successor: str) -> bool:
+        return await switching.has_moved(await self._old.coordinator(), successor)
+
+    # ------------------------------------------------------------ copy
+
+    async def _copy_and_switch(self) -> Note:
+        if self._plan.coordinator is not None:
+            if await self._plan.coordinator.get(CLUSTER) is not None:
+                raise InvalidRequestError(
+                    "the new coordinator has a cluster already: name a free prefix by --new-coordinator-prefix, or another etcd"
+                )
+            await check_free(self._plan.coordinator, [])
+        cluster, began = await self._old.patiently(self._checked_cluster)
+        count = self._plan.partition_count
+        wanted = msgspec.structs.replace(cluster, partition_count=count, format_version=MOVED_VERSION)
+        new = NewCluster(wanted, self._plan.node_id, self._rng)
+        RealDisk(self._made / "store")
+        for number in range(cluster.partition_count):
+            successors = Successors(number, old_count=cluster.partition_count, new_count=count)
+            folders = self._work / f"old-{number}", self._made / "store"
+            self._followers.append(
+                Follower(
+                    self._old, successors, *folders, dedup_window_ns=cluster.dedup_window_ns, rng=self._rng, progress=self._progress
+                )
+            )  # fmt: skip
+        await self._copy()
+        return await self._old.patiently(partial(self._switch, cluster, new, began))
+
+    async def _checked_cluster(self) -> tuple[Cluster, int]:
+        """Return the old cluster's constants and its coordinator's revision, if the cluster can move."""
+        coordinator = await self._old.coordinator()
+        cluster = await read_cluster(coordinator)
+        old, new = cluster.partition_count, self._plan.partition_count
+        if new <= old or new % old:
+            raise InvalidRequestError(
+                f"the cluster has {old} partitions, and can't move to {new}: the new number is a larger multiple of {old}, "
+                f"and at most {limits.PARTITIONS_MAX}"
+            )
+        await _check_nodes(coordinator)
+        return cluster, (await coordinator.range(CLUSTER)).revision
+
+    async def _copy(self) -> None:
+        """Copy all partitions, a few at a time. A partition that is copied is followed, so that the stores can drop their logs."""
+        turns, left = asyncio.Semaphore(COPIES_MAX), set(self._followers)
+        are_copied = asyncio.Event()
+
+        async def follow(follower: Follower) -> None:
+            async with turns:
+                await self._old.patiently(follower.catch_up)
+            left.remove(follower)
+            if not left:
+                are_copied.set()
+            while not are_copied.is_set():
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(are_copied.wait(), FOLLOW_S)
+                await self._old.patiently(follower.catch_up)
+
+        await _all(map(follow, self._followers))
+
+    async def _come_near(self) -> None:
+        """Catch up in rounds, until the switch has little left to do. Raises ServerError where that never happens."""
+        loop, before_s = asyncio.get_running_loop(), float("inf")
+        while True:
+            began = loop.time()
+            await _all(follower.catch_up(flushes=True) for follower in self._followers)
+            round_s = loop.time() - began
+            if round_s > _GAIN * before_s and round_s > ROUND_S_MAX:
+                raise ServerError(
+                    "events come about as fast as this command splits them: move when fewer come"
+                )
+            if round_s <= NEAR_S or round_s > _GAIN * before_s:
+                return
+            before_s = round_s
+
+    # ------------------------------------------------------------ switch
+
+    async def _switch(self, cluster: Cluster, new: NewCluster, began: int) -> Note:
+        """Make one attempt at the switch. `began` is the old coordinator's revision at the move's beginning."""
+        successor = new.cluster.cluster_id
+        if await self._has_moved(successor):  # only the answer to the last attempt was lost
+            note = _note_in(self._made)
+            assert note is not None, "the note is written before the mark"
+            return note
+        (self._made / NOTE).unlink(missing_ok=True)
+        with contextlib.closing(await asyncio.to_thread(self._new_log, new)) as wal:
+            await self._come_near()
+            coordinator, loop = await self._old.coordinator(), asyncio.get_running_loop()
+            self._progress("switching")
+            self._closed_at = loop.time()
+            moved_ns = int(loop.time() * 1e9) + min(follower.clock_ahead_ns for follower in self._followers)
+            switch = Switch(Stage.NONE, successor, str(self._plan.data_dir))
+            async with switching.closed(coordinator, switch, self._clock) as closing:
+                await _check_nodes(coordinator)
+                if (await read_cluster(coordinator)).cluster_id != cluster.cluster_id:
+                    raise ServerError("another cluster has taken the old cluster's place")
+                stored = await coordinator.range(b"")
+                copies = {number: Member(self._plan.node_id, one) for number, one in new.copy_ids.items()}
+                ends = await _all(follower.finish(copies) for follower in self._followers)
+                move = Move(tuple(end.offset for end in ends), moved_ns)
+                new.cluster = msgspec.structs.replace(new.cluster, moves=(*cluster.moves, move))
+                for number in new.copy_ids:
+                    end = ends[number % len(ends)]
+                    wal.reset(number, end.offset, epoch=end.epoch, append_ns=end.append_ns)
+                items = [_taken_along(item, cluster.cluster_id, successor, began) for item in stored.items]
+                note = await asyncio.to_thread(self._make_whole, new, wal, items, stored.revision)
+                await closing.enter(Stage.MOVED)
+        return note
+
+    def _new_log(self, new: NewCluster) -> Wal:
+        """Remove what an earlier attempt has written beside the partitions' files, and begin the log."""
+        store = self._made / "store"
+        for folder in (store / "wal", self._made / "coordinator"):
+            if folder.exists():
+                shutil.rmtree(folder)
+        disk = RealDisk(store)
+        for name in disk.list():
+            disk.remove(name)
+        return new.open_log(disk, self._plan.segment_bytes)
+
+    def _make_whole(self, new: NewCluster, wal: Wal, stored: list[KeyValue], revision: int) -> Note:
+        """End the log, and write the keys and the note, durably."""
+        new.end_log(RealDisk(self._made / "store"), wal)
+        revision, items = new.keys(stored, revision)
+        write_image(self._made / "coordinator", Image(revision, 1, items))
+        note = Note(new.cluster.cluster_id, new.cluster.partition_count, len(self._followers), new.seen)
+        disk = RealDisk(self._made)
+        with contextlib.closing(disk.create(f"{NOTE}.new")) as file:
+            file.write_sync(0, [msgspec.json.encode(note)])
+        disk.rename(f"{NOTE}.new", NOTE)
+        disk.sync_dir()
+        return note
+
+    # ------------------------------------------------------------ publish and end
+
+    async def _publish(self, note: Note) -> None:
+        coordinator, keys = self._plan.coordinator, self._made / "coordinator"
+        if coordinator is not None and keys.exists():
+            found = await coordinator.get(CLUSTER)
+            if found is None or decode_value(Cluster, found).cluster_id != note.successor:
+                written = FileCoordinator(keys, self._clock)
+                try:
+                    items = (await written.range(b"")).items
+                finally:
+                    await written.close()
+                await write_keys(coordinator, items, seen=note.seen, now_ns=self._clock.now_ns())
+            keys.rename(self._work / "written-keys")
+        new_cluster.publish(self._made, self._plan.data_dir)
+
+    async def _end(self, note: Note) -> bool:
+        async def end() -> None:
+            await switching.end(await self._old.coordinator(), note.successor)
+
+        try:
+            await self._old.patiently(end, 0.0 if self._closed_at is None else _END_S)
+        except UnavailableError:
+            return False
+        return True
+
+
+def _note_in(folder: Path) -> Note | None:
+    try:
+        return msgspec.json.decode((folder / NOTE).read_bytes(), type=Note)
+    except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
+        return None
+
+
+def _taken_along(item: KeyValue, old_id: str, new_id: str, began: int) -> KeyValue:
+    """Return a key of the old cluster as the new cluster has it."""
+    changed: msgspec.Struct | None = None
+    if item.key.startswith(SENDERS) and (sender := decode_value(Sender, item)).cluster_id == old_id:
+        # The sender's ledger is up to date, unlike after a restore.
+        changed = msgspec.structs.replace(sender, cluster_id=new_id)
+    elif item.key.startswith(ERASURES) and item.mod_revision > began:
+        # Files were copied before the erasure had cleared them. The new stores clear them again.
+        changed = msgspec.structs.replace(decode_value(Erasure, item), finished_ns=0)
+    return item if changed is None else msgspec.structs.replace(item, value=msgspec.msgpack.encode(changed))
+
+
+async def _check_nodes(coordinator: Coordinator) -> None:
+    try:
+        await check_nodes(
+            coordinator, lambda node: node.knows_moves, "can't stop for a move", (*ALL_ROLES, "api")
+        )
+    except OlderReleaseError as error:
+        raise ServerError(error.message) from None
+
+
+async def _all(steps: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """Do steps side by side. Where one fails, the others are cancelled, and have ended before its error is raised."""
+    tasks = [asyncio.ensure_future(step) for step in steps]
+    try:
+        return await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

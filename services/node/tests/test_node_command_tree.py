@@ -1,0 +1,154 @@
+"""The tree of commands: sections, examples, earlier spellings and completion; and `send`, `status` and `grants`."""
+
+import json
+import shlex
+
+import click
+import pytest
+from click.testing import CliRunner
+
+from tallymark import AggType, Client, Draw, Feature, MetricSchema, UniqueType
+from tallymark_node.cli.examples import EXAMPLES
+from tallymark_node.cli.tree import SECTIONS, examples_of, visible_commands
+from tallymark_node.main import cli
+
+COMMANDS = dict(visible_commands(cli))
+# The commands of the releases, and where each of them stands.
+EARLIER = {
+    "amend": "corrections amend",
+    "backup": "cluster backup",
+    "bill": "bills show",
+    "compare": "check file",
+    "explain": "bills explain",
+    "export": "bills export",
+    "grant": "grants create",
+    "move": "cluster move",
+    "recount": "check total",
+    "restore": "cluster restore",
+    "statement create": "bills statement",
+    "statement difference": "bills adjustments",
+    "statement settle": "bills settle",
+    "statement verify": "check statement",
+    "tls init": "cluster certificates",
+    "top": "metrics top",
+    "verify": "check data",
+    "void": "corrections void",
+    "voided": "corrections voided",
+}
+
+
+def find(words):
+    command = cli
+    for word in words.split():
+        command = command.commands[word]
+    return command
+
+
+def test_help_lists_every_visible_command_in_a_section():
+    listed = [command.name for section in SECTIONS.values() for command in section]
+    assert sorted(listed) == sorted(name for name, command in cli.commands.items() if not command.hidden)
+    assert len(listed) <= 24
+    shown = CliRunner().invoke(cli, ["--help"]).stdout
+    assert all(f"\n  {name} " in shown for name in listed)
+
+
+def test_every_help_has_an_example():
+    leaves = {path for path, command in COMMANDS.items() if not isinstance(command, click.Group)}
+    assert leaves == {f"tallymark {name}" for name in EXAMPLES}
+    for path in COMMANDS:
+        assert "Example:" in CliRunner().invoke(cli, [*path.split()[1:], "--help"]).stdout, path
+
+
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_examples_are_valid_command_lines(name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for file in ("usage.csv", "usage.xlsx", "customers.csv", "openmeter.csv", "acme.json"):
+        (tmp_path / file).touch()
+    (tmp_path / "tallymark-data").mkdir()
+    command = find(name)
+    for line in examples_of(f"tallymark {name}", command):
+        command.make_context(name, shlex.split(line)[1 + len(name.split()) :]).close()
+
+
+@pytest.mark.parametrize("earlier", EARLIER)
+def test_an_earlier_spelling_runs_the_same_code(earlier):
+    assert find(earlier).callback is find(EARLIER[earlier]).callback
+    assert find(earlier.split()[0]).hidden
+
+
+@pytest.mark.parametrize("shell", ["zsh", "fish"])
+def test_completion_prints_a_script(shell):
+    assert "_TALLYMARK_COMPLETE" in CliRunner().invoke(cli, ["--completion", shell]).stdout
+
+
+def test_completion_offers_visible_commands_only():
+    words = {"_TALLYMARK_COMPLETE": "bash_complete", "COMP_WORDS": "tallymark b", "COMP_CWORD": "1"}
+    assert CliRunner().invoke(cli, [], env=words, prog_name="tallymark").stdout.split() == ["plain,bills"]
+
+
+@pytest.fixture
+def client(server):
+    with Client(server) as client:
+        yield client
+
+
+def test_send_stores_one_event_once(tally, client):
+    client.metrics.create(MetricSchema(code="gb", agg_type=AggType.SUM, decimals=2))
+    assert tally("send", "acme", "gb", "1.25", "--id", "a", "-p", "zone=eu").stdout == "stored\n"
+    assert "counts once" in tally("send", "acme", "gb", "1.25", "--id", "a", "-p", "zone=eu").stdout
+    assert "another event" in tally("send", "acme", "gb", "2", "--id", "a", status=1).stderr
+    assert "needs a VALUE" in tally("send", "acme", "gb", status=2).stderr
+    tally("send", "acme", "gb", "1.255", status=2)
+    tally("send", "acme", "gb", "1", "--remove", status=2)
+    tally("send", "acme", "gb", "1", "-p", "a=1", "-p", "a=2", status=2)
+    tally("send", "acme", "gb", "1", "--time", "2200-01-01T00:00:00Z", status=1)
+    assert client.query_realtime("acme", "gb").sum == 125
+
+
+def test_send_knows_counts_sets_and_levels(tally, client):
+    client.metrics.create(MetricSchema(code="hits"))
+    client.metrics.create(
+        MetricSchema(code="users", agg_type=AggType.COUNT_UNIQUE, unique_type=UniqueType.STRING)
+    )
+    client.metrics.create(MetricSchema(code="seats", agg_type=AggType.TIME_AVERAGE))
+    tally("send", "acme", "hits")
+    assert "takes no VALUE" in tally("send", "acme", "hits", "5", status=2).stderr
+    for arguments in (["ada"], ["bob"], ["bob", "--remove"]):
+        tally("send", "acme", "users", *arguments)
+    for seats in (7, 9):
+        tally("send", "acme", "seats", seats, "--level")
+    tally("send", "acme", "seats", "3", "--level", "--id", "x", status=2)
+    assert client.query_realtime("acme", "hits").total == 1
+    assert client.query_realtime("acme", "users").total == 1
+    assert client.query_realtime("acme", "seats").amount == 9
+
+
+def test_grants_are_listed_changed_and_ended(tally, client):
+    client.metrics.create(MetricSchema(code="minutes", agg_type=AggType.SUM, decimals=1))
+    client.features.create(Feature("calls", draws=[Draw("minutes")]))
+    assert "no grants" in tally("grants", "list", "zoo").stdout
+    tally("grants", "create", "zoo", "calls", "10", "--every", "month", "--id", "sub")
+    client.grant("zoo", "calls", 5, id=7)
+    assert "stored; 6" in tally("send", "zoo", "minutes", "4.5", "--take").stdout
+    assert "refused" in tally("send", "zoo", "minutes", "7", "--take", status=1).stdout
+
+    tally("grants", "change", "zoo", "calls", "sub", "--amount", "20", "--overage", "2")
+    tally("grants", "end", "zoo", "calls", "7")
+    listed = {one["id"]: one for one in json.loads(tally("grants", "list", "zoo", "--json").stdout)}
+    assert (float(listed["sub"]["left"]), listed["sub"]["limit"]) == (15.5, "soft")
+    assert client.entitlement("zoo", "calls").left == 155
+    tally("grants", "change", "zoo", "calls", "sub", "--hard")
+    assert client.entitlement("zoo", "calls").limit == "hard"
+    assert "nothing to change" in tally("grants", "change", "zoo", "calls", "sub", status=2).stderr
+    assert "no grant 'other'" in tally("grants", "end", "zoo", "calls", "other", status=1).stderr
+    tally("grants", "end", "zoo", "calls", "sub")
+    assert not client.entitlement("zoo", "calls")
+
+
+def test_status_names_what_needs_attention(tally, client):
+    client.metrics.create(MetricSchema(code="reported"))
+    assert "4 of 4 partitions served" in tally("status").stdout
+    sender = client.senders.create("reported", url="https://billing.example.com/usage")
+    client.senders.pause(sender.id)
+    (problem,) = json.loads(tally("status", "--json", status=1).stdout)["problems"]
+    assert problem.startswith(f"the sender {sender.id} is paused")

@@ -1,0 +1,105 @@
+"""What bills depend on at the coordinator: joins, operations and senders."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from tallymark_protocol.rules.joins import Joins
+from tallymark_query.bills.senders import Sender, SenderRecord
+from tallymark_runtime.catalogs.joins import JoinCatalog
+from tallymark_runtime.catalogs.metrics import MetricCatalog
+from tallymark_runtime.catalogs.operations import OperationCatalog, shares_accounts
+from tallymark_runtime.cluster.catalog import readable
+from tallymark_runtime.cluster.records import SENDERS
+from tallymark_runtime.coordinator import Coordinator
+from tallymark_runtime.stores.requests import Asking
+from tallymark_runtime.system.clock import Clock
+
+_PAUSE_S: Final = 0.02
+
+
+class Surroundings:
+    """The cluster around a query node's bills. Methods raise UnavailableError where the coordinator can't be reached.
+
+    Attributes:
+        asking: asks the stores.
+        clock: tells the present.
+        joins: follows the joins.
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        clock: Clock,
+        asking: Asking,
+        joins: JoinCatalog,
+        metrics: MetricCatalog,
+    ) -> None:
+        self.asking = asking
+        self.clock = clock
+        self.joins = joins
+        self._coordinator = coordinator
+        self._metrics = metrics
+        self._operations = OperationCatalog(coordinator, lambda: None)
+        self._is_following = False  # a node that makes no bills follows no operations
+
+    async def close(self) -> None:
+        """Stop following the operations."""
+        await self._operations.close()
+
+    async def final_joins(self) -> Joins:
+        """Return the newest joins, once no change of them is under way."""
+        while True:
+            joins = self.joins.joins
+            if await self.joins.is_final(joins):
+                return joins
+            await asyncio.sleep(_PAUSE_S if joins is self.joins.joins else 0)
+
+    async def operations_revision(self) -> int:
+        """Return what stands for the operations that have begun and ended so far."""
+        if not self._is_following:
+            self._is_following = True
+            await self._operations.start()
+        await self._operations.wait_revision(1)
+        await self._operations.wait_current()
+        return self._operations.revision
+
+    async def busy_since(self, revision: int, joins: Joins, operation: str = "") -> Callable[[int], bool]:
+        """Return a function that says whether a read since a revision may have seen a half state of an account's bills.
+
+        `operation` is that of the reader. No other operation on the accounts of a closing runs beside it.
+        """
+        entries = self._operations.half_states(revision, await self._operations.wait_current())
+        own = self._operations.records.get(operation)
+        closing = own.entry if own is not None and own.entry.kind == "close" else None
+        if entries is None:
+            return lambda _: closing is None or bool(closing.accounts)
+        others = [
+            one
+            for one in entries
+            if one.name != operation and not (closing and shares_accounts(closing, one.accounts))
+        ]
+        if any(not entry.accounts for entry in others):
+            return lambda _: True
+        return {
+            one for entry in others for account in entry.accounts for one in (account, *joins.payers(account))
+        }.__contains__
+
+    async def senders(self) -> list[Sender]:
+        """Return the senders of usage."""
+        found = []
+        for item in (await self._coordinator.range(SENDERS)).items:
+            record = readable(SenderRecord, item)
+            metric = None if record is None else self._metrics.get(record.metric_code)
+            if record is not None and metric is not None:
+                found.append(
+                    Sender(
+                        item.key.removeprefix(SENDERS).decode(errors="replace"),
+                        record,
+                        metric,
+                        self._metrics.voids_of(record.metric_code),
+                    )
+                )
+        return found

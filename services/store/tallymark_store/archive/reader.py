@@ -1,0 +1,527 @@
+"""Reading an archive: its mapped files, and views that find the row groups a query needs.
+
+An `ArchiveReader` belongs to the archive of one copy. A query takes a `view` of one manifest on the loop; any thread may then
+read it, a row group or a footer at a time. Files that a merge removes are mapped before (`keep`), and stay mapped for as long
+as a view from before exists (`Generation`).
+
+A query decodes little: the manifest's offsets and times tell the files, statistics in their footers the row groups, and only
+the needed columns of these are decoded. The reader parses each footer once. It keeps the statistics as small arrays
+(`FileIndex`), and the parsed footers and small decoded row groups that were used last. All readers of a store share one
+budget (`ReaderMemory`).
+
+Every byte is verified when it is read: a footer by its checksum in the manifest, and each page of a column by its own. So rot
+raises `ArchiveDamagedError`, and never changes an answer.
+"""
+
+from __future__ import annotations
+
+import collections
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import google_crc32c
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_protocol.errors import TallymarkError, UnavailableError
+from tallymark_runtime.disk import Disk, DiskError, File, FileMissingError
+from tallymark_store.archive.archived_events import EventsCursor
+from tallymark_store.archive.decoded_columns import DecodedGroup, read_only
+from tallymark_store.archive.lazy_arrow import pa, pq
+from tallymark_store.archive.manifest import Manifest
+from tallymark_store.archive.shared_cache import CacheBudget, SharedCache, part_name
+from tallymark_store.queries.scan.archived_files import ArchiveFile
+from tallymark_store.queries.scan.archived_rows import ArchiveDamagedError, Columns, FileAwayError, IntArray
+from tallymark_store.queries.scan.bucket_plan import are_timed_in
+
+# The budget of all readers of a store together:
+FILES_MAX: Final = 32  # mapped, each with a file handle; mapping one again takes 0.1 ms
+INDEXES_MAX_BYTES: Final = 32 * 1024 * 1024  # of statistics: some 10 KB a file at most
+# Parsed: 1.7 MB for 8 million events; parsing one again takes 1 to 3 ms.
+FOOTERS_MAX_BYTES: Final = 256 * 1024 * 1024
+# Scans keep row groups of this size decoded: most of their time goes to Parquet's set-up of each column.
+_DECODED_GROUP_BYTES_MAX: Final = 256 * 1024
+USES_MAX: Final = 4_096  # of files at the archive's home, until the keeper asks for them
+_CHUNK_BYTES: Final = 850  # of memory that a parsed footer takes for a column of a row group
+_KEYS: Final = ("metric_uid", "account", "time_ns", "offset")
+
+
+class FileIndex(NamedTuple):
+    """The lowest and the highest value of some columns in each row group of a file, both inclusive."""
+
+    rows: IntArray
+    uid_low: npt.NDArray[np.uint64]
+    uid_high: npt.NDArray[np.uint64]
+    account_low: npt.NDArray[np.uint64]
+    account_high: npt.NDArray[np.uint64]
+    time_low: IntArray
+    time_high: IntArray
+    offset_low: IntArray
+    offset_high: IntArray
+
+    @property
+    def bytes(self) -> int:
+        """Return roughly how much memory the index takes."""
+        return sum(array.nbytes + 128 for array in self)
+
+    def groups(
+        self,
+        uid: int | None,
+        account: int | None,
+        starts: IntArray,
+        ends: IntArray,
+        first: int,
+        last: int,
+    ) -> list[int]:
+        """Return the row groups that may hold wanted rows, of a file that the manifest has chosen; see `ArchiveView.rows`."""
+        if len(self.rows) == 1:  # the group has the file's times
+            has_metric = uid is None or self.uid_low.item() <= uid <= self.uid_high.item()
+            has_account = account is None or self.account_low.item() <= account <= self.account_high.item()
+            has_offsets = self.offset_low.item() < last and self.offset_high.item() >= first
+            return [0] if has_metric and has_account and has_offsets else []
+        wanted = (self.offset_low < last) & (self.offset_high >= first)
+        if uid is not None:
+            wanted &= (self.uid_low <= np.uint64(uid)) & (self.uid_high >= np.uint64(uid))
+        if account is not None:
+            wanted &= (self.account_low <= np.uint64(account)) & (self.account_high >= np.uint64(account))
+        wanted &= are_timed_in(self.time_low, self.time_high, starts, ends)
+        groups: list[int] = np.flatnonzero(wanted).tolist()
+        return groups
+
+
+class MappedFile:
+    """A file of an archive, mapped."""
+
+    def __init__(self, listed: ArchiveFile, data: pa.Buffer) -> None:
+        self.listed = listed
+        self.data = data
+
+
+class ReaderMemory:
+    """What the readers of a store may keep in memory together.
+
+    Args:
+        footers_bytes: for parsed footers; None, or more than `FOOTERS_MAX_BYTES`: that many. Decoded row groups get an eighth of it.
+    """
+
+    def __init__(self, footers_bytes: int | None = None) -> None:
+        self.files = CacheBudget(FILES_MAX)
+        self.indexes = CacheBudget(INDEXES_MAX_BYTES)
+        self.footers = CacheBudget(
+            FOOTERS_MAX_BYTES if footers_bytes is None else min(footers_bytes, FOOTERS_MAX_BYTES)
+        )
+        self.decoded = CacheBudget(self.footers.size_max // 8)
+
+
+class Generation:
+    """The time between two manifests. Its views keep the files mapped that later manifests have removed."""
+
+    def __init__(self) -> None:
+        self.kept: dict[str, MappedFile] = {}  # by name, removed when the next generation began
+        self.next: Generation | None = None
+
+    def find(self, name: str) -> MappedFile | None:
+        """Return a file that was removed in this generation or a later one."""
+        at: Generation | None = self
+        while at is not None:
+            if name in at.kept:
+                return at.kept[name]
+            at = at.next
+        return None
+
+
+class ArchiveReader:
+    """Opens the files of one copy's archive, and keeps what their footers say.
+
+    `memory` is shared with the other readers of its store; None: the reader has its own.
+    """
+
+    def __init__(self, disk: Disk, partition: int, memory: ReaderMemory | None = None) -> None:
+        self.partition = partition
+        self._disk = disk
+        self._generation = Generation()
+        # By name, the files at home as the present manifest lists them; an earlier view may list such a file as a local one.
+        self._at_home: dict[str, ArchiveFile] = {}
+        self._used: collections.deque[str] = collections.deque(maxlen=USES_MAX)
+        memory = memory or ReaderMemory()
+        self._mapped: SharedCache[MappedFile] = SharedCache(memory.files)
+        self._indexes: SharedCache[FileIndex] = SharedCache(memory.indexes)
+        self._footers: SharedCache[pq.FileMetaData] = SharedCache(memory.footers)
+        self._decoded: SharedCache[DecodedGroup] = SharedCache(memory.decoded)
+
+    def view(self, manifest: Manifest) -> ArchiveView:
+        """Return a view of the present manifest. Call it on the loop."""
+        return ArchiveView(self, manifest, self._generation)
+
+    def keep(self, files: Sequence[ArchiveFile]) -> None:
+        """Keep files for present views, and for those taken before `switch`: the files are about to be removed.
+
+        Raises:
+            ArchiveDamagedError: a file is gone already, or cut short.
+            UnavailableError: a file can't be opened.
+        """
+        for listed in files:
+            found = self._mapped.get(listed.name)
+            if found is None:
+                if listed.at_home:
+                    continue  # a query that needs it has it fetched
+                # It doesn't go into the cache: a file that is about to go must not push out files in use.
+                found = self._map_anew(listed, self._generation)
+            self._generation.kept[listed.name] = found
+
+    def switch(self, manifest: Manifest) -> None:
+        """Begin the generation of another manifest, and forget the files that it doesn't list."""
+        self._generation.next = Generation()
+        self._generation = self._generation.next
+        self._at_home = {listed.name: listed for listed in manifest.files if listed.at_home}
+        kept = {listed.name for listed in manifest.files}
+        for shelf in (self._mapped, self._indexes, self._footers, self._decoded):
+            shelf.drop_others(kept)  # erased events leave memory with their files
+
+    def take_used(self) -> list[str]:
+        """Return the local names of the files at home that were read since the last call, in this order."""
+        return [self._used.popleft() for _ in range(len(self._used))]
+
+    # ------------------------------------------------------------ in any thread
+
+    def release(self, name: str) -> None:
+        """Unmap a file as soon as no present query reads it."""
+        self._mapped.drop([name])
+
+    def map(self, listed: ArchiveFile, generation: Generation) -> MappedFile:
+        """Return a file, mapped, for a view of a generation.
+
+        Raises:
+            FileAwayError: the file is at the archive's home only.
+            ArchiveDamagedError, UnavailableError: as `keep`.
+        """
+        now = self._at_home.get(listed.name, listed)
+        if now.at_home:
+            self._used.append(now.local_name)
+        found = self._mapped.get(listed.name)
+        if found is None:
+            found = self._map_anew(listed, generation)
+            if generation.find(listed.name) is not found:
+                self._mapped.put(listed.name, found, 1)
+        return found
+
+    def _map_anew(self, listed: ArchiveFile, generation: Generation) -> MappedFile:
+        """Map a file, whatever the cache has."""
+        try:
+            file = self._opened(listed)
+            try:
+                data = file.map()
+            finally:
+                file.close()
+        except FileMissingError as error:
+            found = generation.find(listed.name)
+            if found is not None:
+                return found
+            now = self._at_home.get(listed.name, listed)
+            if now.at_home:
+                raise FileAwayError(
+                    f"partition {self.partition}: the archive's file {listed.name} is at its home: ask again",
+                    now,
+                ) from error
+            raise self.damaged(listed, "it is missing") from error
+        except DiskError as error:
+            raise UnavailableError(
+                f"partition {self.partition}: its archive can't be read: {error}"
+            ) from error
+        if len(data) != listed.bytes:
+            raise self.damaged(listed, f"it has {len(data)} bytes instead of {listed.bytes}")
+        return MappedFile(listed, pa.py_buffer(data))
+
+    def _opened(self, listed: ArchiveFile) -> File:
+        """Open a file by its present name."""
+        try:
+            return self._disk.open(listed.local_name)
+        except FileMissingError:
+            at_home = self._at_home.get(listed.name)
+            if at_home is None or listed.at_home:
+                raise
+            return self._disk.open(at_home.local_name)
+
+    def damaged(self, listed: ArchiveFile, why: str) -> ArchiveDamagedError:
+        """Return the error for a damaged file."""
+        return ArchiveDamagedError(
+            f"partition {self.partition}: the archive's file {listed.name} is damaged: {why}",
+            partition=self.partition,
+            reader=self,
+            file=listed,
+        )
+
+    def _failed(self, listed: ArchiveFile, error: Exception, why: str) -> TallymarkError:
+        """Return the error for a file that Arrow can't read. Lack of memory is no damage."""
+        if isinstance(error, (MemoryError, pa.ArrowCapacityError)):
+            return UnavailableError(f"there is no memory to read the archive's file {listed.name}: {error}")
+        return self.damaged(listed, why)
+
+    def index(self, file: MappedFile) -> FileIndex:
+        """Return the index of a file's row groups. Raises ArchiveDamagedError."""
+        name = file.listed.name
+        found = self._indexes.get(name)
+        if found is not None:
+            return found
+        try:
+            found = _index_of(self.footer(file))
+        except (pa.ArrowException, OSError, ValueError) as error:
+            raise self._failed(file.listed, error, str(error)) from error
+        if int(found.rows.sum()) != file.listed.rows:
+            raise self.damaged(file.listed, "its footer doesn't tell of all rows")
+        self._indexes.put(name, found, found.bytes)
+        return found
+
+    def footer(self, file: MappedFile) -> pq.FileMetaData:
+        """Return a file's footer, verified and parsed. Raises ArchiveDamagedError."""
+        name = file.listed.name
+        found = self._footers.get(name)
+        if found is not None:
+            return found
+        self._verify(file)
+        try:
+            found = pq.read_metadata(pa.BufferReader(file.data))
+        except (pa.ArrowException, OSError, ValueError) as error:
+            raise self._failed(file.listed, error, str(error)) from error
+        self._footers.put(name, found, found.num_row_groups * found.num_columns * _CHUNK_BYTES)
+        return found
+
+    def _verify(self, file: MappedFile) -> None:
+        """Compare the bytes behind a file's pages with their checksum; the whole file where the manifest has no such checksum."""
+        listed, data = file.listed, np.frombuffer(file.data, np.uint8)
+        if listed.tail_bytes:
+            is_right = google_crc32c.value(data[-listed.tail_bytes :]) == listed.tail_crc32c
+        else:
+            is_right = google_crc32c.value(data) == listed.crc32c
+        if not is_right:
+            raise self.damaged(listed, "its checksum doesn't match")
+
+    def open(self, file: MappedFile) -> pq.ParquetFile:
+        """Open a file for reading row groups, in one thread at a time. Raises ArchiveDamagedError."""
+        footer = self.footer(file)
+        try:
+            return pq.ParquetFile(
+                pa.BufferReader(file.data), metadata=footer, page_checksum_verification=True
+            )
+        except (pa.ArrowException, OSError, ValueError) as error:
+            raise self._failed(file.listed, error, str(error)) from error
+
+    def read(self, groups: RowGroups, group: int, names: Sequence[str], *, keeps: bool) -> DecodedGroup:
+        """Return a row group with at least the named columns; `keeps` it decoded, whatever its size. Raises ArchiveDamagedError."""
+        listed = groups.file.listed
+        key = part_name(listed.name, group)
+        decoded = self._decoded.get(key) or DecodedGroup(int(groups.index.rows[group]))
+        lacking = [name for name in names if name not in decoded.numbers]
+        if not lacking:
+            return decoded
+        try:
+            table = groups.opened().read_row_group(group, columns=lacking, use_threads=False)
+            if table.num_rows != decoded.rows or table.num_columns != len(lacking):
+                raise ValueError(
+                    f"it has {table.num_rows} rows in {table.num_columns} of {len(lacking)} columns"
+                )
+            decoded.add(table)
+        except (pa.ArrowException, OSError, ValueError, KeyError) as error:
+            raise self._failed(listed, error, f"row group {group}: {error}") from error
+        size = decoded.bytes
+        if keeps or size <= _DECODED_GROUP_BYTES_MAX or key in self._decoded:
+            self._decoded.put(key, decoded, size)
+        return decoded
+
+
+class RowGroups:
+    """The row groups of a file, for one query. Its methods raise ArchiveDamagedError."""
+
+    def __init__(self, reader: ArchiveReader, file: MappedFile) -> None:
+        self.file = file
+        self.index = reader.index(file)
+        self.partition = reader.partition
+        self._reader = reader
+        self._opened: pq.ParquetFile | None = None
+
+    def opened(self) -> pq.ParquetFile:
+        """Return the file, which is opened for the first column that isn't decoded yet."""
+        if self._opened is None:
+            self._opened = self._reader.open(self.file)
+        return self._opened
+
+    def decoded(self, group: int, names: Sequence[str], *, keeps: bool = False) -> DecodedGroup:
+        """See `ArchiveReader.read`."""
+        return self._reader.read(self, group, names, keeps=keeps)
+
+    def columns(self, group: int, names: Sequence[str], *, has_uids: bool) -> Columns:
+        """Return a row group as arrays for the core. A uid or an account that all rows have isn't decoded."""
+        index, wanted = self.index, ["time_ns", "offset", *names]
+        uid = account = None
+        if index.uid_low[group] == index.uid_high[group]:
+            uid = index.uid_low[group : group + 1].view(np.int64)
+        elif has_uids:
+            wanted.append("metric_uid")
+        if index.account_low[group] == index.account_high[group]:
+            account = index.account_low[group : group + 1].view(np.int64)
+        else:
+            wanted.append("account")
+        return self.decoded(group, wanted).columns(wanted, uid, account)
+
+    def damaged(self, why: str) -> ArchiveDamagedError:
+        """Return the error for damage of the file."""
+        return self._reader.damaged(self.file.listed, why)
+
+
+def _index_of(footer: pq.FileMetaData) -> FileIndex:
+    places = {footer.schema.column(at).path: at for at in range(footer.num_columns)}
+    rows, bounds = [], []
+    for number in range(footer.num_row_groups):
+        group = footer.row_group(number)
+        rows.append(group.num_rows)
+        found: list[int] = []
+        for name in _KEYS:
+            statistics = group.column(places[name]).statistics
+            if statistics is None or not statistics.has_min_max:
+                raise ValueError(f"row group {number} doesn't say which {name} it has")
+            found += (statistics.min, statistics.max)
+        bounds.append(found)
+    columns = [[row[at] for row in bounds] for at in range(2 * len(_KEYS))]
+    ids = [read_only(np.array(values, np.uint64)) for values in columns[:4]]
+    numbers = [np.array(values, np.int64) for values in columns[4:]]
+    return FileIndex(np.array(rows, np.int64), ids[0], ids[1], ids[2], ids[3], *numbers)
+
+
+class ArchiveView:
+    """An archive as of one manifest (`scan.archived_rows.Archived`)."""
+
+    def __init__(self, reader: ArchiveReader, manifest: Manifest, generation: Generation) -> None:
+        self.start_offset = manifest.start_offset
+        self.end_offset = manifest.end_offset
+        self.gaps = manifest.gaps
+        self.dropped = manifest.dropped
+        self._reader = reader
+        self._files = manifest.files
+        self._generation = generation
+
+    def time_bounds(self, first: int, last: int) -> tuple[int, int] | None:
+        """Return half-open bounds of the event times at offsets of [first, last); None where no file has such offsets."""
+        files = self._between(first, last)
+        if not files:
+            return None
+        return min(file.min_time_ns for file in files), max(file.max_time_ns for file in files) + 1
+
+    def _between(self, first: int, last: int) -> list[ArchiveFile]:
+        return [file for file in self._files if file.start_offset < last and file.end_offset > first]
+
+    def _timed(self, starts: IntArray, ends: IntArray, first: int, last: int) -> OpenedFiles:
+        files = self._between(first, last)
+        low = np.array([file.min_time_ns for file in files], np.int64)
+        high = np.array([file.max_time_ns for file in files], np.int64)
+        timed = are_timed_in(low, high, starts, ends).tolist()
+        chosen = [file for file, is_timed in zip(files, timed, strict=True) if is_timed]
+        return OpenedFiles(self._reader, self._generation, chosen)
+
+    def rows(
+        self,
+        *,
+        uid: int,
+        account: int | None,
+        starts: IntArray,
+        ends: IntArray,
+        first: int,
+        last: int,
+        has_texts: bool,
+        has_operations: bool,
+        has_numbers: bool,
+        has_sets: bool,
+        appends_from: int,
+    ) -> RowsCursor:
+        """See `Archived.rows`."""
+        wanted = Wanted(uid, account, starts, ends, first, last)
+        names = []
+        if has_numbers:
+            names.append("value")
+        if has_texts:
+            names += ["value_kind", "value_text"]
+        if has_operations:
+            names.append("operation")
+        if has_sets:
+            names.append("dimensions")
+        files = self._timed(starts, ends, first, last)
+        return RowsCursor(files, wanted, names, appends_from)
+
+    def events(
+        self,
+        *,
+        uid: int | None,
+        account: int | None,
+        start_ns: int,
+        end_ns: int,
+        first: int,
+        last: int,
+        count: int,
+        event_ids: Sequence[bytes] = (),
+    ) -> EventsCursor:
+        """See `Archived.events`."""
+        starts, ends = np.array([start_ns], np.int64), np.array([end_ns], np.int64)
+        wanted = Wanted(uid, account, starts, ends, first, last)
+        return EventsCursor(self._timed(starts, ends, first, last), wanted, count, event_ids)
+
+
+class Wanted(NamedTuple):
+    """The rows that a query asks for; None: of any metric or account."""
+
+    uid: int | None
+    account: int | None
+    starts: IntArray
+    ends: IntArray
+    first: int
+    last: int
+
+
+class OpenedFiles:
+    """Files of a view, each mapped when it is used: so there are few handles at a time, and none is opened on the loop."""
+
+    def __init__(self, reader: ArchiveReader, generation: Generation, files: list[ArchiveFile]) -> None:
+        self._reader = reader
+        self._generation = generation
+        self._files = files
+
+    def __len__(self) -> int:
+        return len(self._files)
+
+    def open(self, place: int) -> RowGroups:
+        """Return the row groups of a file. Raises as `ArchiveReader.map` and `ArchiveReader.index`."""
+        return RowGroups(self._reader, self._reader.map(self._files[place], self._generation))
+
+
+class RowsCursor:
+    """Reads one row group after the other (`scan.archived_rows.ArchivedRows`)."""
+
+    def __init__(self, files: OpenedFiles, wanted: Wanted, names: Sequence[str], appends_from: int) -> None:
+        self.columns: Columns | None = None
+        self._files = files
+        self._wanted = wanted
+        self._names = names
+        self._appends_from = appends_from
+        self._next_file = 0
+        self._file: RowGroups | None = None  # that was opened last
+        self._groups: list[int] = []  # of this file, still to be read
+
+    def rewind(self) -> None:
+        """Begin again with the first file."""
+        self._next_file = 0
+        self._groups = []
+        self.columns = None
+
+    def advance(self) -> bool:
+        """Open the next file, or read the next row group of this one; return False when all were read."""
+        self.columns = None
+        if self._file is not None and self._groups:
+            group, names = self._groups.pop(), self._names
+            if self._file.index.offset_high[group] >= self._appends_from:
+                names = [*names, "append_time_ns"]
+            self.columns = self._file.columns(group, names, has_uids=self._wanted.uid is not None)
+        elif self._next_file < len(self._files):
+            self._file = self._files.open(self._next_file)
+            self._next_file += 1
+            self._groups = self._file.index.groups(*self._wanted)[::-1]
+        else:
+            self._file = None
+        return self._file is not None

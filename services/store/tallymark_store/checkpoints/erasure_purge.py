@@ -1,0 +1,218 @@
+"""Getting erased accounts out of a store's files, and saying what is left of them.
+
+Behind its record, an erasure has changed the state in memory, and the log gets nothing of the account any more. The remaining data lies in
+the log up to that record, in older checkpoints, and in the archive, whose files the archiver blanks. No record of the log is ever
+changed. Instead the log leaves its present segment, all partitions are archived and get checkpoints, and the old segments are dropped.
+
+A store notes for each erasure a **mark**: the newest segment when its copy had folded the erasure, or when it had no copy. Records
+that were truncated, and those of discarded copies, lie in the segments up to that one as well. Marks are in memory only: after a start
+the store purges its log once more, and so relies on nothing that it has done before a crash.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from tallymark_protocol.errors import TallymarkError, UnavailableError
+from tallymark_runtime.disk import DiskError
+from tallymark_store.archive.switch import Archiving
+from tallymark_store.checkpoints import checkpoint
+from tallymark_store.checkpoints.checkpointer import Checkpointer
+from tallymark_store.checkpoints.manifests import Manifests
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
+from tallymark_store.wal import Position
+
+if TYPE_CHECKING:
+    from tallymark_store.archive.archiver import Archiver
+
+_log = logging.getLogger(__name__)
+
+POLL_S: Final = 0.5  # between two looks at what is left
+REST_FIRST_S: Final = 2.0  # between two purges: each one takes checkpoints of all partitions
+REST_MAX_S: Final = 8.0  # the rest doubles up to this while a purge doesn't help, as during a backup
+_LEAVE_S: Final = 2.0  # the log may take so long to begin its next segment
+
+
+class _Marks(NamedTuple):
+    """The marks of one copy of a partition."""
+
+    copy_id: str  # "": the store has no copy
+    segments: dict[int, int]  # by account
+
+
+class Purger:
+    """Purges a store's files; see the module's docstring.
+
+    Args:
+        store: the driver.
+        requested: by partition, the accounts whose erasure the coordinator has, in the order in which they came.
+        archiving: has the archiver; a store without one gets one here.
+        checkpointer: takes checkpoints, and drops the log.
+        manifests: of the newest checkpoints.
+        make_archiver: returns an archiver whose archives aren't open yet.
+        run_archiver: has an archiver work until the store stops.
+        is_receiving: returns whether a snapshot is coming in.
+        expire: removes the pins of readers that have asked for nothing in a while.
+        report: told, in sentences, what needs attention.
+        offload: runs what waits for the disk.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        requested: Mapping[int, Sequence[int]],
+        archiving: Archiving,
+        checkpointer: Checkpointer,
+        manifests: Manifests,
+        *,
+        make_archiver: Callable[[], Awaitable[Archiver]],
+        run_archiver: Callable[[Archiver], None],
+        is_receiving: Callable[[], bool],
+        expire: Callable[[], None],
+        report: Callable[[str], None],
+        offload: Offload,
+    ) -> None:
+        self._store = store
+        self._requested = requested
+        self._archiving = archiving
+        self._checkpointer = checkpointer
+        self._manifests = manifests
+        self._make_archiver = make_archiver
+        self._run_archiver = run_archiver
+        self._is_receiving = is_receiving
+        self._expire = expire
+        self._report = report
+        self._offload = offload
+        self._marks: dict[int, _Marks] = {}  # by partition
+        self._due: dict[int, int] = {}  # by partition with files that may need a purge: the highest mark
+        self._problem = ""  # why the last purge failed; "" if it didn't
+
+    # ------------------------------------------------------------ what is left
+
+    async def left_of(self, number: int, account: int) -> list[str]:
+        """Return the places at which the store may still have data of an erased account of a partition."""
+        self._mark(number)
+        marks = self._marks[number]
+        partition = self._store.partitions.get(number) if marks.copy_id else None
+        if partition is not None and partition.error is not None:
+            return [f"copy, which isn't served: {partition.error.message}"]
+        offset = -1 if partition is None else partition.fold.erased.offset_of(account)
+        if account not in marks.segments or (partition is not None and offset < 0):
+            return ["copy, which has yet to learn of the erasure"]
+        try:
+            places = await self._left_in_files(number, offset, marks.segments[account])
+        except Exception as error:
+            places = [f"disk, which can't be read: {error}"]
+        if self._marks[number] is not marks or self._copy_id(number) != marks.copy_id:
+            return ["copy, which has begun anew"]
+        if places:
+            self._due[number] = max(self._due.get(number, 0), marks.segments[account])
+        return [*places, f"last purge failed: {self._problem}"] if places and self._problem else places
+
+    async def _left_in_files(self, number: int, offset: int, segment: int) -> list[str]:
+        """Return what is left for the erasure at an offset, which is -1 without a copy, and whose mark is a segment."""
+        places = ["log"] if self._has_segment(segment) else []
+        manifest = self._manifests.get(number) if offset >= 0 else None
+        names: list[str] = await self._offload(self._manifests.folder(number).list)
+        if offset >= 0:
+            # Files of cells and of alert records have numbers only.
+            incoming = [name for name in names if name.startswith(checkpoint.INCOMING)]
+            unlisted = checkpoint.unlisted(names, manifest)
+            names = incoming + [name for name in unlisted if not name.startswith(checkpoint.SPILLED)]
+        if names or (offset >= 0 and (manifest is None or manifest.offset <= offset)):
+            places.append("checkpoints")
+        archiver = self._archiving.archiver
+        return places + (["archive"] if archiver is None else await archiver.left_of(number, offset))
+
+    def _has_segment(self, segment: int) -> bool:
+        """Return whether the log has a segment, or an older one."""
+        return min(self._store.wal.segments.numbers(), default=segment) <= segment
+
+    def _copy_id(self, number: int) -> str:
+        replica = self._store.replicas.get(number)
+        return "" if replica is None else replica.copy_id
+
+    def _mark(self, number: int) -> None:
+        """Give marks to the erasures of a partition that its copy has folded by now."""
+        copy_id, marks = self._copy_id(number), self._marks.get(number)
+        if marks is None or marks.copy_id != copy_id:
+            marks = self._marks[number] = _Marks(copy_id, {})
+            self._due.pop(number, None)
+        accounts = self._requested.get(number, ())
+        if len(marks.segments) == len(accounts):
+            return
+        erased = self._store.partitions[number].fold.erased if copy_id else None
+        for account in accounts:
+            if account not in marks.segments and (erased is None or erased.offset_of(account) >= 0):
+                marks.segments[account] = self._due[number] = self._store.wal.segment
+
+    # ------------------------------------------------------------ purging
+
+    async def run(self) -> None:
+        """Purge for ever, whenever something is left. Begin to run it with the store's first erasure."""
+        rest_s = REST_FIRST_S
+        while True:
+            try:
+                await self._turn_archive_on()
+                has_purged = await self._purge()
+                self._problem = ""
+            except Exception as error:  # an erasure must not end in silence
+                is_known = isinstance(error, DiskError | TallymarkError)
+                _log.warning("erased accounts stay in files for now: %r", error, exc_info=not is_known)
+                self._problem, has_purged = str(error) or repr(error), True
+            await asyncio.sleep(rest_s if has_purged else POLL_S)
+            rest_s = min(2 * rest_s, REST_MAX_S) if has_purged else REST_FIRST_S
+
+    async def _turn_archive_on(self) -> None:
+        """Give a store without an archive one: the log can lose events only as a whole, and other accounts need theirs."""
+        archiving = self._archiving
+        if archiving.archiver is None:
+            archiver = await self._make_archiver()
+            async with self._manifests.lock:
+                if self._is_receiving():
+                    raise UnavailableError("the archive is turned on once no snapshot is coming in")
+                archiving.archiver = archiver
+            self._run_archiver(archiver)
+            self._report("the archive is on from now on, whatever the setting says: an account was erased")
+        archiving.drops_log = True
+
+    async def _purge(self) -> bool:
+        """Do what is due once; return whether anything was."""
+        store, archiver = self._store, self._archiving.archiver
+        assert archiver is not None, "the archive was turned on"
+        self._expire()  # an abandoned snapshot or backup must not keep files
+        for number in sorted(self._requested):
+            self._mark(number)
+        left: dict[int, list[str]] = {}
+        for number, segment in sorted(self._due.items()):
+            has_copy = bool(self._copy_id(number))
+            offset = store.partitions[number].fold.erased.end - 1 if has_copy else -1
+            left[number] = await self._left_in_files(number, offset, segment)
+            if not left[number] and self._due.get(number) == segment:
+                del self._due[number]
+        places = {place for found in left.values() for place in found}
+        if "log" in places:
+            await self._leave_segment(max(self._due.values(), default=-1))
+            await archiver.take_all()
+        if places & {"log", "checkpoints"}:
+            await self._checkpointer.take()
+        for number, found in left.items():
+            if "archive" in found:
+                await archiver.remove_unlisted(number)
+        return bool(places)
+
+    async def _leave_segment(self, segment: int) -> None:
+        """Have the log go on behind a segment, durably. A log without room stays, and a later purge tries again."""
+        store = self._store
+        if store.wal.segment <= segment:
+            store.wal.leave_segment()
+            store.appends.mark()
+        try:
+            async with asyncio.timeout(_LEAVE_S):
+                await store.wait_synced(Position(segment + 1, 0))
+        except TimeoutError:
+            _log.info("the log has not begun its next segment yet")

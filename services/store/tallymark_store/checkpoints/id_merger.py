@@ -1,0 +1,237 @@
+"""Merging the files of event ids, beside the checkpoints that write and list them.
+
+A thread makes one file of several neighbouring ones, a bounded piece of the work at a time. Checkpoints are taken meanwhile,
+and snapshots are sent and installed. `Manifests.lock` is held only to create the file, and to put it in the place of the
+others in the manifest that is the newest by then, if that still lists them. The new file is pinned until then, as no manifest
+lists it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from tallymark_protocol.errors import UnavailableError
+from tallymark_runtime.disk import Disk, DiskError
+from tallymark_store.checkpoints.checkpoint import CheckpointError, Manifest, ids_name
+from tallymark_store.checkpoints.id_damage import IdDamage
+from tallymark_store.checkpoints.id_files import (
+    ID_FILE_BYTES,
+    Entry,
+    begin_merge,
+    id_counts,
+    merge_step,
+    open_ids,
+)
+from tallymark_store.checkpoints.manifests import Manifests
+from tallymark_store.checkpoints.pins import Pins
+from tallymark_store.engine.disk_room import NO_RESERVE, DiskReserve
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
+from tallymark_store.partition.dedup.id_file import IdMerge
+from tallymark_store.partition.partition import Partition
+
+_log = logging.getLogger(__name__)
+
+MERGED_IDS_MAX = 1 << 28
+_MERGING = "-merging"  # ends the name of a file that is being made
+_FILES = 4  # are made one
+_SMALL_IDS = 1 << 14  # a file with fewer ids counts as one with so many
+
+
+def plan_merge(counts: Sequence[int]) -> int:
+    """Return the place of the first of four neighbouring files to make one; -1 where there are none.
+
+    None of the four is larger than the others together. So an id is written again only as often as the number of ids
+    grows fourfold, and the number of files grows with the logarithm of the number of ids.
+
+    Args:
+        counts: how many ids each file holds.
+    """
+    best, best_total = -1, MERGED_IDS_MAX + 1
+    sizes = [max(count, _SMALL_IDS) for count in counts]
+    for place in range(len(sizes) - _FILES + 1):
+        some = sizes[place : place + _FILES]
+        total = sum(some)
+        if 2 * max(some) <= total < best_total:
+            best, best_total = place, total
+    return best
+
+
+def _may_publish(partition: Partition, manifest: Manifest) -> bool:
+    """Return whether a manifest may be written anew: no snapshot is about to take its place, and its checkpoint wasn't withdrawn."""
+    return (
+        manifest.offset >= partition.index.log_start and partition.error is None and not partition.needs_log
+    )
+
+
+class _Merge(NamedTuple):
+    """A merge that is to be done."""
+
+    partition: Partition
+    last_append_ns: int  # of the manifest that lists the files
+    inputs: list[Entry]
+    written_as: str  # the new file's name while it is written
+    bytes: int  # that the new file takes at most
+
+
+class IdMerger:
+    """Merges the files of event ids of a store's partitions.
+
+    Args:
+        store: whose partitions.
+        manifests: list the files.
+        pins: keep a new file until a manifest lists it.
+        damage: told of files that can't be merged.
+        offload: runs what waits for the disk.
+
+    Attributes:
+        count: merges that were published, since the start.
+    """
+
+    def __init__(
+        self, store: Store, manifests: Manifests, pins: Pins, damage: IdDamage, offload: Offload
+    ) -> None:
+        self.count = 0
+        self._store = store
+        self._manifests = manifests
+        self._pins = pins
+        self._damage = damage
+        self._offload = offload
+        self._room = DiskReserve(store.wal.segment_bytes)
+        self._wake = asyncio.Event()
+        # By partition: a manifest whose files could not be merged. The next try waits for the next manifest, and its
+        # publishing removes what this one has left.
+        self._failed: dict[int, Manifest] = {}
+
+    def wake(self) -> None:
+        """Have `run` look for files to merge: a checkpoint has written new ones."""
+        self._wake.set()
+
+    async def run(self) -> None:
+        """Merge files for ever, whenever there are new ones."""
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            for number in sorted(self._manifests):
+                try:
+                    while await self.merge(number):
+                        pass
+                except (DiskError, CheckpointError, UnavailableError) as error:
+                    self._give_up(number)
+                    _log.warning("partition %d: files of event ids were not merged: %s", number, error)
+                except Exception:
+                    self._give_up(number)
+                    _log.exception("partition %d: files of event ids were not merged", number)
+
+    def _give_up(self, number: int) -> None:
+        if number in self._manifests:
+            self._failed[number] = self._manifests[number]
+
+    async def merge(self, number: int) -> bool:
+        """Merge a few of a partition's files; return whether there were any to merge.
+
+        Raises:
+            DiskError: the disk refuses; the manifest is as it was, or lists the merged file.
+            CheckpointError: a file is damaged or missing.
+        """
+        disk = self._manifests.folder(number)
+        owner, plan, merge = object(), None, None
+        try:
+            async with self._manifests.lock:
+                plan = await self._plan(number, disk)
+                if plan is None:
+                    return False
+                await self._offload(self._room.check, disk, plan.written_as, plan.bytes)
+                self._pins.pin(owner, number, [plan.written_as])
+                # Ids that have left the window as of the manifest, not as of now: a start must find the others.
+                floor = plan.partition.dedup_floor(plan.last_append_ns)
+                merge, entry = await self._offload(_begin, disk, plan.inputs, floor, plan.written_as)
+            while await self._offload(_step, disk, merge, plan.written_as):
+                pass
+            async with self._manifests.lock:
+                await self._exchange(plan, disk, [entry] if merge.count else [])
+        except (CheckpointError, DiskError) as error:
+            if plan is not None:
+                await self._damage.look(plan.partition, disk, plan.inputs, error)
+            raise
+        except asyncio.CancelledError:
+            # The process ends, and a thread may still be in a step. If the descriptors were closed now, they might be those
+            # of another file by the time the thread writes.
+            merge = None
+            raise
+        finally:
+            self._pins.unpin(owner)
+            if merge is not None:
+                merge.close()
+        return True
+
+    async def _plan(self, number: int, disk: Disk) -> _Merge | None:
+        manifest, partition = self._manifests.get(number), self._store.partitions.get(number)
+        if manifest is None or partition is None or self._failed.get(number) is manifest:
+            return None
+        if not _may_publish(partition, manifest):
+            return None  # the same files would be merged again and again
+        try:
+            counts = await self._offload(id_counts, disk, manifest.id_files)
+        except (CheckpointError, DiskError) as error:
+            await self._damage.look(partition, disk, manifest.id_files, error)
+            raise
+        place = plan_merge(counts)
+        if place < 0:
+            return None
+        inputs = manifest.id_files[place : place + _FILES]
+        # A checkpoint may write a file of the same range meanwhile, so this one has another name.
+        name = ids_name(inputs[0][1], inputs[-1][2]) + _MERGING
+        return _Merge(
+            partition,
+            manifest.last_append_ns,
+            inputs,
+            name,
+            sum(counts[place : place + _FILES]) * ID_FILE_BYTES,
+        )
+
+    def _is_here(self, partition: Partition) -> bool:
+        return self._store.partitions.get(partition.partition) is partition
+
+    async def _exchange(self, plan: _Merge, disk: Disk, merged: list[Entry]) -> None:
+        """Publish the newest manifest with the merged file, if it still lists the files that were merged."""
+        partition, inputs = plan.partition, plan.inputs
+        if not self._is_here(partition):
+            return  # the files of the copy in its place, also a manifest that may be on the disk, are not this copy's to settle
+        await self._manifests.settle(partition)
+        manifest = self._manifests.get(partition.partition)
+        if not self._is_here(partition) or manifest is None:
+            return
+        if not _may_publish(partition, manifest):
+            return
+        listed = manifest.id_files
+        place = listed.index(inputs[0]) if inputs[0] in listed else -1
+        if place < 0 or listed[place : place + len(inputs)] != inputs:
+            return
+        listed = [*listed[:place], *merged, *listed[place + len(inputs) :]]
+        for name, _, _ in merged:
+            await self._offload(disk.rename, plan.written_as, name)
+            await self._offload(disk.sync_dir)
+        dedup = partition.judged.dedup
+        spilled_end = dedup.spilled_end
+        spilled = [entry for entry in listed if entry[1] < spilled_end]
+        files = await self._offload(open_ids, disk, spilled, dedup.files)
+        if await self._manifests.publish(partition, msgspec.structs.replace(manifest, id_files=listed)):
+            dedup.spill(spilled_end, files)
+            self.count += 1
+            await self._manifests.remove_unlisted(partition)
+
+
+def _begin(disk: Disk, inputs: Sequence[Entry], floor: int, name: str) -> tuple[IdMerge, Entry]:
+    with NO_RESERVE.removed_on_failure(disk, name):
+        return begin_merge(disk, inputs, floor, name)
+
+
+def _step(disk: Disk, merge: IdMerge, name: str) -> bool:
+    with NO_RESERVE.removed_on_failure(disk, name):
+        return merge_step(merge)

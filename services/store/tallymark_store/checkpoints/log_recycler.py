@@ -1,0 +1,163 @@
+"""Dropping the log: segments go that no partition needs any more.
+
+All partitions share the log's segments, so a segment goes when no partition needs a record in it. A partition needs the
+records that lie above its newest checkpoint or above the end of its archive, and those that are pinned (`pins`). The order:
+checkpoints and archives of all partitions are durable; the indexes forget the records; the log's state without them is
+durable; a thread removes the files. A crash at any point leaves a log with everything that a checkpoint lacks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from tallymark_runtime.disk import Disk
+from tallymark_runtime.system.clock import Clock
+from tallymark_store.archive.switch import Archiving
+from tallymark_store.checkpoints import wal_start
+from tallymark_store.checkpoints.checkpoint import Manifest
+from tallymark_store.checkpoints.pins import Pins
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
+from tallymark_store.partition.partition import Partition
+from tallymark_store.wal import PartitionIndex, Wal
+
+DROP_NS = 5_000_000_000  # the log is dropped no more often, unless a checkpoint is taken
+
+
+def recycle_floor(indexes: Mapping[int, PartitionIndex], needed: Mapping[int, int], end: int) -> int:
+    """Return the lowest segment that is needed.
+
+    Args:
+        indexes: of all partitions in the log.
+        needed: by partition, the lowest offset that is needed; a partition that is missing here needs all its records.
+        end: the segment that is written to.
+    """
+    floor = end
+    for number, index in indexes.items():
+        offset = max(needed.get(number, 0), index.log_start)
+        row = index.find(offset)
+        if row >= 0:
+            floor = min(floor, index.row(row).segment)
+    return floor
+
+
+def trim_log(wal: Wal, partitions: Mapping[int, Partition], floor: int) -> None:
+    """Have a log forget the records below a segment. Their partitions keep the times by which event ids are forgotten."""
+    for number, index in wal.partitions.items():
+        rows = int(index.column("segment").searchsorted(floor, side="left"))
+        if rows:
+            last = index.row(rows - 1)
+            partitions[number].judged.times.drop(index, last.base_offset + last.count)
+    wal.trim(floor)
+
+
+class Recycler:
+    """Saves the state that the next recovery of the log begins at, and drops the log below checkpoints and archives.
+
+    Args:
+        store: the driver.
+        disk: the folder that the log's state goes to.
+        manifests: of the newest checkpoints.
+        pins: on the log.
+        clock: for intervals.
+        archiving: says whether the log is dropped, and has the archive, which is the only other home of raw events.
+        expire: removes the pins of readers that have asked for nothing in a while.
+        offload: runs what waits for the disk.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        disk: Disk,
+        manifests: Mapping[int, Manifest],
+        pins: Pins,
+        clock: Clock,
+        *,
+        archiving: Archiving,
+        expire: Callable[[], None],
+        offload: Offload,
+    ) -> None:
+        self._store = store
+        self._disk = disk
+        self._manifests = manifests
+        self._pins = pins
+        self._clock = clock
+        self._archiving = archiving
+        self._expire = expire
+        self._offload = offload
+        self._tried_ns = clock.monotonic_ns()  # when the log was dropped the last time, as far as it could be
+        self._archived = 0  # events in the archive then
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether the log is full, or has no room to note that a copy was discarded."""
+        return self._store.wal.full or bool(self._store.replicating.discarded)
+
+    def is_due(self, *, is_idle: bool) -> bool:
+        """Return whether more of the log may go than the last time, and no checkpoint is near that drops it as well.
+
+        The archive may catch up long after the last event. A full log takes no event before some of it is dropped, and
+        its pins may be gone by now.
+
+        Args:
+            is_idle: no partition has events beyond its checkpoint.
+        """
+        if not self._archiving.drops_log or self._clock.monotonic_ns() - self._tried_ns < DROP_NS:
+            return False
+        if self.is_urgent:
+            return True
+        return (
+            is_idle
+            and self._archiving.archiver is not None
+            and self._archiving.archiver.counters.events_archived != self._archived
+        )
+
+    async def drop(self, *, is_repeated: bool = False) -> int:
+        """Save the log's state, and drop what no partition needs; return the bytes of removed files.
+
+        Args:
+            is_repeated: a checkpoint has failed, so the next try is due in any case.
+
+        Raises:
+            DiskError: the disk refuses.
+        """
+        self._tried_ns = self._clock.monotonic_ns()
+        self._archived = (
+            0 if self._archiving.archiver is None else self._archiving.archiver.counters.events_archived
+        )
+        if is_repeated:
+            self._archived = -1
+        is_sound = all(partition.error is None for partition in self._store.partitions.values())
+        # With damage in the log, each start has to read it again from before, to say where the damage lies. But a discarded
+        # copy must not stay because of that.
+        if not is_sound and not self._store.replicating.discarded:
+            return 0
+        wal = self._store.wal
+        floor = self._trim() if self._archiving.drops_log else 0
+        start = wal.snapshot()
+        await self._store.wait_synced(start.position)
+        await self._offload(wal_start.write_wal_start, self._disk, start)
+        removed: int = await self._offload(wal.remove_segments_before, floor) if floor else 0
+        return removed
+
+    def _trim(self) -> int:
+        """Have the indexes forget what no partition needs any more; return the lowest segment that is left."""
+        self._expire()
+        wal = self._store.wal
+        needed = {number: self._pins.lowest(number, self._needed(number)) for number in wal.partitions}
+        floor = recycle_floor(wal.partitions, needed, wal.synced_end.segment)
+        trim_log(wal, self._store.partitions, floor)
+        return floor
+
+    def _needed(self, number: int) -> int:
+        """Return the lowest offset of a partition that only its log has."""
+        if number in self._store.replicating.discarded:
+            return self._store.wal.log_end(number)
+        manifest, partition = self._manifests.get(number), self._store.partitions[number]
+        is_covered = manifest is not None and partition.error is None and not partition.needs_log
+        offset = manifest.offset if manifest is not None and is_covered else 0
+        return (
+            offset
+            if self._archiving.archiver is None
+            else min(offset, self._archiving.archiver.archives.end_offset(number))
+        )

@@ -1,0 +1,52 @@
+"""Publishing the snapshot that a copy has begun with, once everything that goes with it is durable.
+
+The log that begins at the snapshot's offset is durable first, then the snapshot's archive is the copy's archive, and then
+its checkpoint is published. Until that, the files that came in are all of the copy's state on the disk.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from tallymark_store.archive.switch import Archiving
+from tallymark_store.checkpoints import checkpoint
+from tallymark_store.checkpoints.manifests import Manifests
+from tallymark_store.engine.store import Store
+from tallymark_store.partition.partition import Partition
+
+_log = logging.getLogger(__name__)
+
+
+async def publish_snapshot(
+    store: Store,
+    manifests: Manifests,
+    archiving: Archiving,
+    partition: Partition,
+    manifest: checkpoint.Manifest | None = None,
+) -> checkpoint.Manifest | None:
+    """Publish a copy's snapshot. Arguments, result and errors are those of `Manifests.publish_snapshot`."""
+    start = partition.index.log_start
+    await store.wait_durable(partition, start)
+    if archiving.archiver is not None:
+        await archiving.archiver.snapshots.install(partition.partition, start)
+    return await manifests.publish_snapshot(partition, manifest)
+
+
+async def publish_late(
+    store: Store, manifests: Manifests, archiving: Archiving, partition: Partition
+) -> None:
+    """Publish the snapshot that a copy has begun with, where that has failed before.
+
+    Hold `manifests.lock`, and call this before any file of a checkpoint is written or removed: new files may have the names
+    of the snapshot's.
+
+    Raises:
+        DiskError: the disk refuses again.
+        UnavailableError: the copy was discarded meanwhile.
+    """
+    number, start = partition.partition, partition.index.log_start
+    newest = manifests.get(number)
+    if partition.error is not None or start == 0 or (newest is not None and newest.offset >= start):
+        return
+    if await publish_snapshot(store, manifests, archiving, partition) is not None:
+        _log.info("partition %d: the snapshot of offset %d was published late", number, start)

@@ -1,0 +1,283 @@
+"""Spilling: cells and alert records leave memory for files, so that memory is bounded whatever the history.
+
+All partitions of a store share a budget. When their cells take more, the coldest go until they take 80 % of it, a
+bounded piece at a time (ADR 12):
+
+1. cold units are copied to a buffer, in slices with the loop running in between;
+2. a thread sorts them, writes them to a file beside the partition's checkpoint, and syncs it;
+3. the fold is given the file, and in slices the units that haven't changed since leave memory.
+
+A cell in a file takes about 100 bytes of disk and 2 bytes of memory.
+
+Alert records have a budget of their own. They never change, and the newest are asked for, so the oldest go. Files are merged
+by `spill_merging`. A file stays as long as the fold, the newest checkpoint or a pin needs it (`Manifests.remove_unlisted`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+
+import numpy as np
+
+from tallymark_protocol.errors import UnavailableError
+from tallymark_runtime.disk import Disk, DiskError
+from tallymark_store.checkpoints import checkpoint
+from tallymark_store.checkpoints.pins import Pins
+from tallymark_store.checkpoints.spill_merger import SpillMerger
+from tallymark_store.checkpoints.spill_writer import SpillWriter
+from tallymark_store.engine.poll_interval import Pace
+from tallymark_store.engine.ports import Offload
+from tallymark_store.fold import cold_units
+from tallymark_store.fold.alert_files import in_pieces
+from tallymark_store.fold.thresholds import ALERT_BYTES
+from tallymark_store.fold.unit_files import PIECE_RECORDS, Piece
+from tallymark_store.partition.partition import Partition
+from tallymark_store.wal import DamagedError
+
+_log = logging.getLogger(__name__)
+
+POLL_S = 0.25  # between two looks at the memory that is taken
+RETRY_S = 10.0  # after the disk has refused
+SPILL_TO = 0.8  # of the budget
+HOT_ALERTS = 1 << 16  # the newest records of a partition stay in memory, if they fit
+_CELLS_LEAST = 0.25  # of the budget: so much stays for cells, whatever sets and files take
+_EASED = 0.95  # of the memory for what can't spill: below that, events are taken again
+GROWTH = 1.05  # cells that can't spill are tried again when they take so much more
+WAITS_MAX = 240  # or after so many turns: some of them may be of periods that have ended
+SLICE_ROWS = 1 << 15  # are looked at between two turns of the loop
+SLICE_RECORDS = 1 << 14  # leave memory between two turns of the loop
+
+
+class Spilling:
+    """Keeps the cells and alert records of a store's partitions within a budget.
+
+    Args:
+        partitions: the copies that are here, as they are replaced.
+        disk: the folder that holds a folder for each partition's checkpoint.
+        pins: keep a new file until the fold has it.
+        budget_bytes: for the cells of all partitions; None: no bound.
+        alert_budget_bytes: for their alert records; None: no bound.
+        token: of this process: no two lives of a store give their files the same names.
+        offload: runs what waits for the disk.
+        on_damage: told that a partition's file is damaged.
+        reserve_bytes: of the disk, that are left to others.
+        resident_bytes_max: memory for what can't spill, such as sets of open periods; None: no bound.
+        on_crowded: told why no more events can be taken, when that memory is full; "" when it isn't any more.
+
+    Attributes:
+        merger: merges the files.
+        spilled_units: since the start.
+        spilled_alerts: since the start.
+    """
+
+    def __init__(
+        self,
+        partitions: Mapping[int, Partition],
+        disk: Disk,
+        pins: Pins,
+        *,
+        budget_bytes: int | None,
+        alert_budget_bytes: int | None = None,
+        token: int,
+        offload: Offload,
+        on_damage: Callable[[Partition, DamagedError], None],
+        reserve_bytes: int = 0,
+        resident_bytes_max: int | None = None,
+        on_crowded: Callable[[str], None] = lambda _: None,
+    ) -> None:
+        self.spilled_units = self.spilled_alerts = 0
+        self._writer = SpillWriter(
+            partitions, disk, pins, token=token, reserve_bytes=reserve_bytes, offload=offload
+        )
+        self.merger = SpillMerger(self._writer, self._on_unavailable)
+        self._partitions = partitions
+        self._budget_bytes = budget_bytes
+        self._alert_budget_bytes = alert_budget_bytes
+        self._on_damage = on_damage
+        self._resident_bytes_max = resident_bytes_max
+        self._on_crowded = on_crowded
+        self._is_crowded = False
+        self._stuck_bytes = 0  # more than the budget, which the last turn could not spill
+        self._waits = 0  # turns that have left them where they are
+        self._is_short = False  # whether a partition has too many files for more
+
+    async def run(self, pace: Pace) -> None:
+        """Keep within the budget for ever."""
+        while True:
+            await pace.pause(POLL_S, self.spilled_units + self.spilled_alerts + self.merger.count)
+            self.check_resident()
+            has_failed = False
+            for step in (self.relieve, self.relieve_alerts, self._merge):  # a failure stops no other step
+                try:
+                    await step()
+                except DiskError as error:
+                    _log.warning("cells could not be spilled: %s", error)
+                    has_failed = True
+                except Exception:  # without spilling, memory grows: this loop must not end in silence
+                    _log.exception("cells could not be spilled")
+                    has_failed = True
+            if has_failed:
+                await asyncio.sleep(RETRY_S)
+
+    async def _merge(self) -> None:
+        await self.merger.merge(self._served())
+
+    def _served(self) -> list[Partition]:
+        return [partition for partition in self._partitions.values() if partition.error is None]
+
+    def _on_unavailable(self, partition: Partition, error: UnavailableError) -> None:
+        if isinstance(error, DamagedError):
+            self._on_damage(partition, error)
+        else:
+            _log.info("partition %d: nothing is spilled: %s", partition.partition, error)
+
+    def check_resident(self) -> None:
+        """See whether sets and dimension values, which can't spill, take more memory than there is for them."""
+        most = self._resident_bytes_max
+        if most is None:
+            return
+        taken = sum(partition.fold.resident_bytes() for partition in self._served())
+        if self._is_crowded:
+            most = int(most * _EASED)
+        if (taken > most) == self._is_crowded:
+            return
+        self._is_crowded = not self._is_crowded
+        why = (
+            f"there is no memory for more events: sets of open periods and values of dimensions take {taken:,} bytes, more "
+            f"than memory_bytes allows; raise it, and start the store again"
+        )
+        if self._is_crowded:
+            _log.error("%s", why)
+        self._on_crowded(why if self._is_crowded else "")
+
+    async def _each(self, work: Callable[[Partition], Awaitable[None]]) -> None:
+        """Do something for each partition; a disk that refuses for one is told after the others had their turn."""
+        refused: DiskError | None = None
+        for partition in self._served():
+            try:
+                await work(partition)
+            except DiskError as error:
+                refused = error
+            except UnavailableError as error:
+                self._on_unavailable(partition, error)
+        if refused is not None:
+            raise refused
+
+    # ------------------------------------------------------------ cells
+
+    async def relieve(self) -> None:
+        """Take the coldest cells out of memory, if cells take more than they may.
+
+        Raises:
+            DiskError: the disk has refused for some partition, whose cells are all still in memory or in whole files.
+        """
+        if self._budget_bytes is None:
+            return
+        cells, sets = self._taken()
+        taken = cells + sets
+        in_use = sum(partition.fold.state.spilled.memory_bytes for partition in self._served())  # by files
+        budget = max(self._budget_bytes - in_use, int(_CELLS_LEAST * self._budget_bytes))
+        if taken <= budget:
+            return
+        if self._stuck_bytes and taken <= GROWTH * self._stuck_bytes and self._waits < WAITS_MAX:
+            self._waits += 1
+            return
+        self._waits = 0
+        self._is_short = False
+        # Large open sets stay in memory: the cells that are in use must not go in their place.
+        least = min(_CELLS_LEAST * self._budget_bytes, budget)
+        fraction = 1.0 - max(SPILL_TO * budget / taken, min(least / max(cells, 1), 1.0))
+        await self._each(lambda partition: self.spill(partition, fraction))
+        left = sum(self._taken())
+        self._stuck_bytes = left if left > budget and not self._is_short else 0
+
+    def _taken(self) -> tuple[int, int]:
+        """Return the bytes of memory that cells and sets take."""
+        folds = [partition.fold for partition in self._served()]
+        return sum(fold.state.cell_bytes() for fold in folds), sum(fold.state.set_bytes() for fold in folds)
+
+    async def spill(self, partition: Partition, fraction: float) -> None:
+        """Take about a fraction of a partition's cells out of memory, the coldest.
+
+        Raises:
+            DiskError: the disk refuses.
+            UnavailableError: the copy was discarded meanwhile.
+        """
+        await self.spill_below(
+            partition, cold_units.coldest(partition.fold, fraction, partition.judged.last_append_ns)
+        )
+
+    async def spill_below(self, partition: Partition, cut: cold_units.Ints) -> None:
+        """Take the cells below a cut out of memory. Raises as `spill`."""
+        fold = partition.fold
+        set_sizes = np.zeros(0, dtype=np.int32)
+        for counted in cold_units.set_sizes(fold):
+            set_sizes = counted
+            await self._pause(partition)
+        row = 0
+        while row < fold.state.cell_rows:
+            if len(fold.state.spilled.files) >= checkpoint.CELL_FILES_MAX:
+                # Another store could not be sent more files. The next turn goes on, if files could be merged.
+                self._is_short = True
+                return
+            piece = Piece(cut, fold.state.cell_rows, PIECE_RECORDS)
+            while row < fold.state.cell_rows:
+                end = min(row + SLICE_ROWS, fold.state.cell_rows)
+                row = cold_units.collect(fold, piece, row, end, set_sizes)
+                await self._pause(partition)
+                if row < end:
+                    break  # the piece is full
+            if piece.unit_count:
+                await self._spill_piece(partition, piece)
+
+    async def _pause(self, partition: Partition) -> None:
+        """Let the loop run. Raises UnavailableError where the copy was discarded meanwhile."""
+        await asyncio.sleep(0)
+        self._writer.check(partition)
+
+    async def _spill_piece(self, partition: Partition, piece: Piece) -> None:
+        fold = partition.fold
+        for _ in cold_units.collect_sets(fold, piece):
+            await self._pause(partition)
+        records = piece.sorted_records()
+        async with self._writer.cells(partition, records, piece.record_count, piece.unit_count) as file:
+            fold.state.add_file(file)
+        # Rankings wait until the whole piece has left memory: if each came in between, memory would shrink slice by slice.
+        async with partition.hold.taken():
+            first = 0
+            while first < piece.unit_count:
+                self._writer.check(partition)
+                end = piece.end_of_slice(first, SLICE_RECORDS)
+                self.spilled_units += cold_units.evict(fold, piece, first, end)
+                first = end
+                await asyncio.sleep(0)
+        self._writer.check(partition)
+
+    # ------------------------------------------------------------ alert records
+
+    async def relieve_alerts(self) -> None:
+        """Take the oldest alert records out of memory, if they take more than they may. Raises as `relieve`."""
+        budget, served = self._alert_budget_bytes, self._served()
+        if budget is None or sum(partition.fold.alerts.record_bytes() for partition in served) <= budget:
+            return
+        hot = hot_alerts(budget, len(served))
+        await self._each(lambda partition: self._spill_alerts(partition, hot))
+
+    async def _spill_alerts(self, partition: Partition, hot: int) -> None:
+        self._writer.check(partition)
+        fold = partition.fold
+        start = fold.alerts.files.end
+        count = fold.alerts.count - start - hot
+        if count <= 0 or len(fold.alerts.files.files) >= checkpoint.ALERT_FILES_MAX:
+            return
+        records: Iterator[np.ndarray] = in_pieces(fold.alerts.oldest(count))
+        async with self._writer.alerts(partition, start, records, count) as file:
+            fold.alerts.forget(file)
+        self.spilled_alerts += count
+
+
+def hot_alerts(budget_bytes: int, partitions: int) -> int:
+    """Return how many of its newest alert records a partition keeps in memory when some have to go."""
+    return min(HOT_ALERTS, budget_bytes // (2 * max(partitions, 1) * ALERT_BYTES))

@@ -1,0 +1,102 @@
+"""The files of a new checkpoint, written in a thread.
+
+Event ids are by far the largest part, and an id never changes once it is written. So each checkpoint writes only the ids
+since the one before, and lists the older files again. Small files are merged beside that (`id_merging`). Where there are
+too many all the same, a checkpoint joins them itself, if there is room for that.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+import numpy.typing as npt
+
+from tallymark_runtime.disk import Disk, DiskError
+from tallymark_store.checkpoints import checkpoint, container
+from tallymark_store.checkpoints.id_files import ID_FILE_BYTES, Entry, id_counts, merged
+from tallymark_store.partition.dedup import write_id_file
+
+
+def write(
+    disk: Disk,
+    previous: checkpoint.Manifest | None,
+    *,
+    manifest: checkpoint.Manifest,
+    state: dict[str, container.Section],
+    new_ids: npt.NDArray[Any],
+    id_floor: int,
+    rotten: str = "",
+) -> checkpoint.Manifest:
+    """Write the files of a checkpoint, durably; return the manifest to publish.
+
+    Args:
+        disk: the partition's folder.
+        previous: the checkpoint before; its id files are listed again as far as they are needed.
+        manifest: the new one, without the names of its files of state and ids.
+        state: the parts of the state file.
+        new_ids: remembered ids of events in [previous.offset, manifest.offset).
+        id_floor: ids of events below it have left the dedup window.
+        rotten: the newest checkpoint's state file, if it is damaged. Where the new one is of the same offset, it gets
+            another name: a start may still find the old manifest, which goes with other files of cells.
+
+    Raises:
+        DiskError: the disk refuses; nothing that was written stays.
+        CheckpointError: an id file that was to be joined is damaged. Then write again, with `previous` None and all ids.
+    """
+    with _nothing_left_on_failure(disk):
+        since = previous.offset if previous else 0
+        listed = [entry for entry in (previous.id_files if previous else []) if entry[2] > id_floor]
+        if len(new_ids):
+            name = checkpoint.ids_name(since, manifest.offset)
+            with _replacing(disk, name) as temporary:
+                write_id_file(disk, temporary, new_ids, since, manifest.offset)
+            listed.append((name, since, manifest.offset))
+        state_file, other = checkpoint.state_names(manifest.offset)
+        if state_file == rotten:
+            state_file = other
+        elif previous is not None and previous.state_file == state_file and not rotten:
+            return previous
+        with _replacing(disk, state_file) as temporary:
+            checkpoint.write_container(disk, temporary, state)
+        # Last, with the room that is left: many files are better than no checkpoint, as long as they can be sent.
+        most = checkpoint.ID_FILES_MAX
+        if len(listed) > most and (len(listed) > 2 * most or _has_room(disk, listed)):
+            listed = merged(disk, listed, id_floor)
+        disk.sync_dir()
+        return msgspec.structs.replace(manifest, state_file=state_file, id_files=listed)
+
+
+@contextlib.contextmanager
+def _nothing_left_on_failure(disk: Disk) -> Iterator[None]:
+    """Remove the files that a block has written, if it fails.
+
+    The disk may be nearly full, and files that no manifest lists would stay until a checkpoint succeeds.
+    """
+    before = frozenset(disk.list())
+    try:
+        yield
+    except BaseException:
+        with contextlib.suppress(DiskError):
+            for name in disk.list():
+                if name not in before and name.startswith((checkpoint.STATE, checkpoint.IDS)):
+                    disk.remove(name)
+        raise
+
+
+@contextlib.contextmanager
+def _replacing(disk: Disk, name: str) -> Iterator[str]:
+    """Yield the name to write a file under. A file that has its name already is replaced when the new one is whole."""
+    if name not in disk.list():
+        yield name
+        return
+    temporary = name + ".new"
+    yield temporary
+    disk.rename(temporary, name)
+
+
+def _has_room(disk: Disk, entries: list[Entry]) -> bool:
+    """Return whether one file of all these fits, and leaves the log as much room."""
+    return disk.free_bytes() >= 2 * ID_FILE_BYTES * sum(id_counts(disk, entries))

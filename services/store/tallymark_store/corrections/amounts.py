@@ -1,0 +1,194 @@
+"""The totals of a metric over time without and with a correction.
+
+The raw events of the billing periods that the correction concerns say how much the totals differ. Where amounts carry over, all later
+periods up to the present one differ as well, and earlier periods bring amounts along. So these totals are read as a caller would read them,
+and get the difference added.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from functools import partial
+
+import msgspec
+
+from tallymark_core.layouts import ScanRow
+from tallymark_protocol import limits
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.arithmetic.quotients import held_of
+from tallymark_protocol.definitions.join_spans import clipped
+from tallymark_protocol.messages import Row, Stats, StoreTotals
+from tallymark_protocol.periods.timelines import (
+    ALWAYS,
+    NO_CHANGES,
+    NO_TOTAL,
+    Changes,
+    Timeline,
+    Total,
+    plus,
+    with_change,
+)
+from tallymark_store.corrections.event_reader import Reader, rows_of
+from tallymark_store.corrections.plans import CorrectionPlan, Standing
+from tallymark_store.fold.cell_stats import moment_of
+from tallymark_store.fold.correction_steps import Ints
+from tallymark_store.fold.schemas import SlotPart
+from tallymark_store.queries.held_amounts import stats_of_total
+
+Bounds = tuple[int, int]
+Key = tuple[int, Bounds]  # an account and a billing period
+
+
+async def amounts_of(
+    reader: Reader, slot: int, keys: list[Key], plan: CorrectionPlan
+) -> tuple[dict[Key, Stats], dict[Key, Stats]]:
+    """Return the totals that a plan may change, without it and with it. `keys` are the accounts and periods of its events."""
+    schemas, now_ns = reader.metrics.schemas, reader.now_ns
+    record, touched = schemas.record(slot), sorted({period for _, period in keys})
+    periods, months = touched, reader.metrics.months_of(keys[0][0])  # all accounts have the same
+    period_of = partial(reader.metrics.period_of, slot, keys[0][0])
+    parts = schemas.parts_for(slot, months)
+    if record.schema.carries_over:
+        periods = touched[:1]
+        while periods[-1][1] <= max(now_ns, touched[-1][0]):
+            periods.append(period_of(periods[-1][1]))
+    cuts = [bound for _, part in parts for bound in part.spans]
+    counting = _Counting(
+        reader,
+        slot,
+        Timeline(record.schema, record.zone, periods, now_ns, cuts=cuts, months=months),
+        periods,
+        parts,
+    )
+    accounts = sorted({account for account, _ in keys})
+    before, after = [await counting.totals(accounts, touched, one) for one in (plan.before, plan.after)]
+    changed = [key for key in sorted({*before, *after}) if before.get(key) != after.get(key)]
+    whole = before
+    if record.schema.carries_over:
+        whole = await _as_read(reader, record.schema.code, changed, now_ns)
+
+    def results() -> tuple[dict[Key, Stats], dict[Key, Stats]]:
+        old, new = {}, {}
+        for key in changed:
+            total = whole.get(key, NO_TOTAL)
+            difference = plus(after.get(key, NO_TOTAL), before.get(key, NO_TOTAL), -1)
+            old[key], new[key] = stats_of_total(total), stats_of_total(plus(total, difference))
+        return old, new
+
+    found: tuple[dict[Key, Stats], dict[Key, Stats]] = await reader.offload(results)
+    return found
+
+
+async def unsealed_amounts(
+    reader: Reader, slot: int, call: StoreTotals, stored: list[Row], standing: Standing
+) -> list[Row]:
+    """Return the rows of a question about one account with the difference that a standing makes. Amounts that go on have no sealed corrections."""
+    account, schemas = call.account_id or 0, reader.metrics.schemas
+    record, months = schemas.record(slot), reader.metrics.months_of(account)
+    if record.schema.carries_over:
+        return stored
+    asked = list(ALWAYS) if call.spans is None else call.spans
+    ranges = list(zip(asked[::2], asked[1::2], strict=True))
+    parts = [
+        SlotPart(
+            own,
+            msgspec.structs.replace(
+                part, spans=[bound for one in clipped(ranges, part.spans)[0] for bound in one]
+            ),
+        )
+        for own, part in schemas.parts_for(slot, months)
+    ]
+    cuts = [*asked, *(bound for _, part in parts for bound in part.spans)]
+    timeline = Timeline(record.schema, record.zone, call.buckets, reader.now_ns, cuts=cuts, months=months)
+    counting = _Counting(reader, slot, timeline, call.buckets, parts, asked)
+    touched = [reader.metrics.period_of(slot, account, max(start, 0)) for start, _ in timeline.pieces]
+    as_stored = Standing(reader.partition.fold.corrections.out, [])
+    before, after = [await counting.totals([account], touched, one) for one in (as_stored, standing)]
+    known = {row.bucket: _total_in(row) for row in stored}
+    found = []
+    for number, bucket in enumerate(call.buckets):
+        difference = plus(after.get((account, bucket), NO_TOTAL), before.get((account, bucket), NO_TOTAL), -1)
+        found.append(Row(stats_of_total(plus(known.get(number, NO_TOTAL), difference)), number))
+    return found
+
+
+class _Counting:
+    """Counts what the changes of some billing periods come to in a timeline's periods."""
+
+    def __init__(
+        self,
+        reader: Reader,
+        slot: int,
+        timeline: Timeline,
+        periods: list[Bounds],
+        parts: Sequence[SlotPart],
+        spans: Sequence[int] = ALWAYS,
+    ) -> None:
+        self._spans = list(spans)  # in which the metric's own changes count
+        self._parts = parts
+        self._reader = reader
+        self._slot = slot
+        self._timeline = timeline
+        self._periods = periods
+
+    async def totals(
+        self, accounts: list[int], touched: list[Bounds], standing: Standing
+    ) -> dict[Key, Total]:
+        """Return the totals of some accounts, from the raw events that are timed in the `touched` periods."""
+        reader, timeline = self._reader, self._timeline
+        numbers = [
+            number
+            for number, (start, _) in enumerate(timeline.pieces)
+            if reader.metrics.period_of(self._slot, accounts[0], start) in touched
+        ]
+        pieces = [timeline.pieces[number] for number in numbers]
+        only = accounts[0] if len(accounts) == 1 else None
+        found: dict[Key, Total] = {}
+
+        def take(slot: int, rows: Ints, spans: list[int], sign: int) -> None:
+            changes: defaultdict[int, dict[int, Changes]] = defaultdict(dict)
+            for row in rows_of(rows, accounts, only):
+                changes[row[ScanRow.ACCOUNT]][numbers[row[ScanRow.BUCKET]]] = Changes(
+                    row[ScanRow.COUNT],
+                    int128.from_words(row[ScanRow.LO], row[ScanRow.HI]),
+                    moment_of(*row[ScanRow.MOMENT : ScanRow.LAST_TIME]),
+                )
+            for _, own, account, time_ns, _, value in standing.values:
+                if own == slot and (piece := timeline.piece_of(time_ns)) >= 0:
+                    by_piece = changes[account & limits.ACCOUNT_ID_MAX]
+                    by_piece[piece] = with_change(by_piece.get(piece, NO_CHANGES), value, time_ns)
+            for account, by_piece in changes.items():
+                for bucket, total in timeline.totals(by_piece, spans):
+                    key = account, self._periods[bucket]
+                    found[key] = plus(found.get(key, NO_TOTAL), total, sign)
+
+        for slot, part in [(self._slot, None), *self._parts]:
+            scan = await reader.run(
+                partial(reader.raw.totals, slot, only, pieces, standing.skipped, reader.end)
+            )
+            spans, sign = (self._spans, 1) if part is None else (part.spans, -1 if part.subtracts else 1)
+            await reader.offload(take, slot, scan.rows, spans, sign)
+        return found
+
+
+async def _as_read(reader: Reader, code: str, keys: list[Key], now_ns: int) -> dict[Key, Total]:
+    """Return the totals of some accounts and periods, and perhaps of other accounts."""
+    accounts, number = {account for account, _ in keys}, reader.partition.partition
+    found = {}
+    for period in sorted({period for _, period in keys}):
+        if len(accounts) == 1:
+            answer = await reader.totals(StoreTotals(number, code, min(accounts), [period]), now_ns)
+            found[min(accounts), period] = _total_in(answer.rows[0])
+            continue
+        after = min(accounts) - 1
+        while after < max(accounts):
+            page = StoreTotals(number, code, None, [period], top=limits.QUERY_ROWS_MAX, after=after)
+            rows = (await reader.totals(page, now_ns)).rows
+            found |= {(row.account_id, period): _total_in(row) for row in rows if row.account_id in accounts}
+            after = rows[-1].account_id if rows else max(accounts)
+    return found
+
+
+def _total_in(row: Row) -> Total:
+    return Total(row.stats.count, int128.from_bytes(row.stats.sum), held_of(row.stats.held))

@@ -1,0 +1,274 @@
+"""Calls about corrections and adjustments: answered by the leader of their partition.
+
+Work may take longer than a call. It goes on by itself then, and the caller asks again with the same token.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Final, TypeVar
+
+import msgspec
+import numpy as np
+
+from tallymark_protocol.errors import (
+    AlreadyExistsError,
+    BackpressureError,
+    ErrorCode,
+    InvalidRequestError,
+    NotFoundError,
+    UnavailableError,
+)
+from tallymark_protocol.messages import (
+    AdjustmentInfo,
+    AdjustmentLine,
+    AdjustmentList,
+    AdjustmentSettle,
+    AdjustmentsPage,
+    CorrectionEffect,
+    CorrectionInfo,
+    CorrectionList,
+    CorrectionPreview,
+    CorrectionsPage,
+    CorrectionTerms,
+    Message,
+    StoreCorrections,
+)
+from tallymark_protocol.rules.corrections import check_settlement, check_terms
+from tallymark_runtime.cluster.lease import LeaseKeeper
+from tallymark_store.corrections.work import Tools, Work
+from tallymark_store.fold.correction_steps import Settle
+from tallymark_store.partition.named_records import named
+from tallymark_store.partition.partition import Partition
+
+T = TypeVar("T")
+
+_WAIT_S: Final = 1.0  # for which a call waits for its work
+_KEPT_S: Final = 60.0  # for which the effect of finished work waits for its caller
+_JOBS_MAX: Final = 1_024  # under way, or waiting for their callers
+_PAGE: Final = 200  # corrections in an answer; there are ten times as many adjustments
+
+
+class _Job:
+    """Work that a caller has asked for."""
+
+    def __init__(self) -> None:
+        self.result: CorrectionEffect | Exception = CorrectionEffect(is_done=False)
+        self.ended = asyncio.Event()
+        self.awaited_s = 0.0  # until when the caller has waited for it, or waits; on the loop's clock
+
+
+class CorrectionCalls:
+    """Answers each `CorrectionCall`."""
+
+    def __init__(self, tools: Tools, lease: LeaseKeeper) -> None:
+        self._lease = lease
+        self._tools = tools
+        self._store = tools.store
+        self._jobs: dict[tuple[int, int], _Job] = {}  # by partition and token
+        # By partition: one work at a time.
+        self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._settling: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    async def answer(self, asked: StoreCorrections) -> Message:
+        """Answer a call. Raises as `Work.run`, and NotFoundError where there is no such metric or adjustment."""
+        call = asked.call
+        partition = self._store.appends.leading(call.partition)
+        if isinstance(call, CorrectionPreview):
+            check_terms(call.terms, is_preview=type(call) is CorrectionPreview)
+            await self._uid(call.terms.metric_code)
+            return await self._effect(call, asked)
+        uid = await self._uid(call.metric_code)
+        if isinstance(call, AdjustmentSettle):
+            async with self.turn(partition):
+                return await self._settle(partition, call, uid)
+        await self._store.wait_applied(self._store.serving(call.partition))
+        if not self._lease.is_valid:
+            raise UnavailableError("the lease of this store has run out", code=ErrorCode.NOT_LEADER)
+        if isinstance(call, CorrectionList):
+            return _corrections(partition, call, uid)
+        found = [
+            one.id
+            for own, one in partition.fold.corrections.adjustments.values()
+            if own == uid and _is_of(one, call)
+        ]
+        page, cursor = _page(found, call.cursor, 10 * _PAGE)
+        return AdjustmentsPage(
+            [adjustment_line(partition, name) for name in page], cursor, _is_due(partition, call.account_id)
+        )
+
+    @asynccontextmanager
+    async def turn(self, partition: Partition) -> AsyncIterator[None]:
+        """Let a block alone change a partition's adjustments and closed bills, while the fold has all earlier changes."""
+        async with self._settling[partition.partition]:
+            await self.wait_folded(partition)
+            if self._store.appends.leading(partition.partition) is not partition:
+                raise UnavailableError("the partition's copy was replaced", code=ErrorCode.NOT_LEADER)
+            yield
+
+    async def _uid(self, code: str) -> int:
+        record = await self._store.catalog.fetch(code)
+        if record is None:
+            raise NotFoundError(f"there is no metric {code!r:.80}", code=ErrorCode.UNKNOWN_METRIC)
+        return record.uid
+
+    async def wait_folded(self, partition: Partition) -> None:
+        """Wait until the fold has all that the log has now, while this store leads the partition."""
+        store, generation = self._store, self._store.generation(partition.partition)
+        store.appends.leading(partition.partition)
+        await store.wait_committed(partition, partition.log_end, generation)
+        await store.wait_applied(partition)
+        await store.wait_committed(partition, 0, generation)
+
+    async def _effect(self, call: CorrectionPreview, asked: StoreCorrections) -> CorrectionEffect:
+        key, loop = (call.partition, call.token), asyncio.get_running_loop()
+        job = self._jobs.get(key)
+        if job is None:
+            if len(self._jobs) >= _JOBS_MAX:
+                raise BackpressureError("too many corrections are under way")
+            job = self._jobs[key] = _Job()
+            self._store.appends.run(self._run(job, call, asked))
+        job.awaited_s = loop.time() + _WAIT_S
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(job.awaited_s):
+                    await job.ended.wait()
+        finally:
+            job.awaited_s = loop.time()
+        if job.ended.is_set():
+            self._forget(key, job)
+        if isinstance(job.result, Exception):
+            raise job.result
+        return job.result
+
+    async def _run(self, job: _Job, call: CorrectionPreview, asked: StoreCorrections) -> None:
+        """Do a job when its turn comes, unless its caller has given up by then."""
+        loop = asyncio.get_running_loop()
+        async with self._turns[call.partition]:
+            try:
+                if loop.time() > job.awaited_s + _WAIT_S:
+                    raise UnavailableError("other corrections have taken long: call again")
+                job.result = await Work(self._tools, call, asked.second_metrics, asked.joined).run()
+            except Exception as error:
+                job.result = _with_advice(error)
+        job.ended.set()
+        loop.call_later(_KEPT_S, self._forget, (call.partition, call.token), job)
+
+    def _forget(self, key: tuple[int, int], job: _Job) -> None:
+        if self._jobs.get(key) is job:
+            del self._jobs[key]
+
+    async def _settle(self, partition: Partition, call: AdjustmentSettle, uid: int) -> AdjustmentsPage:
+        check_settlement(call.settlement)
+        if len(call.ids) > 10 * _PAGE:
+            raise InvalidRequestError(
+                f"a call settles at most {10 * _PAGE} adjustments", code=ErrorCode.TOO_LARGE
+            )
+        open_ids = []
+        for name in call.ids:
+            own, found = partition.fold.corrections.adjustments.get(name, (0, None))
+            if found is None or own != uid or not _is_of(found, call):
+                raise NotFoundError(f"{call.metric_code!r} has no adjustment {name!r:.80}")
+            if found.settlement is None:
+                open_ids.append(name)
+            elif found.settlement != call.settlement:
+                way, reference = found.settlement.way.replace("_", " "), found.settlement.reference
+                raise AlreadyExistsError(
+                    f"the adjustment {name} is settled already, by the {way} {reference!r}"
+                )
+        if open_ids:
+            self._store.control_records.append_correction(partition, Settle(open_ids, call.settlement))
+            await self.wait_folded(partition)
+        return AdjustmentsPage([adjustment_line(partition, name) for name in call.ids])
+
+
+def _with_advice(error: Exception) -> Exception:
+    """Return the error of some work; where raw events are gone, with what helps."""
+    if (
+        not isinstance(error, InvalidRequestError)
+        or error.code != ErrorCode.EVENTS_DROPPED
+        or "erased_account" in error.details
+    ):
+        return error
+    return InvalidRequestError(
+        f"a correction counts the billing periods of its events again, and {error.message.partition(';')[0]}. Void single events of a "
+        "count or a sum by themselves, or put the difference on the invoice; a longer `retain_raw_days` helps from now on",
+        code=error.code,
+        details=error.details,
+    )
+
+
+def _is_of(adjustment: AdjustmentInfo, call: AdjustmentList | AdjustmentSettle) -> bool:
+    return call.account_id in {None, adjustment.change.account_id}
+
+
+def _page(items: Sequence[T], cursor: int, size: int) -> tuple[Sequence[T], int]:
+    first = max(cursor, 0)
+    return items[first : first + size], first + size if first + size < len(items) else 0
+
+
+def adjustment_line(partition: Partition, name: str, due_ns: int = 0) -> AdjustmentLine:
+    """Return an adjustment as answers have it."""
+    fold = partition.fold
+    uid, one = fold.corrections.adjustments[name]
+    (change,) = named(partition.judged.names, [one.change])
+    return AdjustmentLine(
+        name, change, one.correction, one.is_revert, one.created_ns, one.settlement, one.settled_ns, uid,
+        fold.bills.details.get(name), due_ns, fold.bills.settled.get(name),
+    )  # fmt: skip
+
+
+def _is_due(partition: Partition, account: int | None) -> bool:
+    """Return whether a review may find further adjustments of an account, or of any."""
+    marks, ledger = partition.fold.bills.marks, partition.judged.ledger
+    if account is None:
+        return marks.is_any_due() or bool(ledger.stale())
+    return marks.due(account) is not None or any(
+        ledger.is_stale(account, place) for place in range(len(ledger.features))
+    )
+
+
+def _without_conditions(terms: CorrectionTerms) -> CorrectionTerms:
+    """Return a correction of all accounts as one account may see it: its conditions may name other customers."""
+    choice, amendment = terms.choice, terms.amendment
+    return msgspec.structs.replace(
+        terms,
+        choice=msgspec.structs.replace(choice, where=[], id_prefix="", load=None),
+        amendment=amendment and msgspec.structs.replace(amendment, properties={}),
+        with_load="",
+    )
+
+
+def _count_erased(partition: Partition, accounts: Iterable[int]) -> int:
+    return int((partition.fold.erased.offsets_of(np.fromiter(accounts, np.uint64)) >= 0).sum())
+
+
+def _corrections(partition: Partition, call: CorrectionList, uid: int) -> CorrectionsPage:
+    account = call.account_id
+    if call.cursor < 0:
+        return CorrectionsPage(
+            [], steps=sum(one.steps for one in partition.fold.corrections if uid in {one.uid, *one.uids})
+        )
+    found = [
+        one
+        for one in partition.fold.corrections
+        if one.uid == uid
+        and call.name in {"", one.terms.name}
+        and (account is None or account in one.accounts or account == one.terms.choice.account_id)
+    ]
+    page, cursor = _page(found, call.cursor, _PAGE)
+    infos = [
+        CorrectionInfo(
+            one.terms if account in {None, one.terms.choice.account_id} else _without_conditions(one.terms),
+            sum(one.accounts.values()) if account is None else one.accounts.get(account, 0),
+            one.created_ns,
+            one.reverted_ns,
+            one.is_finished and not len(one.due),
+            _count_erased(partition, one.accounts if account is None else [account]),
+        )
+        for one in page
+    ]
+    return CorrectionsPage(infos, cursor)

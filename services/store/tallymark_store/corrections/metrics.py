@@ -1,0 +1,138 @@
+"""The metrics that a correction concerns, as a partition has them at one moment. Threads may use them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
+
+from tallymark_protocol.arithmetic.aggregations import Aggregation
+from tallymark_protocol.definitions.loads import BACKFILL_PREFIX
+from tallymark_protocol.definitions.metrics import Part
+from tallymark_protocol.messages import EventRecord
+from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths
+from tallymark_protocol.rules.corrections import sealed_change_error
+from tallymark_store.fold import SchemaTable
+from tallymark_store.fold.parts import counts_at
+
+
+class Held(NamedTuple):
+    """A stored event, and the slot that has it."""
+
+    slot: int
+    event: EventRecord
+
+
+class Concerned:
+    """A metric, the metrics that count its events as well, and the parts of all of these.
+
+    Args:
+        schemas: of the partition; they are copied.
+        slots: of the corrected metric, then of the second ones.
+        uids: of further slots, which have events that a correction has covered.
+        sealing_ns: the time by which periods are sealed.
+        months_of: returns the months of an account, as `Billings.snapshot` does.
+    """
+
+    def __init__(
+        self,
+        schemas: SchemaTable,
+        slots: Sequence[int],
+        uids: Sequence[int],
+        sealing_ns: int,
+        months_of: Callable[[int], AccountMonths],
+    ) -> None:
+        self.schemas = schemas.copy()
+        self.slots = list(slots)
+        self._parts = {one.slot: (slot, one.part) for slot in slots for one in schemas.parts_of(slot)}
+        self.all_slots = sorted({*slots, *self._parts, *map(schemas.slot_of_uid, uids)} - {-1})
+        self.months_of = months_of
+        self._sealing_ns = sealing_ns
+        self._open_ns = self._open_from(schemas, sealing_ns)
+        self._own_open_ns: dict[int, dict[int, int]] = {}  # by account with a billing day
+
+    def _open_from(
+        self, schemas: SchemaTable, sealing_ns: int, months: AccountMonths = NO_BILLINGS
+    ) -> dict[int, int]:
+        records = {slot: schemas.record(slot) for slot in self.slots}
+        return {
+            slot: months.open_since(record.schema, record.zone, sealing_ns)
+            for slot, record in records.items()
+        }
+
+    def is_current(self, schemas: SchemaTable, sealing_ns: int) -> bool:
+        """Return whether the metrics are still the same, and no further period is sealed."""
+        return self._open_ns == self._open_from(schemas, sealing_ns) and all(
+            (self.schemas.record(slot), self.schemas.parts_of(slot))
+            == (schemas.record(slot), schemas.parts_of(slot))
+            for slot in self.all_slots
+        )
+
+    def are_current(
+        self, accounts: Iterable[int], months_of: Callable[[int], AccountMonths], sealing_ns: int
+    ) -> bool:
+        """Return whether some accounts still have the same months, of which no further one is sealed."""
+        return all(
+            (months := months_of(account)).billings == self.months_of(account).billings
+            and (
+                not months.billings
+                or self._open_from(self.schemas, sealing_ns, months) == self._open_for(account)
+            )
+            for account in accounts
+        )
+
+    def _open_for(self, account: int) -> dict[int, int]:
+        months = self.months_of(account)
+        if months.billings and account not in self._own_open_ns:
+            self._own_open_ns[account] = self._open_from(self.schemas, self._sealing_ns, months)
+        return self._own_open_ns.get(account, self._open_ns)
+
+    def period_of(self, slot: int, account: int, time_ns: int) -> tuple[int, int]:
+        """Return an account's billing period of a metric; of a month that is sealed in part, the part that has the instant."""
+        months, record = self.months_of(account), self.schemas.record(slot)
+        if not months.billings:
+            return self.schemas.billing_period_of(slot, time_ns)
+        period, open_ns = months.period_at(record.schema, record.zone, time_ns), self._open_for(account)[slot]
+        if time_ns < open_ns:
+            return period.start_ns, min(period.end_ns, open_ns)
+        return max(period.start_ns, open_ns), period.end_ns
+
+    def aggregation(self, slot: int) -> Aggregation:
+        """Return the aggregation of a slot."""
+        return self.schemas.record(slot).schema.aggregation
+
+    def parts(self, slot: int, *, subtract: bool) -> list[tuple[int, Part]]:
+        """Return a metric's loads, or the part with its voided events."""
+        return [(one.slot, one.part) for one in self.schemas.parts_of(slot) if one.part.subtracts == subtract]
+
+    def backfills(self, slot: int) -> list[int]:
+        """Return the loads of a second metric that have copies of the corrected metric's earlier events."""
+        name = BACKFILL_PREFIX + self.schemas.record(self.slots[0]).schema.code
+        return [one for one, part in self.parts(slot, subtract=False) if part.name == name]
+
+    def owner(self, held: Held) -> int:
+        """Return the slot of the metric for which an event counts; -1 where its load doesn't count at its time."""
+        return self.owner_at(held.slot, held.event.account_id, held.event.event_time_ns)
+
+    def owner_at(self, slot: int, account: int, time_ns: int) -> int:
+        """Return `owner` for a slot's events of some time."""
+        if slot in self._open_ns:
+            return slot
+        owner, part = self._parts.get(slot, (-1, None))
+        if part is not None and part.switches:
+            part = dict(self.schemas.parts_for(owner, self.months_of(account)))[slot]
+        return owner if part is not None and counts_at(part, time_ns) else -1
+
+    def load(self, slot: int) -> str:
+        """Return the name of the load that a slot has; "" for a metric's own events."""
+        return self._parts[slot][1].name if slot in self._parts else ""
+
+    def check_adjustable(self, held: Held, time_ns: int) -> None:
+        """Refuse to correct a change of some time whose amount has gone on from a sealed period. Raises InvalidRequestError."""
+        schema = self.schemas.record(held.slot).schema
+        if schema.carries_over and self.is_sealed(held.slot, held.event.account_id, time_ns):
+            raise sealed_change_error()
+
+    def is_sealed(self, slot: int, account: int, time_ns: int) -> bool:
+        """Return whether an account's period of a slot is sealed at some event time."""
+        owner = self._parts[slot][0] if slot in self._parts else slot
+        return time_ns < self._open_for(account).get(owner, 0)

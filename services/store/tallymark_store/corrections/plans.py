@@ -1,0 +1,408 @@
+"""What a correction, or its revert, does to the events that it concerns. Pure."""
+
+from __future__ import annotations
+
+import functools
+from collections import defaultdict
+from collections.abc import Container, Iterable, Mapping, Sequence
+from itertools import compress
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+
+from tallymark_protocol import limits
+from tallymark_protocol.chunks.events import encode_events
+from tallymark_protocol.definitions.features import FeatureRecord
+from tallymark_protocol.definitions.voids import id_of_amended
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.messages import Amendment, CorrectionTerms, EventRecord
+from tallymark_protocol.model import Event, OperationType
+from tallymark_protocol.rules.corrections import amended_value, sealed_error
+from tallymark_store.corrections.metrics import Concerned, Held
+from tallymark_store.fold import SchemaTable
+from tallymark_store.fold.cells import signed
+from tallymark_store.fold.correction_steps import Charged, Ints, SealedValue, Use
+from tallymark_store.fold.corrections import (
+    NO_OFFSETS,
+    Correction,
+    Corrections,
+    are_among,
+    wanted_out,
+    without,
+)
+from tallymark_store.fold.rules import LogRules
+from tallymark_store.partition.ledger import Ledger
+from tallymark_store.partition.ledger.given_back import cost_at
+
+
+class Change(msgspec.Struct):
+    """What a correction does to one account. The fields are those of a `Step`."""
+
+    events: list[Held] = []  # all that are concerned
+    chosen: int = 0  # how many of these are the metric's own
+    covered: list[int] = []
+    values: list[list[int]] = []
+    due: list[int] = []
+    kept_out: list[int] = []
+    taken_out: list[Held] = []
+    put_back: list[Held] = []
+
+
+class Standing(NamedTuple):
+    """How events count by all corrections, as if no period were sealed."""
+
+    skipped: Ints  # ascending offsets of stored events that don't count as they are stored
+    values: list[list[int]]  # `SealedValue`: the events that count in place of some of them
+
+    def out(self) -> set[int]:
+        """Return the offsets of the events that count in no way."""
+        return set(self.skipped.tolist()) - {row[SealedValue.OFFSET] for row in self.values}
+
+
+class Counting:
+    """Says with which value stored events count by a standing."""
+
+    def __init__(self, standing: Standing) -> None:
+        self._skipped = set(standing.skipped.tolist())
+        self._values = {row[SealedValue.OFFSET]: row[SealedValue.VALUE] for row in standing.values}
+
+    def value_of(self, event: EventRecord) -> int | None:
+        """Return the value of an event with a number; None where the event doesn't count."""
+        return self._values.get(event.offset) if event.offset in self._skipped else int(event.value)
+
+
+class CorrectionPlan(NamedTuple):
+    """What a correction does to a partition."""
+
+    changes: dict[int, Change]  # by account
+    before: Standing
+    after: Standing  # with the events that are due
+    times: tuple[int, int] | None = None  # of events of earlier corrections that this one covers as well
+    uids: tuple[int, ...] = ()  # of their metrics
+
+
+class Planner:
+    """Makes plans.
+
+    Args:
+        terms: of the correction.
+        metrics: that it concerns.
+        corrections: of the partition. The correction itself is among them once it has a step.
+        rules: of the log.
+
+    Attributes:
+        standing: without the correction's further steps.
+    """
+
+    def __init__(
+        self, terms: CorrectionTerms, metrics: Concerned, corrections: Corrections, rules: LogRules
+    ) -> None:
+        self._terms = terms
+        self._metrics = metrics
+        self._corrections = corrections
+        self._rules = rules
+        self._wanted, self._covered = wanted_out(corrections), _covered_by(corrections)
+        self._values = _values_of(corrections)
+        self.standing = _standing(self._wanted, self._covered, self._values)
+        self._same: list[int] = []  # offsets of amended events whose sets stay as they are
+        # By the offset of an event that a correction has stored: the event in whose place it came, and that correction.
+        self._parents = {new: (old, one) for one in corrections for old, new in one.pairs.tolist()}
+
+    def applied(
+        self, chosen: Sequence[Held], copies: Mapping[int, list[Held]], voided: Container[int]
+    ) -> CorrectionPlan:
+        """Return the plan that covers the chosen events and their copies in second metrics. Raises InvalidRequestError."""
+        changes: defaultdict[int, Change] = defaultdict(Change)
+        new: list[list[int]] = []  # the events that are due, as `SealedValue`
+        for held in chosen:
+            change = changes[held.event.account_id]
+            change.chosen += 1
+            for one in (held, *copies.get(held.event.offset, ())):
+                if one.event.offset not in voided:
+                    change.events.append(one)
+                    new += self._cover(change, one, held)
+        earlier = [
+            self._cover_parents(change.covered + [row[0] for row in change.values], change.covered)
+            for change in changes.values()
+        ]
+        covered = _offsets(change.covered for change in changes.values())
+        wanted = np.union1d(self._wanted, covered)
+        values = self._values | {row[0]: row for change in changes.values() for row in change.values}
+        self._flip(changes.values(), wanted)
+        after = _standing(np.setdiff1d(wanted, self._same), np.union1d(self._covered, covered), values)
+        others = [one for found in earlier for one in found]
+        times = [time for one in others for time in one.times or ()]
+        return CorrectionPlan(
+            changes,
+            self.standing,
+            after._replace(values=after.values + new),
+            (min(times), max(times)) if times else None,
+            tuple({uid for one in others for uid in one.uids}),
+        )
+
+    def _cover(self, change: Change, held: Held, original: Held) -> list[list[int]]:
+        """Note that an event is covered; `original` is the event itself, or the event that it copies. Return the event that is due."""
+        amendment, event = self._terms.amendment, held.event
+        time_ns = event.event_time_ns if amendment is None or amendment.time_ns is None else amendment.time_ns
+        self._metrics.check_adjustable(held, min(time_ns, event.event_time_ns))
+        if not self._terms.may_adjust and self._metrics.is_sealed(
+            held.slot, event.account_id, min(time_ns, event.event_time_ns)
+        ):
+            raise sealed_error()
+        if amendment is None:
+            change.covered.append(event.offset)
+            return []
+        if self._metrics.aggregation(held.slot).counts_distinct and amendment != Amendment(
+            properties=amendment.properties
+        ):
+            raise InvalidRequestError(
+                "of events that count as distinct values only properties are amended: void them, and send the right ones"
+            )
+        row = self._amended_row(held, amendment, time_ns)
+        is_sealed = any(
+            self._metrics.is_sealed(one.slot, event.account_id, at)
+            for one in (held, original)
+            for at in (time_ns, event.event_time_ns)
+        )
+        if is_sealed and (amendment.properties or amendment.time_ns is not None):
+            raise InvalidRequestError(
+                "of an event in a sealed period only the value can be amended: an adjustment has no dimensions"
+            )
+        if is_sealed != self._metrics.is_sealed(
+            held.slot, event.account_id, time_ns
+        ) or is_sealed != self._metrics.is_sealed(original.slot, event.account_id, time_ns):
+            raise InvalidRequestError(
+                "the period is sealed for only one of two metrics that count the events: void them, or wait until both are sealed"
+            )
+        if is_sealed:
+            change.values.append(row)
+            return []
+        change.covered.append(event.offset)
+        if held is original:
+            change.due.append(event.offset)
+        if self._metrics.aggregation(held.slot).counts_distinct:
+            self._same.append(event.offset)
+            return []
+        row[SealedValue.OFFSET] += 2**62  # the new event is stored after all others
+        row[SealedValue.ORDER_TIME] = time_ns
+        return [row]
+
+    def _amended_row(self, held: Held, amendment: Amendment, time_ns: int) -> list[int]:
+        """Return the `SealedValue` of an amended event."""
+        event = held.event
+        value = self._values[event.offset][SealedValue.VALUE] if event.offset in self._values else event.value
+        if isinstance(value, int) and self._metrics.aggregation(held.slot).has_units:
+            value = amended_value(amendment, value)
+        else:
+            value = 0
+        order_ns = min(time_ns, event.append_time_ns) if event.offset >= self._rules.ordered_from else time_ns
+        return [event.offset, held.slot, signed(event.account_id), time_ns, order_ns, value]
+
+    def sealed_meanwhile(self, refused: Sequence[Held], copies: Mapping[int, list[Held]]) -> CorrectionPlan:
+        """Return the plan that counts amended events by adjustments, because their period was sealed before they were stored.
+
+        `refused` are the covered events. The plan leaves out the events that an adjustment can't stand for.
+        """
+        changes: defaultdict[int, Change] = defaultdict(Change)
+        amendment = self._terms.amendment or Amendment()
+        for held in refused:
+            events, time_ns = [held, *copies.get(held.event.offset, ())], held.event.event_time_ns
+            events = list(compress(events, _are_among(events, self._covered)))  # a voided copy stays voided
+            if amendment.time_ns is None and all(
+                self._metrics.is_sealed(slot, held.event.account_id, time_ns)
+                and not self._metrics.aggregation(slot).counts_distinct
+                for slot, _ in events
+            ):
+                change = changes[held.event.account_id]
+                change.events += events
+                change.values += [self._amended_row(one, amendment, time_ns) for one in events]
+        values = {row[SealedValue.OFFSET]: row for change in changes.values() for row in change.values}
+        covered = without(self._covered, np.array(list(values), np.int64))
+        return CorrectionPlan(changes, self.standing, _standing(self._wanted, covered, self._values | values))
+
+    def _cover_parents(self, offsets: Iterable[int], found: list[int]) -> list[Correction]:
+        """Add to `found` the events in whose place some events came: these stand for the same usage. Return the corrections concerned."""
+        corrections = {}
+        for offset in offsets:
+            parent = offset
+            while parent in self._parents:
+                parent, correction = self._parents[parent]
+                found.append(parent)
+                corrections[id(correction)] = correction
+        return list(corrections.values())
+
+    def _flip(self, changes: Iterable[Change], wanted: Ints) -> None:
+        """Find the events of open periods that cells have to lose, or to get back."""
+        for change in changes:
+            states = zip(
+                change.events,
+                _are_among(change.events, wanted),
+                _are_among(change.events, self._corrections.out),
+                strict=True,
+            )
+            for held, is_wanted_out, is_out in states:
+                if is_wanted_out != is_out and not self._metrics.is_sealed(
+                    held.slot, held.event.account_id, held.event.event_time_ns
+                ):
+                    (change.put_back if is_out else change.taken_out).append(held)
+
+    def reverted(
+        self, correction: Correction, events: Sequence[Held], voided: Container[int]
+    ) -> CorrectionPlan:
+        """Return the plan that ends a correction; `events` are those that `left_of` names."""
+        changes: defaultdict[int, Change] = defaultdict(Change)
+        own_values = {row[0]: row for row in correction.sealed_values.tolist()}
+        for held, is_covered in zip(events, _are_among(events, correction.covered), strict=True):
+            change, offset = changes[held.event.account_id], held.event.offset
+            self._metrics.check_adjustable(held, held.event.event_time_ns)
+            change.chosen = correction.accounts.get(held.event.account_id, 0)
+            if is_covered or offset in own_values:
+                change.covered += [offset] if is_covered else []
+                change.values += [own_values[offset]] if offset in own_values else []
+            elif offset not in voided:
+                change.kept_out.append(offset)
+            else:  # its copy subtracts it, and the void holds for the event in whose place it came
+                self._cover_parents([offset], change.kept_out)
+                continue
+            change.events.append(held)
+        others = [one for one in self._corrections if one is not correction]
+        kept = _offsets([correction.kept_out.tolist(), *(change.kept_out for change in changes.values())])
+        wanted = np.union1d(wanted_out(others), kept)
+        self._flip(changes.values(), wanted)
+        return CorrectionPlan(
+            changes, self.standing, _standing(wanted, _covered_by(others), _values_of(others))
+        )
+
+
+def left_of(correction: Correction) -> set[int]:
+    """Return the offsets of the events that the revert of a correction has yet to deal with."""
+    new = correction.pairs[:, 1]
+    return {
+        *correction.covered.tolist(),
+        *correction.sealed_values[:, SealedValue.OFFSET].tolist(),
+        *new[~are_among(new, correction.kept_out)].tolist(),
+    }
+
+
+def amended(terms: CorrectionTerms, event: EventRecord) -> Event:
+    """Return the event that a correction stores in place of another one."""
+    amendment = terms.amendment or Amendment()
+    changes_value = amendment.value is not None or amendment.factor is not None
+    properties = event.properties | amendment.properties
+    return Event(
+        event.account_id,
+        event.metric_code,
+        amended_value(amendment, event.value)
+        if changes_value and isinstance(event.value, int)
+        else event.value,
+        event.event_time_ns if amendment.time_ns is None else amendment.time_ns,
+        {key: text for key, text in properties.items() if text is not None},
+        OperationType(event.operation),
+        id=id_of_amended(event.partition, event.offset, terms.name or "preview"),
+    )
+
+
+def check_amended(terms: CorrectionTerms, events: Sequence[Held]) -> None:
+    """See that the events can be stored that take the place of others. Raises InvalidRequestError."""
+    for bad in encode_events([amended(terms, held.event) for held in events], 0, 0, 0).bad:
+        raise InvalidRequestError(f"an amended event can't be stored: {bad.message}")
+
+
+def standing_of(corrections: Corrections) -> Standing:
+    """Return how events count by some corrections."""
+    return _standing(wanted_out(corrections), _covered_by(corrections), _values_of(corrections))
+
+
+class Charging:
+    """Says what a plan changes in the ledger. It has the features as of its making, and threads may use it.
+
+    Attributes:
+        versions: of the features.
+    """
+
+    def __init__(self, ledger: Ledger, schemas: SchemaTable, plan: CorrectionPlan) -> None:
+        self.versions = ledger.versions
+        self._slots = ledger.usage_slots(schemas)
+        self._features = list(ledger.feature_log)
+        self._recounted = set(ledger.beginnings)
+        self._plan = plan
+
+    @functools.cached_property
+    def _countings(self) -> list[tuple[Counting, int]]:
+        return [(Counting(self._plan.before), -1), (Counting(self._plan.after), 1)]
+
+    def charged(self, events: Iterable[Held]) -> Ints:
+        """Return the table of `Charged` for events of the plan."""
+        rows, uids = [], list({record.uid: None for _, record in self._features})
+        for slot, event in events:
+            if slot not in self._slots:
+                continue
+            values = [(counting.value_of(event), sign) for counting, sign in self._countings]
+            for value, sign in values if values[0][0] != values[1][0] else ():
+                usage = None if value is None else self._slots[slot].usage_of(event, value)
+                if usage is not None and (charge := self.versions.charge_of(usage)) is not None:
+                    place, source, time_ns, cost, precedes = charge
+                    rows.append(
+                        (signed(event.account_id), uids[place], source, time_ns, precedes, sign * cost)
+                    )
+        return np.array(rows, np.int64).reshape(-1, Charged.WORDS)
+
+    def uses(self, events: Iterable[Held], metrics: Concerned) -> Ints:
+        """Return the table of `Use` for events, as far as they have used features that aren't recounted."""
+        rows = _uses_of(events, metrics, self._features)
+        found: Ints = rows[~np.isin(rows[:, Use.FEATURE], list(self._recounted))]
+        return found
+
+
+def _uses_of(
+    events: Iterable[Held], metrics: Concerned, features: Sequence[tuple[int, FeatureRecord]]
+) -> Ints:
+    """Return the table of `Use` for events; `features` has each change of a feature with its offset."""
+    rows = []
+    drawing = {uid for _, record in features for uid in record.metrics}
+    for slot, event in events:
+        uid = metrics.schemas.record(slot).uid
+        if uid in drawing and isinstance(event.value, int):
+            counts = not metrics.aggregation(slot).has_values
+            if cost := cost_at(event.offset, uid, event.value, event.properties, features, counts=counts):
+                place = event.offset, event.append_time_ns, event.event_time_ns
+                rows.append(
+                    (
+                        signed(event.account_id),
+                        cost.uid,
+                        cost.has_books,
+                        *place,
+                        min(cost.amount, limits.VALUE_MAX),
+                    )
+                )
+    return np.array(sorted(rows), np.int64).reshape(-1, Use.WORDS)
+
+
+def _are_among(events: Sequence[Held], ascending: Ints) -> list[bool]:
+    found: list[bool] = are_among(
+        np.array([held.event.offset for held in events], np.int64), ascending
+    ).tolist()
+    return found
+
+
+def _offsets(lists: Iterable[list[int]]) -> Ints:
+    return np.array([offset for offsets in lists for offset in offsets], np.int64)
+
+
+def _values_of(corrections: Iterable[Correction]) -> dict[int, list[int]]:
+    """Return by offset the value that the newest correction gives an event of a sealed period."""
+    return {row[SealedValue.OFFSET]: row for one in corrections for row in one.sealed_values.tolist()}
+
+
+def _covered_by(corrections: Iterable[Correction]) -> Ints:
+    """Return the events that some correction has covered without giving them a sealed value."""
+    covered = [without(one.covered, one.sealed_values[:, SealedValue.OFFSET]) for one in corrections]
+    return np.unique(np.concatenate([NO_OFFSETS, *covered]))
+
+
+def _standing(wanted: Ints, covered: Ints, values: Mapping[int, list[int]]) -> Standing:
+    """An event's sealed value counts as an event in its place would: also where the correction that has stored the event is reverted."""
+    offsets = np.array(list(values), np.int64)
+    counting = offsets[~are_among(offsets, covered)]
+    return Standing(np.union1d(wanted, offsets), [values[offset] for offset in counting.tolist()])

@@ -1,0 +1,240 @@
+"""Counts the cells again that lose events or get them back.
+
+The scans read the archive and the log in steps. Then they go on with the records that have come meanwhile, in the turn of the loop in
+which the leader writes the result. So the result has every event below its own offset, and each copy adds later ones as ever.
+"""
+
+from __future__ import annotations
+
+import bisect
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from tallymark_core.layouts import Cell, CountedMember, ScanRow, ScanUnique
+from tallymark_core.library import core
+from tallymark_protocol.chunks.sections import property_set
+from tallymark_protocol.messages import EventRecord
+from tallymark_protocol.values.identifiers import encode_text
+from tallymark_store.corrections.event_reader import Reader, rows_of
+from tallymark_store.corrections.metrics import Concerned, Held
+from tallymark_store.corrections.totals import Bounds
+from tallymark_store.fold import Fold
+from tallymark_store.fold.billings import OWN_MONTH
+from tallymark_store.fold.cells import NO_COMBO, PERIOD, signed
+from tallymark_store.fold.correction_steps import Ints
+from tallymark_store.queries.scan.raw_totals import TotalsScan
+
+_MEMBER: Final = 1  # the state of a scan's entry whose value is in the set
+_STATISTICS: Final = slice(ScanRow.COUNT, ScanRow.UNIQUES)
+
+# Tells an event's combination: its dimension values, and an offset at which the same values are declared.
+Values = tuple[tuple[tuple[str, str], ...], int]
+
+
+class _Touched(NamedTuple):
+    """The cells and the entries of sets that have some events of one slot; each by account."""
+
+    periods: defaultdict[int, set[Bounds]]
+    days: defaultdict[int, set[tuple[Bounds, Values]]]
+    members: defaultdict[int, set[tuple[Bounds, int, int]]]
+
+
+class _Scanned(NamedTuple):
+    """A scan, and the numbers of its buckets."""
+
+    scan: TotalsScan
+    buckets: dict[Bounds, int]
+
+
+class Recount:
+    """Counts cells of one slot again; with `is_own`, those of one own month of some accounts."""
+
+    def __init__(self, slot: int, touched: _Touched, fold: Fold, *, is_own: bool = False) -> None:
+        self._mark = OWN_MONTH if is_own else 0  # of the starts of cells
+        self._is_set = fold.schemas.record(slot).schema.aggregation.counts_distinct
+        self._slot = slot
+        self._touched = touched
+        self._only = next(iter(touched.periods)) if len(touched.periods) == 1 else None
+        width = len(fold.schemas.record(slot).schema.filters)
+        values = {values for days in touched.days.values() for _, values in days}
+        self._combinations = {
+            one: _combination(fold, slot, width, one) for one in values
+        }  # -1: its days had no room
+        known = sorted(set(self._combinations.values()) - {-1})
+        self._groups = {combination: number for number, combination in enumerate(known)}
+        self._group_keys = [
+            tuple(
+                (value.kind, value.value) for value in fold.dimensions.group(combination, list(range(width)))
+            )
+            for combination in (known if width else ())
+        ]
+        self._scans: list[_Scanned] = []  # of periods, and of days where the slot has such cells
+
+    async def count(self, reader: Reader, skipped: Ints) -> None:
+        """Count the events below the reader's end."""
+        periods = sorted({period for found in self._touched.periods.values() for period in found})
+        days = sorted({day for found in self._touched.days.values() for day, _ in found})
+        for buckets, groups in ((periods, []), (days, self._group_keys)):
+            if buckets:
+                scan = await reader.run(
+                    partial(reader.raw.totals, self._slot, self._only, buckets, skipped, reader.end, groups)
+                )
+                self._scans.append(_Scanned(scan, {bounds: number for number, bounds in enumerate(buckets)}))
+
+    @property
+    def scans(self) -> list[TotalsScan]:
+        """The scans, which the caller has go on up to the log's end."""
+        return [one.scan for one in self._scans]
+
+    def result(self, accounts: list[int], offset: int) -> tuple[list[list[int]], list[list[int]]]:
+        """Return the cells and the entries of sets of some accounts, for the record at an offset."""
+        periods, *days = self._scans
+        if self._touched.periods.keys().isdisjoint(accounts):
+            return [], []
+        rows = self._rows(periods, accounts)
+        cells = []
+        for account in accounts:
+            for period in sorted(self._touched.periods.get(account, ())):
+                row = rows.get((account, periods.buckets[period], 0))
+                cells.append(self._cell(account, period, PERIOD, row))
+                if self._is_set:
+                    cells[-1][Cell.LO], cells[-1][Cell.LAST_OFFSET] = (
+                        row[ScanRow.UNIQUES] if row else 0,
+                        offset,
+                    )
+        if not days:
+            return cells, self._members(periods, accounts) if self._is_set else []
+        rows = self._rows(days[0], accounts)
+        for account in accounts:
+            keys = {(day, self._combinations[values]) for day, values in self._touched.days.get(account, ())}
+            cells += [
+                self._cell(
+                    account,
+                    day,
+                    combination,
+                    rows.get((account, days[0].buckets[day], self._groups[combination])),
+                )
+                for day, combination in sorted(keys)
+                if combination >= 0
+            ]
+        return cells, []
+
+    def _rows(self, scanned: _Scanned, accounts: list[int]) -> dict[tuple[int, int, int], list[int]]:
+        rows = rows_of(scanned.scan.rows, accounts, self._only)
+        return {(row[ScanRow.ACCOUNT], row[ScanRow.BUCKET], row[ScanRow.GROUP]): row for row in rows}
+
+    def _cell(self, account: int, bounds: Bounds, combination: int, row: list[int] | None) -> list[int]:
+        cell = [
+            signed(account),
+            bounds[0] + self._mark,
+            signed(combination << 32 | self._slot),
+            *[0] * (Cell.WORDS - Cell.COUNT),
+        ]
+        if row is not None:
+            cell[Cell.COUNT : Cell.LINKS] = row[_STATISTICS]
+        return cell
+
+    def _members(self, periods: _Scanned, accounts: list[int]) -> list[list[int]]:
+        wanted = [
+            (account, *member)
+            for account in accounts
+            for member in sorted(self._touched.members.get(account, ()))
+        ]
+        entries, rows = periods.scan.uniques, periods.scan.rows
+        entries = entries[
+            (entries[:, ScanUnique.STATE] != 0)
+            & np.isin(entries[:, ScanUnique.LO], [lo for _, _, lo, _ in wanted])
+        ]
+        owners = rows[entries[:, ScanUnique.ROW]][:, [ScanRow.ACCOUNT, ScanRow.BUCKET]]
+        found = {
+            (account, bucket, lo, hi): [time, offset, int(state == _MEMBER)]
+            for (account, bucket), (_, lo, hi, time, offset, state) in zip(
+                owners.tolist(), entries.tolist(), strict=True
+            )
+        }
+        return [
+            [
+                signed(account),
+                period[0] + self._mark,
+                self._slot,
+                lo,
+                hi,
+                *found.get((owner, periods.buckets[period], lo, hi), [-1, 0, 0]),
+            ]
+            for account, period, lo, hi in wanted
+            for owner in [signed(account) if self._only is None else 0]
+        ]
+
+
+async def recounts_of(reader: Reader, events: Sequence[Held], skipped: Ints) -> list[Recount]:
+    """Count the cells again that have some events, without the events at the offsets `skipped`."""
+    found = []
+    for (slot, month), touched in (await reader.offload(_touched_by, reader.metrics, events)).items():
+        found.append(Recount(slot, touched, reader.partition.fold, is_own=month is not None))
+        await found[-1].count(reader, skipped)
+    return found
+
+
+def tables_of(recounts: Iterable[Recount], accounts: list[int], offset: int) -> tuple[Ints, Ints]:
+    """Return the tables of cells and of entries of sets for the step at an offset."""
+    results = [recount.result(accounts, offset) for recount in recounts]
+    return (
+        np.array([row for cells, _ in results for row in cells], np.int64).reshape(-1, Cell.WORDS),
+        np.array([row for _, members in results for row in members], np.int64).reshape(
+            -1, CountedMember.WORDS
+        ),
+    )
+
+
+def _touched_by(metrics: Concerned, events: Sequence[Held]) -> dict[tuple[int, Bounds | None], _Touched]:
+    """Return what some events have touched: by slot, and by each own month or None for the metric's calendar."""
+    found: defaultdict[tuple[int, Bounds | None], _Touched] = defaultdict(
+        lambda: _Touched(defaultdict(set), defaultdict(set), defaultdict(set))
+    )
+    schemas = metrics.schemas
+    for slot in sorted({held.slot for held in events}):
+        touched, months = found[slot, None], dict[int, Bounds]()  # the last one of each account
+        record, period, day = schemas.record(slot), (0, 0), (0, 0)
+        keys, is_set = [one.key for one in record.schema.filters], record.schema.aggregation.counts_distinct
+        declared = sorted({0, *(since for values in schemas.declared(slot) for since in values.values())})
+        for event in (held.event for held in events if held.slot == slot):
+            time_ns = event.event_time_ns
+            if not max(period[0], day[0]) <= time_ns < min(period[1], day[1]):
+                period, day = schemas.period_of(slot, time_ns), schemas.day_of(slot, time_ns)
+            account = event.account_id
+            month = months.get(account, (0, 0))
+            if not month[0] <= time_ns < month[1] and schemas.counts_months(slot):
+                own = metrics.months_of(account).cell_month(time_ns)
+                month = months[account] = (0, 0) if own is None else (own.start_ns, own.end_ns)
+            if month[0] < month[1]:
+                found[slot, month].periods[account].add(month)
+                if is_set:
+                    found[slot, month].members[account].add((month, *_member_of(event, record.uid)))
+            touched.periods[account].add(period)
+            if is_set:
+                touched.members[event.account_id].add((period, *_member_of(event, record.uid)))
+            else:
+                values = tuple((key, event.properties[key]) for key in keys if key in event.properties)
+                since = declared[bisect.bisect_right(declared, event.offset) - 1]
+                touched.days[event.account_id].add((day, (values, since)))
+    return found
+
+
+def _member_of(event: EventRecord, uid: int) -> tuple[int, int]:
+    """Return the two words by which sets know an event's value."""
+    if isinstance(event.value, int):
+        return signed(event.value), 0
+    key, text = np.empty(2, np.int64), encode_text(event.value)
+    core.blake2b_128(0, uid, text, len(text), key)
+    return int(key[0]), int(key[1])
+
+
+def _combination(fold: Fold, slot: int, width: int, values: Values) -> int:
+    if not width:
+        return NO_COMBO
+    encoded = property_set(values[0])
+    return core.find_combination(fold.dimensions.arrays.native, slot, width, encoded, len(encoded), values[1])

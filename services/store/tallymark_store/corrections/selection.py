@@ -1,0 +1,141 @@
+"""Which events a choice covers, and which events of second metrics belong to them. Pure."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Container, Hashable, Iterable, Sequence
+
+from tallymark_protocol import limits
+from tallymark_protocol.definitions.voids import AMENDS, offset_in_id
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError
+from tallymark_protocol.messages import EventChoice, EventRecord
+from tallymark_protocol.values.identifiers import decode_event_id, text_of_event_id
+from tallymark_store.corrections.metrics import Concerned, Held
+
+
+def id_text(event: EventRecord) -> str:
+    """Return an event's id as lists show it; "" for none."""
+    return "" if event.event_id is None else text_of_event_id(decode_event_id(event.event_id))
+
+
+def check_count(events: int) -> None:
+    """Refuse to hold more events in memory. Raises InvalidRequestError."""
+    if events > limits.CORRECTION_EVENTS_MAX:
+        raise InvalidRequestError(
+            f"the correction concerns more than {limits.CORRECTION_EVENTS_MAX:,} events of one partition: choose a shorter range, "
+            "or one account",
+            code=ErrorCode.TOO_LARGE,
+        )
+
+
+class Chooser:
+    """Gathers the events that a choice covers. The events of one slot come in the order of their offsets.
+
+    Args:
+        choice: without its range and account, which all events have.
+        metrics: the corrected one is the first.
+        voided: offsets of events that are voided by themselves, for good. No choice covers them.
+        out: offsets of events that other corrections keep from counting. No repeat is among them, and none is repeated.
+
+    Attributes:
+        firsts: for a choice of repeats, the first event with each content.
+    """
+
+    def __init__(
+        self, choice: EventChoice, metrics: Concerned, voided: Container[int], out: Container[int]
+    ) -> None:
+        self.firsts: dict[Hashable, Held] = {}
+        self._choice = choice
+        self._metrics = metrics
+        self._voided = voided
+        self._out = out
+        self._where = [(item.key, frozenset(item.values)) for item in choice.where]
+        self._has_values = metrics.aggregation(metrics.slots[0]).has_values
+        # Offsets of events whose id has the prefix, or stands for such an id.
+        self._with_prefix: set[int] = set()
+        self._chosen: list[Held] = []
+
+    @property
+    def chosen(self) -> list[Held]:
+        """The covered events, by offset."""
+        return sorted(self._chosen, key=lambda held: held.event.offset)
+
+    def content(self, event: EventRecord) -> Hashable:
+        """Return the content that an event shares with its repeats."""
+        value = event.value if self._has_values else 0
+        return event.account_id, event.event_time_ns, value, event.operation, *event.properties.items()
+
+    def take(self, slot: int, events: Iterable[EventRecord]) -> None:
+        """Look at further events. Raises InvalidRequestError where there are too many."""
+        for event in events:
+            if self._choice.id_prefix:
+                self._note_id(event)
+            held = Held(slot, event)
+            if event.offset in self._voided or self._metrics.owner(held) < 0:
+                continue
+            found = self._repeat(held) if self._choice.repeats else held
+            if found is not None and self._passes(found):
+                self._chosen.append(found)
+        check_count(len(self._chosen))
+        check_count(len(self.firsts) // 2)
+
+    def _note_id(self, event: EventRecord) -> None:
+        text = id_text(event)
+        earlier = offset_in_id(text)
+        if earlier in self._with_prefix if earlier >= 0 else text.startswith(self._choice.id_prefix):
+            self._with_prefix.add(event.offset)
+
+    def _repeat(self, held: Held) -> Held | None:
+        """Return the later one of an event and the first known event with its content; None where there is no such event."""
+        if held.event.offset in self._out:
+            return None
+        content = self.content(held.event)
+        first = self.firsts.setdefault(content, held)
+        if first.event.offset <= held.event.offset:
+            return None if first is held else held
+        self.firsts[content] = held
+        return first
+
+    def _passes(self, held: Held) -> bool:
+        choice, event = self._choice, held.event
+        return (
+            choice.load in {None, self._metrics.load(held.slot)}
+            and (not choice.id_prefix or event.offset in self._with_prefix)
+            and all(event.properties.get(key) in values for key, values in self._where)
+        )
+
+
+def storing_of(event: EventRecord) -> tuple[int, int, int]:
+    """Return the account, the time and the append time, which an event shares with its copies in second metrics."""
+    return event.account_id, event.event_time_ns, event.append_time_ns
+
+
+def backfilled_offset(copy: EventRecord) -> int:
+    """Return the offset of the event that an event of a backfill copies; -1 for any other event."""
+    offset = id_text(copy).partition(":")[2]
+    return int(offset) if offset.isascii() and offset.isdecimal() else -1
+
+
+def copies_in_second(
+    originals: Sequence[EventRecord], counted: Sequence[EventRecord], *, has_values: bool
+) -> dict[int, EventRecord]:
+    """Return by the offset of an event its copy in a second metric, where that has one.
+
+    Equal events are stored in the same order for both metrics. The second metric may lack the first of them.
+
+    Args:
+        originals: by offset; with each event all that were stored with it.
+        counted: by offset, the second metric's events that were stored with them.
+        has_values: whether the second metric counts values.
+    """
+
+    def content(event: EventRecord) -> Hashable:
+        return *storing_of(event), event.value if has_values else 0, *event.properties.items()
+
+    copies: defaultdict[Hashable, list[EventRecord]] = defaultdict(list)
+    for event in counted:
+        if event.event_id is None or id_text(event).startswith(AMENDS):  # a copy has no id of a program's
+            copies[content(event)].append(event)
+    return {
+        event.offset: equal.pop() for event in reversed(originals) if (equal := copies.get(content(event)))
+    }

@@ -1,0 +1,41 @@
+"""An account's totals as they would be if no period were sealed: with all corrections, counted from raw events.
+
+A review needs them for joined accounts, whose common total doesn't follow from the change of one account's total.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from tallymark_protocol.messages import Row, StoreTotals, TotalsResult
+from tallymark_store.corrections.amounts import unsealed_amounts
+from tallymark_store.corrections.event_reader import Reader, StoreReads
+from tallymark_store.corrections.metrics import Concerned
+from tallymark_store.corrections.plans import standing_of
+from tallymark_store.corrections.totals import counted_totals
+from tallymark_store.engine.ports import Offload
+from tallymark_store.partition.partition import Partition
+
+
+async def unsealed(
+    reads: StoreReads, offload: Offload, partition: Partition, call: StoreTotals, stored: TotalsResult
+) -> TotalsResult:
+    """Return the answer to a question about one account's whole totals, given the usual answer. Raises InvalidRequestError."""
+    fold, account = partition.fold, call.account_id
+    slot = fold.schemas.slot_of_uid(stored.metric_uid)
+    if account is None or slot < 0:
+        return stored
+    uids = {stored.metric_uid, *(fold.schemas.record(one.slot).uid for one in fold.schemas.parts_of(slot))}
+    if not any(account in one.accounts and not uids.isdisjoint(one.uids) for one in fold.corrections):
+        return stored
+    standing = await offload(standing_of, fold.corrections.as_now())
+    metrics = Concerned(fold.schemas, [slot], [], 0, fold.billings.snapshot(account))
+    reader = Reader(reads, partition, metrics, stored.as_of, offload)
+    if metrics.aggregation(slot).is_over_time:
+        rows = await unsealed_amounts(reader, slot, call, stored.rows, standing)
+    else:
+        totals = await counted_totals(
+            reader, slot, [(account, bucket) for bucket in call.buckets], standing, fold.rules
+        )
+        rows = [Row(totals[account, bucket], number) for number, bucket in enumerate(call.buckets)]
+    return msgspec.structs.replace(stored, rows=rows)

@@ -1,0 +1,599 @@
+"""A correction's way through the leader of a partition. Read `Work` from top to bottom.
+
+Appends go on meanwhile. The work begins again where they disturb it: where a chosen event is voided, a metric changes, or a period
+is sealed. Work that was cut off goes on with the accounts that have no step yet.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import msgspec
+import numpy as np
+
+from tallymark_protocol import limits
+from tallymark_protocol.chunks.events import encode_events
+from tallymark_protocol.chunks.payload import payload_of_chunk
+from tallymark_protocol.definitions.loads import BACKFILL_PREFIX
+from tallymark_protocol.definitions.voids import id_of_amended
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, Reason, UnavailableError
+from tallymark_protocol.messages import (
+    CorrectionApply,
+    CorrectionEffect,
+    CorrectionPreview,
+    CorrectionRevert,
+    CorrectionTerms,
+    EventRecord,
+    TotalChange,
+)
+from tallymark_protocol.periods.bill_periods import bill_at
+from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.rules.corrections import check_same, reverted_error
+from tallymark_protocol.rules.joins import Bounds, Term
+from tallymark_store.corrections.event_reader import Reader, StoreReads, account_of, times_of
+from tallymark_store.corrections.metrics import Concerned, Held
+from tallymark_store.corrections.plans import (
+    Change,
+    Charging,
+    CorrectionPlan,
+    Planner,
+    amended,
+    check_amended,
+    left_of,
+)
+from tallymark_store.corrections.recounts import Recount, recounts_of, tables_of
+from tallymark_store.corrections.selection import Chooser, id_text
+from tallymark_store.corrections.totals import changes_of
+from tallymark_store.engine.own_appends import append_own
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
+from tallymark_store.fold.correction_steps import Ints, Step, packed
+from tallymark_store.fold.corrections import Correction, merged, without
+from tallymark_store.fold.rules import BILLS, LATE_AMENDMENTS
+from tallymark_store.partition.named_records import named
+from tallymark_store.queries.raw_reads import Window
+from tallymark_store.queries.scan.erased_events import check_not_erased
+from tallymark_store.queries.stepped_reads import SteppedRead
+
+_ATTEMPTS_MAX: Final = 8
+_STEP_ACCOUNTS: Final = 200  # the fold and the ledger take a step in one turn of the loop
+_STEP_EVENTS: Final = 100_000  # a step takes no further account beyond them
+_CHANGES_SHOWN: Final = 1_000
+_EXAMPLES: Final = 5
+
+
+class _DisturbedError(Exception):
+    """The log has changed under the work."""
+
+
+class Tools(NamedTuple):
+    """The parts of a store that the work needs."""
+
+    store: Store
+    reads: StoreReads
+    offload: Offload
+    rng: random.Random
+
+
+class Work:
+    """Carries out one call. No other work on the partition's corrections runs meanwhile."""
+
+    def __init__(
+        self,
+        tools: Tools,
+        call: CorrectionPreview,
+        second_metrics: Sequence[str],
+        joined: Sequence[tuple[int, Bounds, Bounds | None]] = (),
+    ) -> None:
+        self._joined: dict[int, list[Term]] = {}
+        for account, since, until in joined:
+            self._joined.setdefault(account, []).append(Term(account, since, until))
+        self._tools = tools
+        self._store = tools.store
+        self._call = call
+        self._terms = call.terms
+        self._codes = [call.terms.metric_code, *second_metrics]
+        self._partition = tools.store.appends.leading(call.partition)
+        self._generation = tools.store.generation(call.partition)
+
+    async def run(self) -> CorrectionEffect:
+        """Do the work, and return its effect.
+
+        Raises:
+            InvalidRequestError: the events can't be corrected so, or raw events are gone.
+            AlreadyExistsError: another correction has the name.
+            UnavailableError: the leadership has ended, or the work was disturbed again and again; call again.
+        """
+        for _ in range(_ATTEMPTS_MAX):
+            try:
+                return await self._attempt()
+            except _DisturbedError:
+                continue
+        raise UnavailableError("the events are being corrected by others at the same time: call again")
+
+    async def _attempt(self) -> CorrectionEffect:
+        reader = await self._begin()
+        if reader is None:
+            return CorrectionEffect()
+        check_not_erased(reader.erased, self._terms.choice.account_id)
+        corrections, uid = self._partition.fold.corrections, self._uid(reader)
+        for unfinished in [one for one in corrections if one.uid == uid and len(one.due)]:
+            await self._store_due(reader, unfinished)
+            raise _DisturbedError
+        known = corrections.by_name.get((uid, self._terms.name))
+        if known is not None and type(self._call) is not CorrectionPreview:
+            check_same(known.terms, self._terms)
+        if isinstance(self._call, CorrectionRevert):
+            return await self._revert(reader, known)
+        if isinstance(self._call, CorrectionApply) and known is not None:
+            if known.reverted_ns:
+                raise reverted_error(self._terms.name)
+            # The first answer with this error may have been lost. Nothing has to take the place of an erased account's events.
+            if known.refused and all(reader.erased.offset_of(account) < 0 for account in known.accounts):
+                raise _refused_error(known.refused, "in an earlier call", known.terms.name)
+            if known.is_finished:
+                return CorrectionEffect(events=sum(known.accounts.values()), is_new=False)
+            self._terms = known.terms
+        return await self._apply(reader, known if isinstance(self._call, CorrectionApply) else None)
+
+    async def _begin(self) -> Reader | None:
+        """Have the fold reach the log's end, and return a reader of that state; None where the partition has no event of the metric."""
+        store, partition = self._store, self._partition
+        await store.catalog.catch_up()
+        self._check_leading()
+        store.raise_rules(partition)
+        if partition.schemas_stale:
+            store.control_records.refresh_schemas(partition)
+        sealing_ns = store.control_records.sealing_ns(partition)
+        await self._wait_folded()
+        schemas, records = partition.fold.schemas, map(store.catalog.get, self._codes)
+        slots = [-1 if record is None else schemas.slot_of_uid(record.uid) for record in records]
+        if slots[0] < 0:
+            return None
+        uid = schemas.record(slots[0]).uid
+        uids = {other for one in partition.fold.corrections if one.uid == uid for other in one.uids}
+        metrics = Concerned(
+            schemas,
+            [slot for slot in slots if slot >= 0],
+            sorted(uids),
+            sealing_ns,
+            partition.fold.billings.snapshot(self._terms.choice.account_id),
+        )
+        return Reader(self._tools.reads, partition, metrics, partition.applied, self._tools.offload)
+
+    def _check_leading(self) -> None:
+        number = self._call.partition
+        if (
+            self._store.appends.leading(number) is not self._partition
+            or self._store.generation(number) != self._generation
+        ):
+            raise UnavailableError(
+                f"the leadership of partition {number} has changed", code=ErrorCode.NOT_LEADER
+            )
+
+    async def _wait_folded(self) -> None:
+        await self._store.wait_committed(self._partition, self._partition.log_end, self._generation)
+        await self._store.wait_applied(self._partition)
+        self._check_leading()
+
+    @staticmethod
+    def _uid(reader: Reader) -> int:
+        return reader.metrics.schemas.record(reader.metrics.slots[0]).uid
+
+    async def _planner(self, reader: Reader, terms: CorrectionTerms) -> Planner:
+        fold = self._partition.fold
+        planner: Planner = await reader.offload(
+            Planner, terms, reader.metrics, fold.corrections.as_now(), fold.rules
+        )
+        return planner
+
+    # ------------------------------------------------------------ planned
+
+    async def _apply(self, reader: Reader, known: Correction | None) -> CorrectionEffect:
+        """Plan the correction for the accounts that have no step yet; write the steps, unless this is a preview."""
+        terms, choice, metrics = self._terms, self._terms.choice, reader.metrics
+        is_preview = not isinstance(self._call, CorrectionApply)
+        until = reader.end if is_preview else min(terms.until.get(self._call.partition, 0), reader.end)
+        offsets = (0, until) if choice.offset < 0 else (choice.offset, min(choice.offset + 1, until))
+        window = Window(choice.account_id, (choice.start_ns, choice.end_ns), offsets)
+        voided = await reader.voided(window)
+        planner = await self._planner(reader, terms)
+        out = await reader.offload(planner.standing.out)
+        chooser = Chooser(choice, metrics, voided, out)
+        for slot in (
+            metrics.slots[0],
+            *(slot for slot, _ in metrics.parts(metrics.slots[0], subtract=False)),
+        ):
+            if choice.repeats or choice.load in {None, metrics.load(slot)}:
+                await reader.each_page(slot, window, partial(chooser.take, slot))
+        chosen = [
+            held for held in chooser.chosen if known is None or held.event.account_id not in known.accounts
+        ]
+        if terms.amendment is not None:
+            chosen = [held for held in chosen if held.event.offset not in out]  # nothing takes their place
+            await reader.offload(check_amended, terms, chosen)
+        copies = await reader.copies(chosen)
+        plan = await reader.offload(planner.applied, chosen, copies, voided)
+        self._check_room(plan, len(out))
+        changes = await changes_of(reader, plan)
+        if not is_preview:
+            await self._write(reader, plan, changes)
+        examples = chosen[:: max(len(chosen) // _EXAMPLES, 1)][:_EXAMPLES]
+        firsts = [chooser.firsts[chooser.content(held.event)] for held in examples if choice.repeats]
+        return msgspec.structs.replace(
+            self._effect(plan, changes),
+            until=until,
+            out_already=sum(held.event.offset in out for held in chosen),
+            examples=self._shown(metrics, examples),
+            firsts=self._shown(metrics, firsts),
+        )
+
+    async def _revert(self, reader: Reader, known: Correction | None) -> CorrectionEffect:
+        """Plan the end of the correction for the accounts that still have it, and write the steps."""
+        if known is not None and known.reverted_ns and known.is_finished:
+            return CorrectionEffect(events=sum(known.accounts.values()), is_new=False)
+        # A correction that has yet to arrive here is noted as reverted, so that it never comes into force.
+        known = known or Correction(self._uid(reader), self._terms, 0)
+        self._terms = known.terms
+        window = Window(known.terms.choice.account_id, known.times or (0, 0), (0, reader.end))
+        slots = [reader.metrics.schemas.slot_of_uid(uid) for uid in known.uids]
+        events = await reader.at(slots, window, await reader.offload(left_of, known))
+        voided = await reader.voided(window)
+        plan = await reader.offload(
+            (await self._planner(reader, known.terms)).reverted, known, events, voided
+        )
+        changes = await changes_of(reader, plan)
+        await self._write(reader, plan, changes)
+        uncorrected = _backfilled_since(reader.metrics, known) if events else []
+        return msgspec.structs.replace(self._effect(plan, changes), uncorrected=uncorrected)
+
+    def _check_room(self, plan: CorrectionPlan, covered: int) -> None:
+        covered += sum(len(change.events) for change in plan.changes.values())
+        if (
+            covered > limits.CORRECTED_EVENTS_MAX
+            or len(self._partition.fold.corrections.by_name) >= limits.CORRECTIONS_MAX
+        ):
+            raise InvalidRequestError(
+                f"a partition has room for {limits.CORRECTIONS_MAX:,} corrections that cover {limits.CORRECTED_EVENTS_MAX:,} events",
+                code=ErrorCode.TOO_LARGE,
+            )
+
+    def _effect(self, plan: CorrectionPlan, changes: list[tuple[int, TotalChange]]) -> CorrectionEffect:
+        shown = [self._as_billed(change) for _, change in changes[:_CHANGES_SHOWN]]
+        return CorrectionEffect(
+            events=sum(change.chosen for change in plan.changes.values()),
+            changes=named(self._partition.judged.names, shown),
+            change_count=len(changes),
+        )
+
+    def _as_billed(self, change: TotalChange) -> TotalChange:
+        """Return a change that says whether it is an adjustment, also of a closed bill."""
+        fold, account = self._partition.fold, change.account_id
+        if change.is_sealed or change.end_ns > fold.bills.marks.until_ns:
+            return change
+        months = fold.billings.months_of(account)
+        # The calendar month of a zone may end after that of its bill.
+        last_ns = (
+            change.end_ns - 1
+            if months.billing_at(change.end_ns)
+            else max(change.start_ns, change.end_ns - DAY_NS)
+        )
+        return msgspec.structs.replace(
+            change, is_sealed=fold.bills.closed.is_closed(account, bill_at(months, last_ns))
+        )
+
+    def _deferred(self, metrics: Concerned, events: Iterable[Held]) -> list[int]:
+        """Return the joined accounts with sealed events among some. A review finds what changes on the bill that has them."""
+        if not self._joined or self._partition.judged.rules.version < BILLS:
+            return []
+        joined = (held for held in events if held.event.account_id in self._joined)
+        return sorted(
+            {
+                event.account_id
+                for slot, event in joined
+                if metrics.is_sealed(slot, event.account_id, event.event_time_ns)
+            }
+        )
+
+    def _own_adjustments(
+        self, changes: list[tuple[int, TotalChange]], deferred: list[int]
+    ) -> list[tuple[int, TotalChange]]:
+        """Return the changes of sealed periods that no join concerns."""
+
+        def is_joined(uid: int, change: TotalChange) -> bool:
+            ranges = (term.range_of(uid) for term in self._joined[change.account_id])
+            return any(
+                max(start_ns, change.start_ns) < min(end_ns, change.end_ns) for start_ns, end_ns in ranges
+            )
+
+        return [
+            (uid, one) for uid, one in changes if one.account_id not in deferred or not is_joined(uid, one)
+        ]
+
+    def _shown(self, metrics: Concerned, events: list[Held]) -> list[EventRecord]:
+        listed = [
+            msgspec.structs.replace(event, metric_code=self._codes[0], load=metrics.load(slot))
+            for slot, event in events
+        ]
+        return named(self._partition.judged.names, listed)
+
+    # ------------------------------------------------------------ counted again, and written
+
+    async def _write(
+        self, reader: Reader, plan: CorrectionPlan, changes: list[tuple[int, TotalChange]]
+    ) -> None:
+        """Write a step for some accounts at a time, and wait until all steps are committed."""
+        partition = self._partition
+        taken = [held for change in plan.changes.values() for held in change.taken_out]
+        back = [held for change in plan.changes.values() for held in change.put_back]
+        skipped = without(merged(partition.fold.corrections.out, _offsets(taken)), _offsets(back))
+        recounts = await recounts_of(reader, taken + back, skipped)
+        counted, batches = reader.end, list(_batches(plan.changes))
+        charging = Charging(partition.judged.ledger, partition.judged.schemas, plan)
+        for accounts in batches:
+            own = [plan.changes[account] for account in accounts]
+            step = await reader.offload(self._step, reader, plan, accounts, changes, charging)
+            events = [held for change in own for held in change.events]
+            counted = await self._reach_log_end(reader, recounts, events, counted)
+            if partition.judged.ledger.versions is not charging.versions:
+                raise _DisturbedError
+            cells, members = tables_of(recounts, accounts, partition.log_end)
+            step = msgspec.structs.replace(
+                step, cells=packed(cells), members=packed(members), is_last=accounts is batches[-1]
+            )
+            self._append(step, step.accounts)
+            due = {offset for change in own for offset in change.due}
+            await self._replace(reader, step, [held for held in events if held.event.offset in due])
+            await self._wait_folded()
+
+    def _append(self, step: Step, accounts: Container[int]) -> None:
+        """Write a step that concerns some accounts, and its effect on their grants."""
+        partition, records = self._partition, self._store.control_records
+        refunded = partition.fold.corrections.refunded
+        own = [(*key, amount) for key, amount in refunded.items() if key[0] in accounts]
+        records.append_correction(partition, msgspec.structs.replace(step, refunded=own))
+        if refunds := partition.judged.refunds:
+            records.append_correction(partition, _following(step, refunds=refunds))
+        if partition.judged.ledger.features:
+            self._store.bookkeeper.post(partition)
+
+    def _step(
+        self,
+        reader: Reader,
+        plan: CorrectionPlan,
+        accounts: list[int],
+        changes: list[tuple[int, TotalChange]],
+        charging: Charging,
+    ) -> Step:
+        """Return the step of some accounts, without the recount."""
+        own, metrics = [plan.changes[account] for account in accounts], reader.metrics
+        events = [held for change in own for held in change.events]
+        taken, back = (
+            [held for one in own for held in one.taken_out],
+            [held for one in own for held in one.put_back],
+        )
+        times = [*times_of(events), *(plan.times or ())] if events else []
+        chosen = {account: change.chosen for account, change in zip(accounts, own, strict=True)}
+        deferred = self._deferred(metrics, events)
+        return Step(
+            self._uid(reader),
+            self._terms,
+            is_revert=isinstance(self._call, CorrectionRevert),
+            uids=sorted(
+                {*plan.uids, *(metrics.schemas.record(slot).uid for slot in {held.slot for held in events})}
+            ),
+            times=(min(times), max(times)) if times else None,
+            accounts=chosen,
+            covered=packed([offset for one in own for offset in one.covered]),
+            values=packed([row for one in own for row in one.values]),
+            due=packed([offset for one in own for offset in one.due]),
+            kept_out=packed([offset for one in own for offset in one.kept_out]),
+            taken_out=packed(np.sort(_offsets(taken))),
+            put_back=packed(_offsets(back)),
+            adjustments=self._own_adjustments(
+                [(uid, one) for uid, one in changes if one.is_sealed and one.account_id in chosen], deferred
+            ),
+            deferred=deferred,
+            charged=packed(charging.charged(events)),
+            given_back=packed(charging.uses(taken, metrics)),
+            used_again=packed(charging.uses(back, metrics)),
+        )
+
+    async def _reach_log_end(
+        self, reader: Reader, recounts: list[Recount], events: list[Held], counted: int
+    ) -> int:
+        """Have the recounts go on from the offset `counted` to the log's end, and return that. The caller writes in the same turn."""
+        partition, scans = self._partition, [scan for recount in recounts for scan in recount.scans]
+        window, offsets = (
+            Window(account_of(events), times_of(events), (0, 0)),
+            {held.event.offset for held in events},
+        )
+        accounts = {held.event.account_id for held in events}
+        # The first round reads in steps what has come during the long scans; the second one reads the little rest at once.
+        for is_last in (False, True):
+            self._check_leading()
+            end = partition.log_end
+            is_current = reader.metrics.is_current(
+                partition.judged.schemas, self._store.control_records.sealing_ns(partition)
+            )
+            is_current &= reader.metrics.are_current(
+                accounts,
+                partition.judged.ledger.billings.months_of,
+                self._store.control_records.sealing_ns(partition),
+            )
+            is_current &= partition.judged.erased.end == reader.erased.end
+            if not is_current or partition.index.log_start > (reader.end if is_last else counted):
+                raise _DisturbedError
+            for scan in scans:
+                scan.extend(end)
+            read, counted = SteppedRead(scans, lambda: None), end
+            if is_last:
+                read.run()
+            else:
+                await reader.run(lambda read=read: read)  # type: ignore[misc]
+        if not offsets.isdisjoint(reader.voided_between(window._replace(offsets=(reader.end, counted)))):
+            raise _DisturbedError
+        return counted
+
+    # ------------------------------------------------------------ amended
+
+    async def _store_due(self, reader: Reader, correction: Correction) -> None:
+        """Store the events that a correction was about to store when its work was cut off."""
+        window = Window(correction.terms.choice.account_id, correction.times or (0, 0), (0, reader.end))
+        slots = [reader.metrics.schemas.slot_of_uid(uid) for uid in correction.uids]
+        events = await reader.at(slots, window, set(correction.due.tolist()))
+        step = Step(correction.uid, correction.terms, is_last=correction.is_finished)
+        if erased := set(correction.due.tolist()) - {held.event.offset for held in events}:
+            self._check_leading()
+            refused = packed([(offset, -1) for offset in sorted(erased)])
+            self._store.control_records.append_correction(self._partition, _following(step, replaced=refused))
+        await self._replace(reader, step, events)
+
+    async def _replace(self, reader: Reader, step: Step, events: list[Held]) -> None:
+        """Store events in place of those that a step has covered, and write where they lie. Their ids let them be stored once.
+
+        Raises:
+            InvalidRequestError: the leader has refused some of them, and no adjustment stands for these.
+        """
+        if not events:
+            return
+        store, number, name = self._store, self._call.partition, step.terms.name
+        new = [amended(step.terms, held.event) for held in events]
+        producer, refusals = self._tools.rng.getrandbits(64), set()
+        for chunk in encode_events(new, producer, 1, store.clock.now_ns()).chunks:
+            self._check_leading()
+            for outcome in (await append_own(store, number, payload_of_chunk(chunk.data))).chunks or ():
+                if outcome.error is not None:
+                    raise UnavailableError(outcome.error.message)
+                refusals |= {Reason(reason) for _, reason, _ in outcome.exceptions}
+        await self._wait_folded()
+        later = Reader(
+            self._tools.reads, self._partition, reader.metrics, self._partition.applied, reader.offload
+        )
+        times = [event.timestamp for event in new if isinstance(event.timestamp, int)]
+        window = Window(account_of(events), (min(times), max(times) + 1), (events[0].event.offset, later.end))
+        parents = {
+            id_of_amended(held.event.partition, held.event.offset, name): held.event.offset for held in events
+        }
+        stored = [
+            Held(slot, event)
+            for slot in sorted({held.slot for held in events})
+            for event in await later.events(
+                slot,
+                window._replace(offsets=(min(parents.values()), later.end)),
+                lambda event: id_text(event) in parents,
+            )
+        ]
+        copies = await later.copies(events)
+        pairs = _pairs(later.metrics, parents, stored, copies, await later.copies(stored))
+        uids = [later.metrics.schemas.record(slot).uid for slot in later.metrics.slots]
+        link = _following(step, replaced=packed(pairs), times=window.times, uids=uids)
+        lacking = {old for old, new in pairs if new < 0}
+        adjusted: list[Held] = []
+        if lacking and self._partition.judged.rules.version >= LATE_AMENDMENTS:
+            # Without the period's raw events there is no adjustment, and the caller learns of the refusal.
+            with contextlib.suppress(InvalidRequestError):
+                refused = [held for held in events if held.event.offset in lacking]
+                link, adjusted = await self._with_adjustments(link, refused, copies)
+        lacking -= {held.event.offset for held in adjusted}
+        self._check_leading()
+        if self._partition.judged.erased.end != reader.erased.end:
+            raise _DisturbedError  # the record would bring the texts of the terms back
+        self._append(link, {held.event.account_id for held in adjusted})
+        if lacking:
+            await self._wait_folded()
+            why = ", ".join(
+                sorted(reason.name.lower().replace("_", " ") for reason in refusals if reason.rejected)
+            )
+            raise _refused_error(len(lacking), why, name)
+
+    async def _with_adjustments(
+        self, link: Step, refused: list[Held], copies: Mapping[int, list[Held]]
+    ) -> tuple[Step, list[Held]]:
+        """Add adjustments to a step for the amended events that a seal has refused. Also return the events that the adjustments stand for.
+
+        The accounts end as if the correction had come after the seal.
+        """
+        reader = await self._begin()
+        if reader is None:
+            return link, []
+        plan = await reader.offload(
+            (await self._planner(reader, link.terms)).sealed_meanwhile, refused, copies
+        )
+        events = [held for change in plan.changes.values() for held in change.events]
+        charging = Charging(self._partition.judged.ledger, self._partition.judged.schemas, plan)
+        deferred = self._deferred(reader.metrics, events)
+        link = msgspec.structs.replace(
+            link,
+            deferred=deferred,
+            values=packed([row for change in plan.changes.values() for row in change.values]),
+            adjustments=self._own_adjustments(await changes_of(reader, plan), deferred),
+            charged=packed(await reader.offload(charging.charged, events)),
+            used_again=packed(await reader.offload(charging.uses, events, reader.metrics)),
+        )
+        return link, events
+
+
+def _refused_error(count: int, why: str, name: str) -> InvalidRequestError:
+    return InvalidRequestError(
+        f"{count:,} amended events were refused ({why}): revert the correction {name!r}"
+    )
+
+
+def _backfilled_since(metrics: Concerned, correction: Correction) -> list[str]:
+    """Return the codes of the second metrics whose backfill has come after a correction, and so lacks its events."""
+    schemas, since = metrics.schemas, min(correction.terms.until.values(), default=0)
+    name = BACKFILL_PREFIX + correction.terms.metric_code
+
+    def is_later(uid: int) -> bool:
+        load = schemas.slot_of_uid(uid)  # the partition has none of a load without events
+        return uid not in correction.uids and (load < 0 or schemas.offsets_of(load)[0] >= since)
+
+    records = map(schemas.record, metrics.slots[1:])
+    return [
+        one.schema.code
+        for one in records
+        if any(part.name == name and is_later(part.uid) for part in one.parts)
+    ]
+
+
+def _following(step: Step, **fields: Any) -> Step:
+    """Return a step that adds something to the step before."""
+    return Step(step.uid, step.terms, step.is_revert, step.is_last, **fields)
+
+
+def _pairs(
+    metrics: Concerned,
+    parents: dict[str, int],
+    stored: list[Held],
+    old: dict[int, list[Held]],
+    new: dict[int, list[Held]],
+) -> list[tuple[int, int]]:
+    """Return `Step.replaced`. `parents` has the covered offsets by the new ids; `old` and `new` have the copies in second metrics."""
+    own = {parents[id_text(held.event)]: held.event.offset for held in stored}
+    pairs = [(parent, own.get(parent, -1)) for parent in parents.values()]
+    for parent, offset in own.items():
+        copied = {metrics.owner(held): held.event.offset for held in old.get(parent, ())}
+        pairs += [(copied.get(slot, parent), copy.offset) for slot, copy in new.get(offset, ())]
+    return pairs
+
+
+def _offsets(events: list[Held]) -> Ints:
+    return np.array([held.event.offset for held in events], np.int64)
+
+
+def _batches(changes: dict[int, Change]) -> Iterator[list[int]]:
+    """Yield the accounts of each step. There is one step at least."""
+    accounts: list[int] = []
+    events = 0
+    for account in sorted(changes):
+        if len(accounts) == _STEP_ACCOUNTS or events >= _STEP_EVENTS:
+            yield accounts
+            accounts, events = [], 0
+        accounts.append(account)
+        events += len(changes[account].events)
+    yield accounts

@@ -1,0 +1,236 @@
+"""The leader's work for the books of features: it stores postings and recounts, and has accounts reviewed whose time has come.
+
+Postings follow the record that causes them at once, so both are synced together. A timer writes what had to wait for room, for a metric
+or for a new leader, and what time alone makes due. The timer runs only while a partition with features is led here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Mapping, Sequence
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+import numpy as np
+
+from tallymark_core.layouts import LedgerCounters
+from tallymark_protocol.definitions.features import FeatureRecord, alerts_metric, overage_metric
+from tallymark_protocol.errors import TallymarkError
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.instants import SECOND_NS
+from tallymark_store.partition import judge
+from tallymark_store.partition.ledger.postings import metric_keys
+from tallymark_store.partition.ledger.replay import replay
+from tallymark_store.partition.ledger.usage_rows import UsageRow
+from tallymark_store.partition.ledger_changes import DropPostings, Recount
+from tallymark_store.partition.ledger_records import due_review, posting_record
+from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.prepared import Prepared
+from tallymark_store.wal import RecordKind, RecordMeta
+
+if TYPE_CHECKING:
+    from tallymark_store.engine.store import Store
+
+_log = logging.getLogger(__name__)
+
+LOOK_S: Final = 1.0  # between two looks at what is due
+_AGAIN_S: Final = 0.02  # after a look that has found something: more may be due
+_POSTED_MAX: Final = 16_384  # postings in one record
+RECOUNT_INTERVAL_S: Final = 1.0  # between two recounts that late events of one account cause
+_EARLY_MAX: Final = 50  # in that time
+_URGENT_MAX: Final = 200  # recounts right behind one record
+
+Chain = tuple[int, int]  # an account, and the place of a feature
+
+
+class LedgerKeeper:
+    """Keeps the books of the partitions that a store leads. Part of `store.Store`.
+
+    Attributes:
+        recounts_due: is set when some account may be due for a recount.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self.recounts_due = asyncio.Event()
+        self._store = store
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_closed = False
+        self._recounted_s: dict[Chain, float] = {}  # for late events, on the loop's clock; the oldest first
+
+    def post(self, partition: Partition, offset: int | None = None) -> None:
+        """Write the recounts that a partition's last record has made urgent, and store the postings as events. What can't be stored now waits.
+
+        `offset` is that of the record if it has events. A few of their accounts are recounted at once as well.
+        """
+        ledger = partition.judged.ledger
+        urgent, ledger.urgent = list(islice(ledger.urgent, _URGENT_MAX)), {}
+        if offset is not None and ledger.tables.counters.item(LedgerCounters.HAS_STALE):
+            urgent += [chain for chain in self._early(partition, offset) if chain not in urgent]
+        try:
+            self.recount(partition, urgent)
+        except TallymarkError as error:  # no room, no leadership, or a failed log
+            _log.info("partition %d: overage and alerts wait to be written: %s", partition.partition, error)
+        if ledger.tables.counters[LedgerCounters.HAS_STALE]:
+            self.recounts_due.set()
+
+    def _early(self, partition: Partition, offset: int) -> list[Chain]:
+        """Return the accounts of a record that are recounted ahead of the background: each one once a second, and only a few."""
+        now_s, recent = asyncio.get_running_loop().time(), self._recounted_s
+        while recent and next(iter(recent.values())) <= now_s - RECOUNT_INTERVAL_S:
+            del recent[next(iter(recent))]
+        if len(recent) >= _EARLY_MAX:
+            return []
+        grants = partition.judged.ledger.tables.made_stale(offset)[: _EARLY_MAX - len(recent)]
+        chains = zip(grants["account"].tolist(), grants["feature"].tolist(), strict=True)
+        found = [chain for chain in chains if chain not in recent]
+        recent |= dict.fromkeys(found, now_s)
+        return found
+
+    def not_just_recounted(self, chains: Sequence[Chain]) -> list[Chain]:
+        """Return the accounts that a pass in the background may recount now, and have their next late events wait for the next pass."""
+        now_s, recent = asyncio.get_running_loop().time(), self._recounted_s
+        found = [chain for chain in chains if recent.get(chain, -math.inf) <= now_s - RECOUNT_INTERVAL_S]
+        if len(found) < len(chains):
+            self.recounts_due.set()
+        for chain in found[:_EARLY_MAX]:
+            recent.pop(chain, None)
+            recent[chain] = now_s
+        return found
+
+    def recount(
+        self,
+        partition: Partition,
+        chains: Sequence[Chain],
+        measured: Mapping[int, Sequence[UsageRow]] = {},
+        *,
+        gives_up: bool = False,
+    ) -> dict[Chain, Period]:
+        """Recount those of some accounts' features that are due, and store all postings. Return the times that have to be measured.
+
+        The other arguments are those of `replay`; `measured` goes by account. Raises TallymarkError.
+        """
+        ledger, unmeasured = partition.judged.ledger, dict[Chain, Period]()
+        ledger.learn(partition.judged.schemas)
+        due = [chain for chain in chains if ledger.is_stale(*chain)]
+        for place in sorted({place for _, place in due}):
+            now_ns = partition.judged.stamp(self._store.appends.wall_ns(partition.partition))
+            sealed_ns = self.sealed_ns(partition, ledger.features[place])
+            found = [
+                replay(
+                    ledger, account, place, now_ns, sealed_ns, measured.get(account, ()), gives_up=gives_up
+                )
+                for account, own in due
+                if own == place
+            ]
+            change = Recount(ledger.features[place].uid, [one.recount for one in found], sealed_ns)
+            self._store.control_records.append_ledger_change(partition, change)
+            unmeasured |= {(one.recount.account, place): one.unmeasured for one in found if one.unmeasured}
+        while ledger.features and ledger.postings and self._post_some(partition):
+            pass
+        return unmeasured
+
+    def sealed_ns(self, partition: Partition, feature: FeatureRecord) -> int:
+        """Return the instant before which the months of a feature end that the grace time of one of its metrics has closed."""
+        records = (self._store.catalog.get(draw.metric) for draw in feature.feature.draws)
+        graces = [
+            one.schema.grace_seconds
+            for one in records
+            if one is not None and one.schema.grace_seconds is not None
+        ]
+        return self._store.control_records.sealing_ns(partition) - min(graces) * SECOND_NS if graces else 0
+
+    def _post_some(self, partition: Partition) -> bool:
+        """Write one record. Return False where the catalog has yet to learn of a metric."""
+        postings = partition.judged.ledger.postings
+        rows = postings.waiting[:_POSTED_MAX]
+        end, keys = postings.posted + len(rows), metric_keys(rows)
+        found = {key: self._code_of(partition, key) for key in sorted(set(keys.tolist()))}
+        if None in found.values():
+            return False
+        codes = {key: code for key, code in found.items() if code}
+        if len(codes) < len(found):
+            rows = rows[np.isin(keys, list(codes))]
+        if len(rows):
+            now_ns = self._store.appends.wall_ns(partition.partition)
+            self._write(partition, posting_record(partition, rows, codes, end, now_ns))
+        else:
+            self._store.control_records.append_ledger_change(partition, DropPostings(end))
+        return True
+
+    def _code_of(self, partition: Partition, key: int) -> str | None:
+        """Return the code of the metric of some postings, which the log then has; "": it is deleted; None: it isn't known yet."""
+        place, is_alert = divmod(key, 2)
+        feature, schemas, catalog = (
+            partition.judged.ledger.features[place],
+            partition.judged.schemas,
+            self._store.catalog,
+        )
+        assert feature.books is not None, "only books have postings"
+        uid, code = (
+            feature.books[is_alert],
+            (alerts_metric if is_alert else overage_metric)(feature.feature.code),
+        )
+        if schemas.slot_of_uid(uid) < 0:
+            record = catalog.get(code)
+            if record is None or record.uid != uid:
+                return "" if uid <= catalog.newest_uid else None
+            self._store.control_records.append_schema(partition, record)
+        return code if schemas.slot_of(code) == schemas.slot_of_uid(uid) else ""
+
+    def _write(self, partition: Partition, prepared: Prepared) -> None:
+        store, number, item = self._store, partition.partition, prepared.item
+        assert item is not None, "postings make a record"
+        count, times = item.end_offset - item.base_offset, (prepared.min_time_ns, prepared.max_time_ns)
+        store.wal.append(
+            RecordMeta(
+                number, RecordKind.EVENTS, partition.epoch, item.base_offset, count, item.append_ns, *times
+            ),
+            prepared.record,
+        )
+        judge.remember(partition, prepared)
+        store.folding.add(partition, item, may_alert=prepared.may_alert)
+        store.appends.written(number)
+
+    # ------------------------------------------------------------ the timer
+
+    def watch(self, delay_s: float = LOOK_S) -> None:
+        """Have the timer run: a partition with features is led here."""
+        if self._timer is None and not self._is_closed:
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._look)
+
+    def _look(self) -> None:
+        self._timer = None
+        led = [
+            partition
+            for _, partition in sorted(self._store.partitions.items())
+            if partition.epoch
+            and partition.error is None
+            and any(record.books for record in partition.judged.ledger.features)
+        ]
+        found = [self._catch_up(partition) for partition in led]
+        if led:
+            self.watch(_AGAIN_S if any(found) else LOOK_S)
+
+    def _catch_up(self, partition: Partition) -> bool:
+        """Write what is due in a partition; return whether accounts were reviewed."""
+        store, ledger = self._store, partition.judged.ledger
+        review = due_review(ledger, partition.judged.stamp(store.clock.now_ns()))
+        if review is None and not ledger.has_work:
+            return False
+        try:
+            store.appends.leading(partition.partition)
+            if review is not None:
+                store.control_records.append_ledger_change(partition, review)
+        except TallymarkError as error:  # no room, no leadership, or a failed log
+            _log.info("partition %d: a review waits to be written: %s", partition.partition, error)
+            return False
+        self.post(partition)
+        return review is not None
+
+    def close(self) -> None:
+        """Stop the timer."""
+        self._is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()

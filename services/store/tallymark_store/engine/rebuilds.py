@@ -1,0 +1,125 @@
+"""Totals that are counted again while a store serves, because a file of them is damaged.
+
+Cells and alert records that are not in use lie in files (`checkpoints.spilling`), and each block is checked when it is
+read. Where a block is damaged, other copies bring the partition back. An only copy has its log: if the log reaches back to
+the partition's first record, a thread folds all of it anew, and the new totals take the place of the old ones. Meanwhile
+the partition is refused, with an error that says why and that the caller may ask again.
+
+The checkpoint in force is given up first. A restart checks few blocks, so it would take that checkpoint for whole, and the
+next checkpoint might drop the log. The log is kept until a checkpoint has the new totals (`Partition.needs_log`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final
+
+from tallymark_protocol.errors import ErrorCode, WireError
+from tallymark_store.engine.logged_runs import replay
+from tallymark_store.fold.unit_files import TotalsDamagedError
+from tallymark_store.partition.freeze import to_the_end
+from tallymark_store.partition.partition import Partition
+from tallymark_store.wal import DamagedError
+
+if TYPE_CHECKING:
+    from tallymark_store.engine.ports import Offload
+    from tallymark_store.engine.store import Store
+
+_log = logging.getLogger(__name__)
+
+STEP: Final = 4_000_000  # offsets that a thread folds at a time: a stop of the store waits for one such step
+
+
+class Refolding:
+    """Counts the totals of a store's partitions again, where that mends them.
+
+    Args:
+        store: whose totals.
+        give_up_checkpoint: has the next start find no checkpoint of a partition, durably.
+        offload: runs the fold of the log in a thread.
+    """
+
+    def __init__(
+        self, store: Store, give_up_checkpoint: Callable[[int], Awaitable[None]], offload: Offload
+    ) -> None:
+        self._store = store
+        self._offload = offload
+        self._give_up_checkpoint = give_up_checkpoint
+        self._tasks: dict[int, asyncio.Task[None]] = {}
+
+    def begin(self, partition: Partition, error: DamagedError) -> bool:
+        """Count a partition's totals again if they are what is damaged; return whether they are being counted."""
+        number = partition.partition
+        if number in self._tasks:
+            return True  # further damage shows in this count, as it reads the whole log
+        replica = self._store.replicas.get(number)
+        is_only = replica is not None and len(replica.membership.members) == 1
+        if not isinstance(error, TotalsDamagedError) or partition.error is not None or not is_only:
+            return False
+        if partition.index.log_start > 0:
+            return False
+        message = f"{error.message}; its totals are being counted again from the log"
+        _log.warning("%s", message)
+        # While a partition has an error, its log is not dropped and its totals are not spilled.
+        partition.error = WireError(int(ErrorCode.PARTITION_UNAVAILABLE), True, message)
+        self._tasks[number] = asyncio.get_running_loop().create_task(self._run(partition, partition.error))
+        return True
+
+    async def _run(self, partition: Partition, told: WireError) -> None:
+        number = partition.partition
+        damage: DamagedError | None = None
+        try:
+            await self._give_up_checkpoint(number)
+            await self._fold_again(partition)
+        except DamagedError as error:
+            damage = error
+        except Exception as error:
+            _log.exception("partition %d: its totals could not be counted again", number)
+            message = (
+                f"{told.message}, which has failed: {type(error).__name__} {error}; start the server again"
+            )
+            partition.error = WireError(int(ErrorCode.PARTITION_UNAVAILABLE), False, message)
+        finally:
+            del self._tasks[number]
+        if partition.error is not told or self._store.partitions.get(number) is not partition:
+            return  # the log has failed, or the copy was discarded
+        partition.error = None
+        if damage is not None:
+            self._store.refuse(partition, damage)
+            return
+        _log.warning("partition %d: its totals are counted again, and it is served", number)
+        self._store.tail.changed(number)
+        self._store.folding.soon()
+
+    async def _fold_again(self, partition: Partition) -> None:
+        """Fold the log anew, and give the partition the new totals, as of the same offset."""
+        wal = self._store.wal
+        counted = Partition(
+            partition.partition,
+            dedup_window_ns=partition.dedup_window_ns,
+            indexes=wal.partitions,
+            salt=partition.salt,
+        )
+        while self._store.partitions.get(partition.partition) is partition:
+            # A read that was under way may still fold a record or two.
+            if counted.applied < partition.applied:
+                upto = min(counted.applied + STEP, partition.applied)
+                await to_the_end(self._offload(replay, wal, counted, upto))
+                continue
+            async with partition.hold.taken():
+                if counted.applied == partition.applied:
+                    partition.fold = counted.fold
+                    partition.needs_log = True
+                    return
+
+    def halt(self) -> None:
+        """Stop counting; the next start counts everything again."""
+        for task in self._tasks.values():
+            task.cancel()
+
+    async def close(self) -> None:
+        """Stop counting, and wait until no thread reads the log for it."""
+        self.halt()
+        await asyncio.gather(*self._tasks.values(), return_exceptions=True)

@@ -1,0 +1,183 @@
+"""Events that count for a second metric: a metric's `source` may name another metric, whose events count for both.
+
+Once the leader has judged a payload, it adds the accepted events of the first metric to the same record once more, under the
+second metric's code. So both metrics count the same events, at the same time, on every copy, or neither does. The added events
+have no ids: their originals were checked. They are a chunk of their own, of a producer that no client is.
+
+`metric_sources` in the gateway sees to it that what the first metric accepts is right for the second.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+import google_crc32c
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.library import core
+from tallymark_protocol.chunks import layout as lay
+from tallymark_protocol.chunks.payload import (
+    C_ACCOUNT,
+    C_ACCOUNT_ENCODING,
+    C_CHUNK_TABLE,
+    C_EVENTS,
+    C_ID_BYTES,
+    C_ID_ENDS,
+    C_METRIC_BYTES,
+    C_METRIC_ENDS,
+    C_METRICS,
+    C_PROPERTY_ENDS,
+    C_TEXT_BYTES,
+    C_TEXT_ENDS,
+    COLUMNS,
+    OK,
+    explain,
+)
+from tallymark_store.partition.dedup import chunk_entries
+from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.prepared import Bytes, FoldItem, Ints, Prepared
+from tallymark_store.wal.format import pack_batch_prefix
+
+PRODUCER: Final = int.from_bytes(b"2ndcount", "little")
+
+_NUMBER_BYTES: Final = 9  # of a number in the text column, with its tag
+_WIDTHS: Final = {  # of the columns from accounts to properties
+    lay.COLUMN_ACCOUNT: 8,
+    lay.COLUMN_METRIC: 2,
+    lay.COLUMN_VALUE: 8,
+    lay.COLUMN_TIME: 8,
+    lay.COLUMN_OPERATION: 1,
+    lay.COLUMN_PROPERTIES: 4,
+}
+
+
+def count_again(
+    partition: Partition, prepared: Prepared, payload: Bytes, columns: Ints, second: Sequence[tuple[int, str]]
+) -> Prepared:
+    """Add to a judged record the accepted events that count for second metrics.
+
+    Args:
+        partition: led by this store.
+        prepared: by the judge, with a record.
+        payload: that was judged.
+        columns: where the payload's columns lie.
+        second: each place in the payload's metric table whose events count again, with the second metric's code.
+    """
+    item = prepared.item
+    assert item is not None, "a payload of repeats only makes no record"
+    rows, metrics = _chosen(payload, columns, item.verdicts, [place for place, _ in second])
+    added = len(rows)
+    if not added:
+        return prepared
+    base, append_ns, n = item.base_offset, item.append_ns, int(columns[C_EVENTS])
+    entry = lay.CHUNK_ENTRY.pack(PRODUCER, base, append_ns, 0, added, 0, 0)
+    codes = [code.encode() for _, code in second]
+    data = np.frombuffer(_longer(payload, columns, entry, codes, rows, metrics), dtype=np.uint8)
+    placed = np.zeros(COLUMNS, dtype=np.int64)
+    status = core.validate_payload(data, len(data), 0, len(data), placed)
+    if status != OK:
+        raise explain(status, "payload with events for a second metric")
+    verdicts = item.verdicts
+    if verdicts is not None:
+        verdicts = np.concatenate((verdicts, np.zeros(added, dtype=np.uint8)))
+    words = np.frombuffer(entry, dtype=np.uint64).reshape(1, -1)
+    chunk = chunk_entries(words, np.array([base + n], dtype=np.int64), base, append_ns)
+    return msgspec.structs.replace(
+        prepared,
+        commit_offset=base + n + added,
+        item=FoldItem(base + n + added, base, append_ns, data, placed, verdicts, None),
+        record=[pack_batch_prefix(google_crc32c.value(data), n + added, verdicts, prepared.originals), data],
+        chunks=np.concatenate((prepared.chunks, chunk)),
+        may_alert=partition.judged.schemas.metrics_of(data, placed).thresholds > 0,
+    )
+
+
+def _chosen(
+    payload: Bytes, columns: Ints, verdicts: Bytes | None, places: Sequence[int]
+) -> tuple[Ints, npt.NDArray[np.uint16]]:
+    """Return the positions of the events that count again, and the places of their second metrics in the longer table."""
+    n, metrics = int(columns[C_EVENTS]), int(columns[C_METRICS])
+    of_event = np.zeros(n, dtype=np.uint16)
+    if columns[C_ACCOUNT_ENCODING + lay.COLUMN_METRIC] == lay.PLAIN:
+        of_event = _column(payload, columns, lay.COLUMN_METRIC).view("<u2")
+    if verdicts is not None:
+        of_event = np.where(verdicts == 0, of_event, np.uint16(metrics))  # no event has this place
+    found = [np.flatnonzero(of_event == place) for place in places]
+    second = [np.full(len(rows), metrics + number, dtype=np.uint16) for number, rows in enumerate(found)]
+    return np.concatenate(found), np.concatenate(second)
+
+
+def _longer(
+    payload: Bytes,
+    columns: Ints,
+    entry: bytes,
+    codes: list[bytes],
+    rows: Ints,
+    metrics: npt.NDArray[np.uint16],
+) -> bytes:
+    """Return a payload with one more chunk, more codes, and the events at `rows` once more, under `metrics`."""
+    header = list(lay.PAYLOAD_HEADER.unpack(payload[: lay.PAYLOAD_HEADER_BYTES].tobytes()))
+    ends = payload[columns[C_METRIC_ENDS] : columns[C_METRIC_BYTES]].view("<u4")
+    end = int(ends[-1])
+    more_ends = end + np.cumsum([len(code) for code in codes])
+    parts: list[Any] = [
+        payload[columns[C_CHUNK_TABLE] : columns[C_METRIC_ENDS]],
+        entry,
+        ends,
+        more_ends.astype("<u4"),
+        payload[columns[C_METRIC_BYTES] : columns[C_PROPERTY_ENDS]],
+        *codes,
+        payload[columns[C_PROPERTY_ENDS] : columns[C_ACCOUNT]],
+    ]
+    for column, width in _WIDTHS.items():
+        data = _column(payload, columns, column)
+        parts.append(data)
+        if column == lay.COLUMN_METRIC:
+            if len(data) == 0:  # the payload had one metric
+                parts.append(np.zeros(int(columns[C_EVENTS]), dtype="<u2"))
+            parts.append(metrics.astype("<u2"))
+        elif columns[C_ACCOUNT_ENCODING + column] == lay.PLAIN:
+            parts.append(data.reshape(-1, width)[rows])
+    id_ends = payload[columns[C_ID_ENDS] : columns[C_ID_BYTES]].view("<u4")
+    parts.append(id_ends)
+    if len(id_ends):
+        parts.append(np.full(len(rows), id_ends[-1], dtype="<u4"))
+    parts.append(payload[columns[C_ID_BYTES] : columns[C_TEXT_ENDS]])
+    texts = _texts(payload, columns, rows)
+    parts += texts
+    header[2] += len(rows)
+    header[3] += 1
+    header[4] = header[4] & ~(15 << 4 * lay.COLUMN_METRIC) | lay.PLAIN << 4 * lay.COLUMN_METRIC
+    header[5] += len(codes)
+    header[7] += sum(map(len, codes))
+    header[11] += texts[-1].nbytes if texts else 0
+    body = b"".join(part if isinstance(part, bytes) else part.tobytes() for part in parts)
+    header[1] = lay.PAYLOAD_HEADER_BYTES + len(body)
+    return lay.PAYLOAD_HEADER.pack(*header) + body
+
+
+def _column(payload: Bytes, columns: Ints, column: int) -> Bytes:
+    """Return the bytes of a column from accounts to properties; they end where the next column begins."""
+    start, end = columns[C_ACCOUNT + column : C_ACCOUNT + column + 2]
+    return payload[start:end]
+
+
+def _texts(payload: Bytes, columns: Ints, rows: Ints) -> list[npt.NDArray[Any]]:
+    """Return the text column with that of `rows` once more: ends, their ends, texts, their texts.
+
+    Only numbers of 2^63 or more are copied, which a COUNT_UNIQUE metric needs. A COUNT needs no texts, and no other second
+    metric gets any.
+    """
+    ends = payload[columns[C_TEXT_ENDS] : columns[C_TEXT_BYTES]].view("<u4").astype(np.int64)
+    if len(ends) == 0:
+        return []
+    starts = np.concatenate(([0], ends[:-1]))
+    lengths = (ends - starts)[rows]
+    lengths[lengths != _NUMBER_BYTES] = 0
+    more_ends = np.cumsum(lengths)
+    text = payload[columns[C_TEXT_BYTES] : columns[C_TEXT_BYTES] + ends[-1]]
+    at = np.repeat(starts[rows] - more_ends + lengths, lengths) + np.arange(int(more_ends[-1]))
+    return [ends.astype("<u4"), (ends[-1] + more_ends).astype("<u4"), text, text[at]]

@@ -1,0 +1,159 @@
+"""The records that a leader writes for the ledger of its own accord: postings, reviews, and billing days. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+import google_crc32c
+import numpy as np
+
+from tallymark_core.layouts import LedgerCounters
+from tallymark_protocol.chunks.payload import COLUMNS, OK, explain, validate_payload
+from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+from tallymark_protocol.messages import Appended
+from tallymark_protocol.periods.boundaries import ALL_TIME, day_of
+from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
+from tallymark_store.partition.dedup import chunk_entries
+from tallymark_store.partition.judge import chunk_words
+from tallymark_store.partition.ledger import Ledger
+from tallymark_store.partition.ledger.feature_rows import marks_of
+from tallymark_store.partition.ledger.first_billing import newest_month
+from tallymark_store.partition.ledger.postings import payload_of
+from tallymark_store.partition.ledger.tables import Rows
+from tallymark_store.partition.ledger_changes import Review, SetBilling
+from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.prepared import FoldItem, Prepared
+from tallymark_store.wal.format import pack_batch_prefix
+
+REVIEWED_MAX: Final = 4_096  # accounts in one record
+_MICROSECOND: Final = 1_000
+
+
+def posting_record(
+    partition: Partition, rows: Rows, codes: Mapping[int, str], end: int, now_ns: int
+) -> Prepared:
+    """Return the record that stores postings as events; the arguments are those of `postings.payload_of`."""
+    judged, n = partition.judged, len(rows)
+    base, append_ns = judged.end, judged.stamp(now_ns)
+    payload = payload_of(rows, codes, end, append_ns, judged.ledger.month_of)
+    data, columns = np.frombuffer(payload, np.uint8), np.zeros(COLUMNS, np.int64)
+    status = validate_payload(data, 0, len(data), columns)
+    if status != OK:
+        raise explain(status, "payload of postings")
+    return Prepared(
+        answer=Appended(None, base),
+        commit_offset=base + n,
+        relies_on_commit=False,
+        item=FoldItem(base + n, base, append_ns, data, columns, None, None),
+        record=[pack_batch_prefix(google_crc32c.value(payload), n, None, None), payload],
+        min_time_ns=int(rows["time"].min()),
+        max_time_ns=int(rows["time"].max()),
+        chunks=chunk_entries(chunk_words(data, columns), np.array([base], np.int64), base, append_ns),
+        may_alert=judged.schemas.metrics_of(data, columns).thresholds > 0,
+    )
+
+
+def due_review(ledger: Ledger, now_ns: int) -> Review | None:
+    """Return the next record for accounts whose time has come, or whose feature has other marks now; None where none is due."""
+    counters, grants, books = ledger.tables.counters, ledger.tables.grants, ledger.tables.annexes
+    if not ledger.is_unreviewed and now_ns < counters[LedgerCounters.DUE_NS]:
+        return None
+    by_feature = np.array([marks_of(record) for record in ledger.features], np.uint32)
+    if not by_feature.any():
+        ledger.is_unreviewed = False
+        return None
+    marks = by_feature[grants["feature"]]
+    due_ns = np.where((marks != 0) & (books["due_ns"] != 0), books["due_ns"], TIME_END_NS)
+    is_due = due_ns <= now_ns
+    if ledger.is_unreviewed:
+        has_book = marks != 0
+        has_book[grants["next"][grants["next"] != 0] - 1] = False  # only the first grant of a chain has one
+        is_due |= has_book & (books["marks"] != marks)
+    due = grants[np.flatnonzero(is_due)[:REVIEWED_MAX]]
+    if not len(due):
+        ledger.is_unreviewed = False
+        counters[LedgerCounters.DUE_NS] = due_ns.min(initial=TIME_END_NS)
+        return None
+    place = int(due["feature"][0])
+    return Review(ledger.features[place].uid, due["account"][due["feature"] == place].tolist())
+
+
+def billing_change(
+    ledger: Ledger,
+    account: int,
+    day: int,
+    zone: ZoneTable,
+    since_ns: int | None,
+    now_ns: int,
+    set_ns: int = -1,
+) -> SetBilling | None:
+    """Return the record that gives an account a billing day and a zone; None where the account has them already.
+
+    The first ones hold at once, or from `since_ns` on. Later ones hold from the end of the running month on, or at once if
+    `since_ns` is today. `set_ns` is that of `SetBilling`, for a billing that holds at once or earlier.
+
+    Raises:
+        InvalidRequestError: the billing can't begin at `since_ns`, or a feature would ignore it.
+    """
+    for record in ledger.features:
+        if record.books is None and record.feature.draws and not record.deleted:
+            code = record.feature.code
+            raise InvalidRequestError(
+                f"the feature {code!r} is from a release without billing days: update it once, if only to what it is",
+                details={"features": [code]},
+            )
+    months = ledger.billings.months_of(account)
+    last, at_once_ns = (
+        months.billings[-1] if months.billings else None,
+        (now_ns // _MICROSECOND + 1) * _MICROSECOND,
+    )
+    is_same = last is not None and (last.day, last.zone) == (day, zone)
+    is_today = since_ns is not None and day_of(now_ns, zone).start_ns <= since_ns <= now_ns
+    if last is None:
+        from_ns = (
+            at_once_ns
+            if since_ns is None or (is_today and _used_feature(ledger, account, since_ns))
+            else since_ns
+        )
+        if from_ns != at_once_ns:
+            _check_since(ledger, account, from_ns, now_ns)
+    elif since_ns is None or (since_ns == months.billings[0].from_ns and (is_same or not is_today)):
+        if is_same:
+            return None
+        from_ns = months.month_at(max(now_ns, months.billings[0].from_ns), lambda _: ALL_TIME).end_ns
+        set_ns = set_ns if set_ns < 0 else last.set_ns
+    elif not is_today:
+        raise InvalidRequestError(
+            "the account has a billing day already, so a change holds from the end of its running month on: give no since, or today's "
+            "date to begin a new month at once"
+        )
+    elif is_same and since_ns <= last.from_ns <= at_once_ns:
+        return None
+    elif set_ns < 0:
+        raise UnavailableError("a store of the cluster can't begin a new month yet: go on with the upgrade")
+    else:
+        from_ns = at_once_ns
+    return SetBilling(account, from_ns, day, ledger.billings.zone_for_record(zone), set_ns)
+
+
+def _used_feature(ledger: Ledger, account: int, since_ns: int) -> str:
+    """Return the code of a feature that an account has used in a month that ends after an instant; "" for none."""
+    for place, record in enumerate(ledger.features):
+        first = -1 if record.deleted else next(ledger.tables.chain(account, place), -1)
+        month = -1 if first < 0 else newest_month(ledger.tables, first)
+        if month >= 0 and ledger.tables.months[month]["end_ns"] > since_ns:
+            return record.feature.code
+    return ""
+
+
+def _check_since(ledger: Ledger, account: int, since_ns: int, now_ns: int) -> None:
+    if since_ns > now_ns:
+        raise InvalidRequestError(
+            "since lies in the future: a first billing day holds from an earlier time on, or at once"
+        )
+    if code := _used_feature(ledger, account, since_ns):
+        raise InvalidRequestError(
+            f"the account has used the feature {code!r} in a month that since would move: give no since",
+            details={"features": [code]},
+        )

@@ -1,0 +1,297 @@
+"""The store's part of `tallymark cluster backup`: a partition is lent as it is at one moment, and read piece by piece.
+
+A partition's backup is made of its newest checkpoint, its archive's files, and its log from the first record that is left to
+the last one that was written at that moment, once that is committed. So it has every event that a receipt named before. That is
+one state, whatever happens meanwhile: committed records never change, and the loan (`loans`) keeps files and log.
+
+A backup borrows all partitions at the same moment, and reads them one after the other, which may take hours. So a loan begins
+without reading the checkpoint, and the calls come in this order::
+
+    StoreBackup(token)        lends the partition, and lists the archive's files
+    StoreBackupRead           reads the log; the last call releases it
+    StoreBackup(is_kept)      checks the checkpoint's files, and lists them
+    StoreBackupRead           reads files; the last call ends the loan
+
+A move borrows a partition in the same way, and then follows it by loans of the log alone (`StoreBackup.log_from`).
+
+Backup commands of earlier releases name no token. They get all files listed at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+import msgspec
+
+from tallymark_protocol import limits
+from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+from tallymark_protocol.messages import BackupFile, BackupPiece, BackupPlan, StoreBackup, StoreBackupRead
+from tallymark_runtime.disk import Disk, DiskError, FileMissingError
+from tallymark_store.archive import manifest as archives
+from tallymark_store.archive.switch import Archiving
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
+from tallymark_store.partition.folder import folder
+from tallymark_store.partition.partition import Partition
+from tallymark_store.replicas.loans import LentFile, Loan, Loans, Terms, archived
+from tallymark_store.replicas.packed_records import pack_record
+from tallymark_store.wal import DamagedError
+
+PIECE_BYTES_MAX: Final = 4 * 1024 * 1024
+_TOKEN_CHARACTERS_MAX: Final = 64
+# A store may lead all partitions, and each backup borrows all of them at a time. Four backups may run, or have just been killed.
+TERMS: Final = Terms(count_max=4 * limits.PARTITIONS_MAX, idle_ns=120_000_000_000)
+
+
+class Backups:
+    """Answers the calls that backups are made by.
+
+    Args:
+        store: the driver.
+        disk: the store's folder.
+        loans: keep files and log meanwhile.
+        archiving: has the archive, if there is one.
+        new_token: gives random names.
+        offload: runs what waits for the disk.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        disk: Disk,
+        loans: Loans,
+        *,
+        archiving: Archiving,
+        new_token: Callable[[], str],
+        offload: Offload,
+    ) -> None:
+        self._store = store
+        self._disk = disk
+        self._loans = loans
+        self._archiving = archiving
+        self._new_token = new_token
+        self._offload = offload
+
+    async def begin(self, call: StoreBackup) -> BackupPlan:
+        """Lend a partition as it is now; or list the checkpoint's files of a loan.
+
+        Raises:
+            InvalidRequestError: no new loan can have that name.
+            UnavailableError: this store doesn't lead the partition, lends too much already, or has yet to publish the
+                snapshot that the log begins with.
+            DamagedError: a file of the checkpoint is damaged.
+            DiskError: a file can't be read.
+        """
+        if call.is_kept:
+            return await self._list_checkpoint(self._asked(call.token))
+        number = call.partition
+        if len(call.token) > _TOKEN_CHARACTERS_MAX or self._loans.get(call.token) is not None:
+            raise InvalidRequestError("a backup's token is short, and its own")
+        if call.log_from >= 0:
+            return await self._lend_log(call)
+        partition = self._store.serving(number)
+        start = partition.index.log_start  # checkpoint and archive have the records that were dropped
+        token = call.token or self._new_token()
+        loan = self._begin_loan(token, partition, start)
+        manifest = loan.manifest
+        try:
+            if start > (0 if manifest is None else manifest.offset):
+                raise UnavailableError(
+                    f"partition {number}: its log begins at offset {start}, which no checkpoint reaches yet; try again later"
+                )
+            # The archive comes first: it must not reach beyond the log's end.
+            archive = (
+                None
+                if self._archiving.archiver is None
+                else await self._archiving.archiver.snapshots.keep(loan, number)
+            )
+            problem = "" if archive is not None else await self._archive_problem(number, start)
+            if archive is not None:
+                archive = archives.all_here(archive)  # the backup gets all files
+                loan.files += archived(archive.files)
+            # An ASYNC receipt may be ahead of the commit.
+            await self._store.wait_committed(partition, partition.log_end)
+            loan.log_end, digest = partition.high_watermark, ""
+            if call.digest:
+                digest, loan.log_end = await self._store.folding.digest(partition)
+            if not call.token:
+                await self._loans.check(loan)
+            if self._store.serving(number) is not partition:
+                raise UnavailableError(f"this copy of partition {number} was discarded")
+            self._loans.open(loan)
+        except BaseException:
+            self._loans.end(loan)
+            raise
+        return BackupPlan(
+            token=token,
+            log_start=start,
+            log_end=loan.log_end,
+            checkpoint=b"" if manifest is None else msgspec.msgpack.encode(manifest),
+            archive=b"" if archive is None else msgspec.json.encode(archives.versioned(archive)),
+            files=_listed(loan.files),
+            digest=digest,
+            archive_problem=problem,
+            now_ns=self._store.clock.now_ns(),
+        )
+
+    def _begin_loan(self, token: str, partition: Partition, log_start: int) -> Loan:
+        loan = self._loans.begin(token, partition, TERMS, log_start=log_start)
+        if loan is None:
+            raise UnavailableError("this store keeps as much for other backups as it may; try again later")
+        return loan
+
+    async def _lend_log(self, call: StoreBackup) -> BackupPlan:
+        """Lend a partition's log from an offset up to its present end. Raises as `begin`."""
+        store = self._store
+        if call.is_last:
+            await store.moving.renew()
+            if not store.moving.is_closed:
+                raise UnavailableError("the cluster isn't closed")
+        partition = store.serving(call.partition, also_closed=True)
+        if call.log_from < partition.index.log_start:
+            raise _gone(call.partition)
+        loan = self._begin_loan(call.token, partition, call.log_from)
+        try:
+            await store.wait_committed(partition, partition.log_end)
+            loan.log_end = partition.high_watermark
+            self._loans.open(loan)
+        except BaseException:
+            self._loans.end(loan)
+            raise
+        return BackupPlan(call.token, call.log_from, loan.log_end, b"", b"", [], now_ns=store.clock.now_ns())
+
+    async def _list_checkpoint(self, loan: Loan) -> BackupPlan:
+        """Return the checkpoint's files of a loan. Raises as `begin`."""
+        await self._loans.check(loan)
+        files = _listed(file for file in loan.files if file.is_of_checkpoint)
+        return BackupPlan(loan.name, loan.log_start, loan.log_end, checkpoint=b"", archive=b"", files=files)
+
+    async def _archive_problem(self, number: int, start: int) -> str:
+        """Return why a backup lacks the partition's archive; "" where the partition needs none."""
+        if self._archiving.archiver is not None:
+            return self._archiving.archiver.archives.problem(number) or (
+                "it is not open yet" if start > 0 else ""
+            )
+        names = await self._offload(self._disk.at("archive").at(folder(number)).list)
+        if start == 0 or not {archives.NAME, archives.LACKS} & set(names):
+            return ""  # the partition never had an archive, or its log has everything
+        if archives.NAME in names:
+            return "archiving is off, and the archive that there is gets no new events"
+        return "it was restored without its archive"
+
+    async def read(self, call: StoreBackupRead) -> BackupPiece:
+        """Return a piece of a file, or of the log where the call names none; a length of 0 ends the loan.
+
+        Raises:
+            InvalidRequestError: the backup has no such piece.
+            UnavailableError: the loan has ended; begin again.
+            DamagedError: the log is damaged, or a file of the archive is missing or can't be read.
+            DiskError: another file can't be read.
+        """
+        loan = self._asked(call.token)
+        if call.length == 0:
+            self._loans.end(loan)
+            return BackupPiece(b"")
+        length = min(call.length, PIECE_BYTES_MAX)
+        if length < 0 or call.position < 0 or call.skip < 0:
+            raise InvalidRequestError("a piece of a backup has a length, and a place")
+        if call.has_log:
+            self._loans.release_log(loan)
+            return BackupPiece(b"")
+        if not call.name:
+            return await self._read_log(loan, call, length)
+        file = next((file for file in loan.files if file.name == call.name), None)
+        if file is None or call.position > file.size:
+            raise InvalidRequestError(f"{call.name!r:.80} is no file of this backup, or not so long")
+        return BackupPiece(await self._read_file(loan, file, call.position, length))
+
+    def _asked(self, token: str) -> Loan:
+        loan = self._loans.asked(token, TERMS)
+        if loan is None:
+            raise UnavailableError(
+                "the files of this backup are not kept any more: begin again", retriable=False
+            )
+        return loan
+
+    async def _read_file(self, loan: Loan, file: LentFile, position: int, length: int) -> bytes:
+        number = loan.number
+        try:
+            return await self._loans.read(loan, file, position, length)
+        except FileMissingError:
+            archive = (
+                None if self._archiving.archiver is None else self._archiving.archiver.archives.get(number)
+            )
+            # While the archive's manifest isn't certain, the disk may have another one, which lists a merged file instead.
+            is_listed = (
+                archive is not None
+                and archive.is_certain
+                and any(other.name == file.name for other in archive.manifest.files)
+            )
+            if is_listed:
+                raise DamagedError(
+                    f"partition {number}: the archive's file {file.name} is missing", partition=number
+                ) from None
+            self._loans.end(loan)
+            raise UnavailableError(
+                f"partition {number}: {file.name} is gone: begin again", retriable=False
+            ) from None
+        except DiskError as error:
+            if file.archived is None or not error.is_bad_sector:
+                raise
+            # A file with a bad sector is as good as a rotten one, and the rest of the backup is worth having.
+            raise DamagedError(
+                f"partition {number}: the archive's file {file.name} can't be read: {error}",
+                partition=number,
+            ) from error
+
+    async def _read_log(self, loan: Loan, call: StoreBackupRead, length: int) -> BackupPiece:
+        number, offset = loan.number, call.position
+        partition = self._store.partitions.get(number)
+        index = self._store.wal.partitions.get(number)
+        if partition is None or index is None or not loan.log_start <= offset <= loan.log_end:
+            raise InvalidRequestError("the log of this backup does not reach there")
+        if offset < index.log_start:
+            raise _gone(number)
+        if not index.is_boundary(offset):
+            raise InvalidRequestError("no record begins there")
+        epoch, append_ns = index.epoch_before(offset), index.append_ns_before(offset)
+        data, next_offset, next_skip = await self._offload(
+            self._packed, number, offset, loan.log_end, call.skip, length
+        )
+        self._store.folding.check_kept(partition)
+        return BackupPiece(data, next_offset, next_skip, epoch, append_ns)
+
+    def _packed(self, number: int, offset: int, end: int, skip: int, length: int) -> tuple[bytes, int, int]:
+        """Return packed records from an offset on, without the first `skip` bytes, and where the next piece begins."""
+        parts: list[bytes] = []
+        left = length
+        while offset < end and left > 0:
+            found = self._store.wal.read(number, offset)
+            if found is None:
+                raise _gone(number)
+            packed = pack_record(found[0], found[1].tobytes())
+            part = packed[skip : skip + left]
+            parts.append(part)
+            left -= len(part)
+            skip += len(part)
+            if skip < len(packed):
+                break
+            offset, skip = found[0].base_offset + found[0].count, 0
+        return b"".join(parts), offset, skip
+
+
+def _gone(number: int) -> UnavailableError:
+    """Return the error for a log that was released, or that a snapshot has replaced."""
+    return UnavailableError(
+        f"partition {number}: the log of this backup is gone: begin again",
+        retriable=False,
+        details={"is_gone": True},
+    )
+
+
+def _listed(files: Iterable[LentFile]) -> list[BackupFile]:
+    return [
+        BackupFile("checkpoint" if file.is_of_checkpoint else "archive", file.name, file.size, file.crc32c)
+        for file in files
+    ]

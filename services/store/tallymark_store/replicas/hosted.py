@@ -1,0 +1,276 @@
+"""The copies of partitions on a store: taken up, begun anew, removed.
+
+A copy's id, its log, its checkpoint and its state in memory belong together. Where one of them is lost, the others are
+discarded. Replicas and leaders decide what becomes of a copy; here it is done.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Collection
+
+import msgspec
+
+from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableError, WireError
+from tallymark_runtime.cluster.assignments import ReplicaRecord
+from tallymark_runtime.cluster.records import decode_value
+from tallymark_runtime.disk import DiskError
+from tallymark_store.checkpoints.checkpoint import Manifest
+from tallymark_store.checkpoints.manifests import Manifests
+from tallymark_store.engine.store import WAY_OUT, Store
+from tallymark_store.partition.partition import Partition
+from tallymark_store.replicas.snapshots import Snapshots
+from tallymark_store.replication.coordination import Coordination
+from tallymark_store.replication.effects import Role
+from tallymark_store.replication.ports import DurableState, Member, Membership
+
+_log = logging.getLogger(__name__)
+
+TIDY_S = 1.0  # between two looks whether copies were removed
+WATERMARKS_EVERY = 5  # so many looks later the high watermarks are recorded again
+
+
+class HostedReplicas:
+    """The copies on one store.
+
+    Args:
+        store: the driver.
+        coordination: where copies are registered.
+        manifests: of the newest checkpoints.
+        snapshots: bring copies up.
+        node_id: of this store.
+        new_copy_id: gives random ids.
+        report: told, in sentences, what needs attention.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        coordination: Coordination,
+        manifests: Manifests,
+        snapshots: Snapshots,
+        *,
+        node_id: str,
+        new_copy_id: Callable[[], str],
+        report: Callable[[str], None],
+    ) -> None:
+        self._store = store
+        self._coordination = coordination
+        self._node_id = node_id
+        self._manifests = manifests
+        self._snapshots = snapshots
+        self._new_copy_id = new_copy_id
+        self._report = report
+
+    # ------------------------------------------------------------ beginning
+
+    def adopt(self, foundings: dict[int, Membership], older: Collection[int] = ()) -> None:
+        """Take up the copies that recovery has found.
+
+        Args:
+            foundings: the first members of each partition that is founded.
+            older: partitions whose copies have acknowledged more than this disk has.
+        """
+        store = self._store
+        file = store.replicating.file
+        if not file.is_new:
+            for number in sorted(store.wal.partitions):
+                if number not in file.states and store.wal.log_end(number):
+                    # The copy was removed, and the process ended before its log was emptied.
+                    store.wal.reset(number, 0, epoch=0, append_ns=0)
+                    store.forget(number)
+        for number, state in sorted(file.states.items()):
+            # A copy that was begun after the log was lost is as good as any: its records lie in the present log.
+            damage = ""
+            if file.is_lost(number):
+                damage = "its log is gone: another one was begun in its place"
+            elif number in older:
+                damage = "the data directory is older than what this store has noted: it was put back from a backup"
+            self._add(number, state, foundings.get(number), damage)
+
+    def _add(self, number: int, state: DurableState, founding: Membership | None, damage: str) -> None:
+        store = self._store
+        partition = store.partitions[number]
+        if damage and partition.error is None:
+            self._refuse(partition, damage)
+        known = msgspec.structs.replace(
+            state, high_watermark=max(state.high_watermark, partition.high_watermark)
+        )
+        store.replicating.add(
+            number,
+            known,
+            founding=founding,
+            earlier=checkpointed_memberships(self._manifests.get(number)),
+            is_damaged=partition.error is not None,
+        )
+        replica = store.replicas[number]
+        if replica.role is Role.DAMAGED:
+            if partition.error is None:
+                self._refuse(partition, replica.why)
+            assert partition.error is not None
+            partition.error = store.damage_error(number, partition.error)
+
+    def _refuse(self, partition: Partition, why: str) -> None:
+        message = f"partition {partition.partition}: {why}; {WAY_OUT}"
+        partition.error = WireError(int(ErrorCode.PARTITION_DAMAGED), False, message)
+        self._report(message)
+
+    async def take_up(self, number: int) -> None:
+        """Take part in a partition, under a copy id that is durable and registered.
+
+        Raises:
+            TallymarkError: the coordinator did not answer, or another change is on its way; call it again.
+        """
+        async with self._snapshots.installer.changing(number):
+            await self._take_up(number)
+
+    async def _take_up(self, number: int) -> None:
+        store, coordination = self._store, self._coordination
+        if number in store.replicas and not await self._settle_removal(number):
+            raise UnavailableError(f"partition {number}: the copy that was removed is still there")
+        item = await coordination.registration(number)
+        copy = None if item is None else decode_value(ReplicaRecord, item)
+        registered = "" if copy is None or copy.is_removed else copy.copy_id
+        replica = store.replicas.get(number)
+        if replica is not None:
+            if registered != replica.copy_id:  # the process ended before that
+                await coordination.register_copy(number, replica.copy_id)
+            return
+        await coordination.know_foundings()
+        founding = coordination.founding(number)
+        damage = ""
+        # An earlier attempt may have registered this copy without an answer, or may do so yet.
+        begun = store.replicating.file.states.get(number)
+        if begun is not None and begun.copy_id == registered:
+            state = begun
+        elif registered and founding is not None:
+            # The copy that was kept under this id is gone. It isn't replaced before a majority of other copies is there:
+            # perhaps somebody only forgot to mount its disk.
+            state = DurableState(registered, is_damaged=True)
+            store.replicating.persist(number, state)  # the next start knows of the damage from the beginning
+            damage = "its files are gone, though the copy is registered"
+        else:
+            state = begun or DurableState(self._new_copy_id())
+            store.replicating.persist(number, state)
+            if not await coordination.register_new_copy(
+                number, state.copy_id, item, is_founded=founding is not None
+            ) and not await self._is_registered(number, state.copy_id):
+                store.replicating.persist(number, None)
+                raise UnavailableError(f"partition {number}: its founding or its copies have just changed")
+        self._add(number, state, founding, damage)
+        replica = store.replicas[number]
+        store.replicating.call(number, replica.set_wish, coordination.assignment(number))
+        store.replicating.call(number, replica.set_registered, coordination.registered(number))
+        late = coordination.founding(number)
+        if late is not None and founding is None:
+            store.replicating.call(number, replica.set_founding, late)
+        coordination.tell_leader(number)
+
+    async def _is_registered(self, number: int, copy_id: str) -> bool:
+        item = await self._coordination.registration(number)
+        return item is not None and decode_value(ReplicaRecord, item) == ReplicaRecord(copy_id)
+
+    # ------------------------------------------------------------ ending
+
+    async def tidy(self) -> None:
+        """For ever: remove copies that nobody wishes, discard removed copies of this node, record watermarks."""
+        turns = 0
+        noted = 0  # the number of this life that the coordinator has surely; 0: none
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(TIDY_S):
+                    await self._coordination.removed.wait()
+            self._coordination.removed.clear()
+            if self._store.stopped.is_set():
+                return
+            turns += 1
+            try:
+                if turns % WATERMARKS_EVERY == 0:
+                    self.save_watermarks()
+                    if noted != (life := self._store.replicating.file.life):
+                        await self._coordination.note_life(life)
+                        noted = life
+                for number, replica in sorted(self._store.replicas.items()):
+                    settled = replica.membership.offset < replica.high_watermark
+                    if replica.role is Role.LEADER and settled:
+                        await self._coordination.remove_copies(
+                            number, epoch=replica.epoch, members=replica.membership
+                        )
+                for number in self._coordination.removed_copies():
+                    async with self._snapshots.installer.changing(number):
+                        await self._settle_removal(number)
+            except (TallymarkError, DiskError) as error:
+                _log.warning("removed copies are left where they are for now: %s", error)
+
+    async def _settle_removal(self, number: int) -> bool:
+        """Discard a copy that a leader has removed, or take the leader's mark back; return False to be called again.
+
+        The mark says that the copy was no member, by the log of the leader of that epoch, and that nobody wished it here. The
+        mark may be old when it is read: the copy may have become a member again, and its acknowledgements may count. That takes
+        a later wish, or a later leader, whose epoch the copy has promised before it counted. With neither of them nobody counts
+        on the copy, and from that check on it sends nothing more under this id until it is gone.
+        """
+        store, coordination = self._store, self._coordination
+        removal = await coordination.removal(number)
+        if removal is None:
+            return True
+        replica = store.replicas.get(number)
+        if replica is None:  # the copy was discarded before, but the coordinator could not be told
+            return await coordination.unregister_copy(removal)
+        if (
+            removal.wish is None
+            or replica.copy_id != removal.copy.copy_id
+            or replica.promised > removal.copy.removed_at
+        ):
+            return await coordination.take_back_removal(removal, replica.copy_id)
+        if replica.is_contending:
+            store.replicating.call(number, replica.resign, "this copy was removed")
+            return False
+        store.replicating.silence(number)
+        try:
+            if not await coordination.confirm_removal(removal) or not store.replicating.remove(number):
+                return False
+        finally:
+            store.replicating.speak(number)
+        store.forget(number)
+        self._report(f"partition {number}: this copy was removed")
+        coordination.tell_leader(number)  # no replica is left that could give up a leader key of this node
+        return await coordination.unregister_copy(removal)
+
+    # ------------------------------------------------------------ watermarks
+
+    def save_watermarks(self) -> None:
+        """Record the high watermarks, if they have risen: a log that ends below its recorded one has lost records.
+
+        The number of this life is raised with them, and the coordinator is told. So a disk that is put back from an image is
+        recognised, also if the image was taken after the last start. The file also keeps earlier releases from a log that
+        follows newer rules (`replication.promises`).
+        """
+        file = self._store.replicating.file
+        states = dict(file.states)
+        for number, replica in sorted(self._store.replicas.items()):
+            state = states.get(number)
+            if state is None or replica.role is Role.DAMAGED or state.copy_id != replica.copy_id:
+                continue
+            known = min(replica.high_watermark, replica.durable_end)
+            if known > state.high_watermark:
+                states[number] = msgspec.structs.replace(state, high_watermark=known)
+        has_newer_rules = any(p.fold.rules.version > 1 for p in self._store.partitions.values())
+        if states == file.states and has_newer_rules <= file.has_newer_rules:
+            return
+        try:
+            file.begin_life(file.life + 1, states, has_newer_rules=has_newer_rules)
+        except DiskError as error:
+            self._store.log_failed(error)
+
+
+def checkpointed_memberships(manifest: Manifest | None) -> list[Membership]:
+    """Return the memberships that a checkpoint knows of, ascending; their records lie in the log below it."""
+    if manifest is None:
+        return []
+    return [
+        Membership(tuple(Member(*pair) for pair in members), offset)
+        for offset, members in manifest.memberships
+    ]

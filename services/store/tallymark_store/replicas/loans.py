@@ -1,0 +1,270 @@
+"""Loans: a partition's files are kept as they are while another store or a backup reads them, piece by piece.
+
+Snapshots (`sending`) and backups (`backups`) have messages of their own, and lend files here. A loan pins the files of the
+newest checkpoint, and the log from an offset on. The files are checked before anybody reads them. Files of the archive may be
+lent, too. A loan ends when its reader says so, when the reader has asked for nothing in a while, or with the copy.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import google_crc32c
+import msgspec
+
+from tallymark_protocol.errors import UnavailableError
+from tallymark_runtime.disk import Disk, FileMissingError
+from tallymark_runtime.system.clock import Clock
+from tallymark_store.archive.switch import Archiving
+from tallymark_store.checkpoints import checkpoint
+from tallymark_store.checkpoints.incoming_checkpoint import measure
+from tallymark_store.checkpoints.integrity import check_files, damage_in_use
+from tallymark_store.checkpoints.manifests import Manifests
+from tallymark_store.checkpoints.pins import Pins
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
+from tallymark_store.partition.partition import Partition
+from tallymark_store.queries.scan.archived_files import ArchiveFile
+from tallymark_store.wal import DamagedError
+
+
+class Terms(msgspec.Struct, frozen=True):
+    """Limits of the loans for one purpose."""
+
+    count_max: int  # at a time
+    idle_ns: int  # a loan ends so long after its reader's last question
+
+
+class LentFile(NamedTuple):
+    """A file of a loan."""
+
+    name: str
+    size: int  # bytes
+    crc32c: int
+    archived: ArchiveFile | None = None  # the archive's entry; None: the file is not of the archive
+    content: bytes | None = None  # of a file that is made for the reader; None: it is on the disk
+
+    @property
+    def is_of_checkpoint(self) -> bool:
+        """Whether the file is one of the checkpoint's."""
+        return self.archived is None and self.content is None
+
+
+class Loan:
+    """The files of one partition that are lent to a reader.
+
+    Attributes:
+        name: by which the reader asks.
+        partition: the copy that the files are of.
+        manifest: of the checkpoint; None: the partition has none.
+        log_start: the log is kept, and may be read, from this offset on; not at all where this is `log_end`.
+        log_end: the reader may read the log below this offset.
+        files: the files of the checkpoint, once they were checked, and other files behind them.
+        is_ready: whether the reader may ask for files.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        partition: Partition,
+        manifest: checkpoint.Manifest | None,
+        terms: Terms,
+        log_start: int,
+    ) -> None:
+        self.name = name
+        self.partition = partition
+        self.manifest = manifest
+        self.terms = terms
+        self.log_start = self.log_end = log_start
+        self.files: list[LentFile] = []
+        self.is_ready = False
+        self.asked_ns = 0  # when the reader has asked last, or the loan became ready
+
+    @property
+    def number(self) -> int:
+        """The partition's number."""
+        return self.partition.partition
+
+
+class Loans:
+    """The loans of a store.
+
+    Args:
+        store: whose partitions.
+        manifests: of the newest checkpoints.
+        pins: keep the files, and the log.
+        clock: tells when a reader has asked for nothing in a while.
+        archiving: has the archive's files, if there are any.
+        offload: runs what waits for the disk.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        manifests: Manifests,
+        pins: Pins,
+        clock: Clock,
+        *,
+        archiving: Archiving,
+        offload: Offload,
+    ) -> None:
+        self._store = store
+        self._manifests = manifests
+        self._pins = pins
+        self._clock = clock
+        self._archiving = archiving
+        self._offload = offload
+        self._loans: dict[str, Loan] = {}  # by name
+
+    # ------------------------------------------------------------ beginning
+
+    def begin(self, name: str, partition: Partition, terms: Terms, *, log_start: int) -> Loan | None:
+        """Lend a partition's newest checkpoint; None where there are as many loans as the terms allow.
+
+        Next, call `check`, add other files, and call `open`; or `end`, if any of that fails.
+
+        Args:
+            name: by which the reader will ask.
+            partition: whose files.
+            terms: limits.
+            log_start: the log is kept from this offset on.
+        """
+        self.expire()
+        if sum(loan.terms is terms for loan in self._loans.values()) >= terms.count_max:
+            return None
+        manifest = self._manifests.get(partition.partition)
+        loan = self._loans[name] = Loan(name, partition, manifest, terms, log_start)
+        files = [] if manifest is None else checkpoint.files_of(manifest)
+        self._pins.pin(loan, loan.number, files, log_start=log_start)
+        return loan
+
+    async def check(self, loan: Loan) -> None:
+        """Check the checkpoint's files, and list them: a copy of damaged files would be as damaged.
+
+        Raises:
+            DamagedError: a file is damaged. Where the copy itself reads from that file, it is refused from now on; else the
+                next checkpoint has new files.
+            UnavailableError: the checkpoint isn't the newest any more; begin again.
+            DiskError: a file can't be read.
+        """
+        manifest, number = loan.manifest, loan.number
+        if manifest is None:
+            return
+        disk = self._manifests.folder(number)
+        found = []
+        try:
+            await self._offload(check_files, disk, manifest)
+            for name in checkpoint.files_of(manifest):
+                size, crc = await self._offload(measure, disk, name)
+                found.append(LentFile(name, size, crc))
+            loan.files = [*found, *(file for file in loan.files if not file.is_of_checkpoint)]
+        except checkpoint.CheckpointError as error:
+            if self._manifests.get(number) is not manifest:
+                raise UnavailableError(
+                    f"partition {number}: its checkpoint was replaced: begin again", retriable=False
+                ) from None
+            damage = damage_in_use(loan.partition, error)
+            if damage is not None:
+                self._store.refuse(loan.partition, damage)
+                raise damage from None
+            raise DamagedError(f"partition {number}: {error}", partition=number) from None
+
+    def open(self, loan: Loan) -> None:
+        """Let the reader ask for files.
+
+        Raises:
+            UnavailableError: the loan has ended, as the copy was discarded.
+        """
+        if self._loans.get(loan.name) is not loan:
+            raise UnavailableError(f"this copy of partition {loan.number} was discarded")
+        loan.is_ready = True
+        loan.asked_ns = self._clock.monotonic_ns()
+
+    # ------------------------------------------------------------ reading
+
+    def get(self, name: str) -> Loan | None:
+        """Return the loan of a name, ready or not."""
+        return self._loans.get(name)
+
+    def asked(self, name: str, terms: Terms) -> Loan | None:
+        """Return the loan that a reader asks for, and note that it does; None where no loan of these terms is ready."""
+        loan = self._loans.get(name)
+        if loan is None or loan.terms is not terms or not loan.is_ready:
+            return None
+        loan.asked_ns = self._clock.monotonic_ns()
+        return loan
+
+    async def read(self, loan: Loan, file: LentFile, position: int, length: int) -> bytes:
+        """Return a piece of a file, wherever that is by now; it is shorter where the file ends.
+
+        Raises:
+            FileMissingError: the file is gone. That happens to an archive that is damaged, and made anew from the log.
+            DiskError: it can't be read.
+            UnavailableError: it is at the archive's home, which doesn't answer.
+        """
+        data: bytes
+        if file.content is not None:
+            return file.content[position : position + length]
+        if file.archived is None:
+            disk = self._manifests.folder(loan.number)
+            data = await self._offload(read_piece, disk, file.name, position, length)
+            return data
+        assert self._archiving.archiver is not None, "only an archive's files are listed as such"
+        disk = self._archiving.archiver.archives.folder(loan.number)
+        for _ in range(2):  # the file may get another name between the question and the answer
+            with contextlib.suppress(FileMissingError):
+                async with self._archiving.archiver.files.at_hand(loan.number, file.archived) as name:
+                    data = await self._offload(read_piece, disk, name, position, length)
+                    return data
+        raise FileMissingError("open", file.name, errno.ENOENT)
+
+    # ------------------------------------------------------------ ending
+
+    def release_log(self, loan: Loan) -> None:
+        """Keep the log no longer for a loan whose reader has it: all partitions share the log, and it takes the most room."""
+        loan.log_start = loan.log_end
+        if self._loans.get(loan.name) is loan:
+            files = [] if loan.manifest is None else checkpoint.files_of(loan.manifest)
+            self._pins.pin(loan, loan.number, files)
+
+    def end(self, loan: Loan) -> None:
+        """Keep a loan's files no longer."""
+        if self._loans.get(loan.name) is loan:
+            del self._loans[loan.name]
+        self._pins.unpin(loan)
+        if self._archiving.archiver is not None:
+            self._archiving.archiver.snapshots.give_back(loan)
+
+    def expire(self) -> None:
+        """End the loans whose readers have asked for nothing in a while."""
+        now_ns = self._clock.monotonic_ns()
+        for loan in list(self._loans.values()):
+            if loan.is_ready and now_ns - loan.asked_ns > loan.terms.idle_ns:
+                self.end(loan)
+
+    def forget(self, number: int) -> None:
+        """End the loans of a partition, whose copy and files were discarded."""
+        for loan in [loan for loan in self._loans.values() if loan.number == number]:
+            self.end(loan)
+
+
+def archived(files: Iterable[ArchiveFile]) -> list[LentFile]:
+    """Return an archive's files as files of a loan."""
+    return [LentFile(file.name, file.bytes, file.crc32c, archived=file) for file in files]
+
+
+def made(name: str, content: bytes) -> LentFile:
+    """Return a file that is made for the reader."""
+    return LentFile(name, len(content), int(google_crc32c.value(content)), content=content)
+
+
+def read_piece(disk: Disk, name: str, position: int, length: int) -> bytes:
+    """Return a piece of a file. Raises DiskError."""
+    file = disk.open(name)
+    try:
+        return file.read(position, length).tobytes()
+    finally:
+        file.close()

@@ -1,0 +1,111 @@
+"""Which partitions this store holds: those that are assigned to it.
+
+A new cluster has no assignments yet, and its partitions have no first members. Every store writes both, as soon as enough
+stores and copies are registered; what one store has begun another one completes (`tallymark_runtime.cluster.placement`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from typing import Final
+
+from tallymark_protocol.errors import TallymarkError
+from tallymark_runtime.cluster.placement import establish_assignments, found_partitions
+from tallymark_runtime.coordinator import Coordinator
+from tallymark_runtime.disk import DiskError
+from tallymark_store.replicas.hosted import HostedReplicas
+from tallymark_store.replication.background import Background
+from tallymark_store.replication.coordination import Coordination
+
+_log = logging.getLogger(__name__)
+
+RETRY_S: Final = 0.2  # between attempts
+
+
+class Placement:
+    """Has this store take up the partitions that are assigned to it.
+
+    Attributes:
+        is_complete: every partition is assigned and founded.
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        coordination: Coordination,
+        copies: HostedReplicas,
+        *,
+        partition_count: int,
+        replication_factor: int,
+    ) -> None:
+        self.is_complete = False
+        self._coordinator = coordinator
+        self._coordination = coordination
+        self._copies = copies
+        self._partition_count = partition_count
+        self._replication_factor = replication_factor
+        self._assigned: dict[
+            int, int
+        ] = {}  # by partition, the revision of the assignment that was taken up last
+        self._background = Background()
+
+    async def run(self) -> None:
+        """Follow the assignments for ever."""
+        changed = self._coordination.changed
+        try:
+            while not self.is_complete:
+                changed.clear()
+                try:
+                    await self._establish()
+                except (TallymarkError, DiskError) as error:
+                    _log.warning("the partitions could not be taken up yet: %s", error)
+                if not changed.is_set():
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(RETRY_S):
+                            await changed.wait()
+            while True:
+                changed.clear()
+                try:
+                    # Each partition has a task of its own: one that is held up holds up no other.
+                    for number in self._newly_assigned():
+                        self._background.spawn(self._take_up(number))
+                except TallymarkError as error:
+                    _log.warning("an assignment could not be read: %s", error)
+                await changed.wait()
+        finally:
+            self._background.cancel()
+
+    async def _take_up(self, number: int) -> None:
+        """Take up a partition; try until it is done."""
+        while True:
+            try:
+                await self._copies.take_up(number)
+            except (TallymarkError, DiskError) as error:
+                _log.warning("partition %d could not be taken up yet: %s", number, error)
+                await asyncio.sleep(RETRY_S)
+            else:
+                return
+
+    def _newly_assigned(self) -> list[int]:
+        """Return the partitions whose assignments to this store are new since the last call."""
+        assigned = self._coordination.own_assignments()
+        found = [number for number, revision in assigned.items() if self._assigned.get(number) != revision]
+        self._assigned = assigned
+        return found
+
+    async def _establish(self) -> None:
+        """Have all partitions assigned and founded, as far as that is possible now. Raises TallymarkError."""
+        if not await establish_assignments(
+            self._coordinator, self._partition_count, self._replication_factor
+        ):
+            return
+        await self._coordination.know_assignments()
+        assigned = self._coordination.own_assignments()
+        await asyncio.gather(*(self._copies.take_up(number) for number in assigned))
+        self._assigned = assigned
+        if not await found_partitions(self._coordinator, self._partition_count):
+            await self._coordination.know_foundings()
+            self.is_complete = True
+            self._coordination.changed.set()  # an assignment may have changed meanwhile

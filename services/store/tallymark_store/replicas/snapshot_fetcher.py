@@ -1,0 +1,195 @@
+"""Fetching the files of a snapshot from the store that has offered it.
+
+Messages go one way, as everywhere between stores: pieces are asked for, written as they come, and asked for again where they
+don't come (`transfers`). Where both stores have an archive, its files of the offsets below the snapshot are fetched, too, but
+for those that this store has already.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Mapping
+from typing import Final
+
+import google_crc32c
+
+from tallymark_runtime.disk import Disk, File
+from tallymark_runtime.system.clock import Clock
+from tallymark_store.archive import incoming_archive
+from tallymark_store.archive import manifest as archives
+from tallymark_store.archive.switch import Archiving
+from tallymark_store.checkpoints.incoming_checkpoint import incoming_name
+from tallymark_store.engine.disk_room import DiskReserve
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
+from tallymark_store.replicas.snapshot_sender import PIECE_BYTES, TERMS
+from tallymark_store.replicas.transfers import GivenUpError, Transfer, piece_count
+from tallymark_store.replication.messages import Ask
+from tallymark_store.replication.ports import ReplicaConfig
+
+_SYNC_PIECES: Final = 8  # of a file between two syncs, so that the log's own syncs get their turn
+_ARCHIVE_MANIFEST: Final = incoming_archive.staged_name("offered")
+
+
+class Fetcher:
+    """Fetches the files of snapshots.
+
+    Args:
+        store: sends the messages.
+        archiving: takes the archive's files, if there are any.
+        clock: for waiting times.
+        config: times and rates.
+        offload: runs what waits for the disk.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        *,
+        archiving: Archiving,
+        clock: Clock,
+        config: ReplicaConfig,
+        offload: Offload,
+    ) -> None:
+        self._store = store
+        self._archiving = archiving
+        self._clock = clock
+        self._config = config
+        self._offload = offload
+        # Snapshots whose files have room on the disk, and what tells that a piece has come, or that they were dropped.
+        self._running: dict[Transfer, asyncio.Event] = {}
+
+    def wake(self, transfer: Transfer) -> None:
+        """Have `fetch` look at a snapshot again: a piece has come, or the snapshot was dropped."""
+        if transfer in self._running:
+            self._running[transfer].set()
+
+    async def fetch_checkpoint(self, transfer: Transfer, disk: Disk) -> None:
+        """Have all files of the checkpoint in the partition's folder, synced. Raises as `fetch`."""
+        sizes = enumerate(size for _, size, _ in transfer.offer.files)
+        await self.fetch(transfer, disk, {place: (incoming_name(place), size) for place, size in sizes})
+
+    async def fetch_archive(self, transfer: Transfer) -> None:
+        """Have the archive's files here that belong to the snapshot, and a note that they are whole.
+
+        Raises:
+            ArchiveError: the files are damaged, or make no sense.
+            DiskError, GivenUpError: as `fetch`.
+        """
+        archiver, offer, number = self._archiving.archiver, transfer.offer, transfer.number
+        if archiver is None:
+            return
+        if offer.archive is None:
+            await archiver.snapshots.receive_none(number, offer.offset)
+            return
+        disk = archiver.archives.folder(number)
+        size, crc = offer.archive
+        first = len(offer.files)  # place of the archive's manifest; its files follow
+        await self.fetch(transfer, disk, {first: (_ARCHIVE_MANIFEST, size)})
+        manifest = await self._offload(_offered_archive, disk, size, crc, number, offer.offset)
+        missing = await archiver.snapshots.files_to_fetch(number, manifest, offer.offset)
+        transfer.check()
+        files = {first + 1 + place: manifest.files[place] for place in missing}
+        wanted = {
+            place: (incoming_archive.staged_name(file.name), file.bytes) for place, file in files.items()
+        }
+        await self.fetch(transfer, disk, wanted)
+        transfer.check()
+        await archiver.snapshots.assemble(number, manifest, offer.offset)
+        transfer.check()
+
+    async def fetch(self, transfer: Transfer, disk: Disk, wanted: Mapping[int, tuple[str, int]]) -> None:
+        """Have files of a snapshot here, synced.
+
+        Args:
+            transfer: the snapshot.
+            disk: the folder that the files go into.
+            wanted: by place in the offer, a file's name here, and its size.
+
+        Raises:
+            DiskFullError: there is no room for the files beside the log and other snapshots that are coming in.
+            DiskError: the disk refuses.
+            GivenUpError: the snapshot isn't wanted any more, or nothing has come for long.
+        """
+        if wanted:
+            others = sum(other.left for other in self._running) * PIECE_BYTES
+            size = sum(size for _, size in wanted.values())
+            DiskReserve(self._store.wal.segment_bytes).check(disk, "snapshot", size + others)
+        transfer.expect({place: size for place, (_, size) in wanted.items()}, self._clock.monotonic_ns())
+        self._running[transfer] = asyncio.Event()
+        try:
+            await self._write_pieces(transfer, disk, wanted)
+        finally:
+            del self._running[transfer]
+        await self._offload(disk.sync_dir)
+
+    async def _write_pieces(
+        self, transfer: Transfer, disk: Disk, wanted: Mapping[int, tuple[str, int]]
+    ) -> None:
+        left = {place: piece_count(size) for place, (_, size) in wanted.items()}  # pieces of each file
+        files: dict[int, File] = {}  # open, as they have some pieces; no more files than pieces are asked for
+        try:
+            while transfer.left:
+                await self._wait_pieces(transfer)
+                while transfer.arrived:
+                    piece = transfer.arrived.popleft()
+                    if piece.file not in files:
+                        files[piece.file] = await self._offload(disk.create, wanted[piece.file][0])
+                    file = files[piece.file]
+                    await self._offload(file.write, piece.position, [piece.data])
+                    transfer.left -= 1
+                    left[piece.file] -= 1
+                    if left[piece.file] % _SYNC_PIECES == 0:
+                        await self._offload(file.sync)
+                    if not left[piece.file]:
+                        files.pop(piece.file).close()
+        finally:
+            for file in files.values():
+                file.close()
+
+    async def _wait_pieces(self, transfer: Transfer) -> None:
+        """Ask for pieces, and wait a short while until one has come."""
+        for place in transfer.to_ask(self._clock.monotonic_ns()):
+            self._ask(transfer, place.file, place.position)
+        if not transfer.arrived and not transfer.is_dropped:
+            news = self._running[transfer]
+            news.clear()
+            try:
+                async with asyncio.timeout(self._config.resend_ns / 4e9):
+                    await news.wait()
+            except TimeoutError:
+                if transfer.is_silent(self._clock.monotonic_ns()):
+                    raise GivenUpError(f"{transfer.leader} has sent no piece of it for long") from None
+        transfer.check()
+
+    def _ask(self, transfer: Transfer, file: int, position: int) -> None:
+        ask = Ask(transfer.number, transfer.offer.snapshot, file, position)
+        self._store.replicating.send(transfer.number, transfer.leader, ask)
+
+    @contextlib.asynccontextmanager
+    async def keeping(self, transfer: Transfer) -> AsyncIterator[None]:
+        """Have the other store keep what it has offered, and its log from there on, for the time of a block."""
+
+        async def keep() -> None:
+            while True:
+                self._ask(transfer, -1, 0)
+                await asyncio.sleep(TERMS.idle_ns / 4e9)
+
+        task = asyncio.get_running_loop().create_task(keep())
+        try:
+            yield
+        finally:
+            task.cancel()
+
+
+def _offered_archive(disk: Disk, size: int, crc: int, number: int, offset: int) -> archives.Manifest:
+    """Return the archive's manifest that has come in."""
+    file = disk.open(_ARCHIVE_MANIFEST)
+    try:
+        data = file.read(0, size).tobytes()
+    finally:
+        file.close()
+    if google_crc32c.value(data) != crc:
+        raise archives.ArchiveError("the archive's manifest is not the offered one")
+    return incoming_archive.offered(data, number, offset)

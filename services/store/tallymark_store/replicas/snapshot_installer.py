@@ -1,0 +1,201 @@
+"""Installing a snapshot whose files are here: it takes the place of a copy's log and state.
+
+1. The files' checksums are compared with the offer's, and the state is loaded beside the present one. That the files are whole
+   is noted durably (`checkpoints.incoming_checkpoint` and `archive.incoming_archive` draw the files of each step).
+2. In one step, between two messages, the log is emptied to begin at the snapshot's offset, the loaded state takes its place,
+   and the replica is told. The copy follows, acknowledges and votes from here on. Nothing of that counts before the emptied log
+   is on the disk, as with any log.
+3. Then the archive is published, and the checkpoint last. A process that ends before that has a log that begins where no
+   checkpoint reaches, and its next start publishes. A process that ends before the emptied log is on the disk finds the copy as
+   it was.
+
+`Manifests.lock` is held for steps 2 and 3, so nobody takes, publishes or removes a checkpoint meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+from typing import Final
+
+from tallymark_protocol.errors import BackpressureError
+from tallymark_runtime.disk import Disk, DiskError
+from tallymark_store.archive import incoming_archive
+from tallymark_store.archive.switch import Archiving
+from tallymark_store.checkpoints import checkpoint, incoming_checkpoint
+from tallymark_store.checkpoints.integrity import check_files
+from tallymark_store.checkpoints.loader import restore
+from tallymark_store.checkpoints.manifests import Manifests
+from tallymark_store.checkpoints.snapshot_publisher import publish_late, publish_snapshot
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
+from tallymark_store.partition.partition import Partition
+from tallymark_store.replicas.transfers import GivenUpError, Transfer
+from tallymark_store.replication.ports import Member, Membership
+
+_log = logging.getLogger(__name__)
+
+_ROOM_S: Final = 1.0  # between two looks whether the log has room
+_ROOM_TRIES: Final = 30
+
+
+class Installer:
+    """Puts snapshots in the place of copies' logs and states.
+
+    Args:
+        store: the driver.
+        manifests: publishes the checkpoints.
+        archiving: publishes the archives, if there are any.
+        salt: of this process's tables.
+        dedup_window_ns: of the partitions.
+        id_bytes: how much memory a partition's event ids may take when it begins; None: no bound.
+        offload: runs what waits for the disk, or takes long.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        manifests: Manifests,
+        *,
+        archiving: Archiving,
+        salt: int,
+        dedup_window_ns: int,
+        id_bytes: int | None,
+        offload: Offload,
+    ) -> None:
+        self._store = store
+        self._manifests = manifests
+        self._archiving = archiving
+        self._salt = salt
+        self._dedup_window_ns = dedup_window_ns
+        self._id_bytes = id_bytes
+        self._offload = offload
+        self._changing: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    def changing(self, number: int) -> asyncio.Lock:
+        """Return the lock that is held while a partition's copy is taken up, removed, or replaced by a snapshot."""
+        return self._changing[number]
+
+    # ------------------------------------------------------------ files
+
+    async def clear(self, transfer: Transfer) -> None:
+        """Remove the files of an earlier incoming snapshot. A snapshot that the copy has begun with is published first."""
+        number = transfer.number
+        async with self._manifests.lock:
+            transfer.check()
+            partition = self._store.partitions[number]
+            await publish_late(self._store, self._manifests, self._archiving, partition)
+            await self._offload(incoming_checkpoint.clear, self._manifests.folder(number))
+
+    async def clear_archive(self, number: int) -> None:
+        """Remove the files that came in of an archive, which another try would go on with."""
+        if self._archiving.archiver is not None:
+            await self._offload(incoming_archive.clear, self._archiving.archiver.archives.folder(number))
+
+    # ------------------------------------------------------------ installing
+
+    async def install(self, transfer: Transfer) -> None:
+        """Install a snapshot whose files are here. Where the log has no room for it, this is tried again for a while.
+
+        Raises:
+            CheckpointError, RemoteProtocolError: the files are no checkpoint of this partition at the offset.
+            DiskError: the disk refuses.
+            GivenUpError: the copy doesn't need the snapshot any more, or the log got no room for it.
+        """
+        disk = self._manifests.folder(transfer.number)
+        partition: Partition = await self._offload(self._load, transfer, disk)
+        transfer.check()
+        await self._offload(incoming_checkpoint.complete, disk, transfer.manifest, transfer.offer)
+        for _ in range(_ROOM_TRIES):
+            if await self._try(transfer, disk, partition):
+                return
+            await asyncio.sleep(_ROOM_S)
+        raise GivenUpError("the log has no room to begin with it")
+
+    def _load(self, transfer: Transfer, disk: Disk) -> Partition:
+        """Return the state of a snapshot, beside the copy's present one."""
+        manifest = transfer.manifest
+        incoming_checkpoint.check_offered(disk, transfer.offer)
+        # The sender may have reckoned the checksums of files that had rotted.
+        check_files(disk, incoming_checkpoint.staged(manifest))
+        partition = Partition(
+            transfer.number,
+            dedup_window_ns=self._dedup_window_ns,
+            indexes=self._store.wal.partitions,
+            salt=self._salt,
+        )
+        restore(partition, disk, incoming_checkpoint.staged(manifest), self._salt, self._id_bytes)
+        # The open files get the names that publishing will give them.
+        for cells, name in zip(partition.fold.state.spilled.files, manifest.cell_files, strict=True):
+            cells.name = name
+        for alerts, name in zip(partition.fold.alerts.files.files, manifest.alert_files, strict=True):
+            alerts.name = name
+        names = {(start, end): name for name, start, end in manifest.id_files}
+        for ids in partition.judged.dedup.files:
+            ids.name = names[ids.start, ids.end]
+        partition.high_watermark = transfer.offer.offset
+        return partition
+
+    async def _try(self, transfer: Transfer, disk: Disk, partition: Partition) -> bool:
+        """Install a loaded snapshot; return False where the log has no room now."""
+        async with self._manifests.lock, self.changing(transfer.number):
+            is_complete = await self._offload(incoming_checkpoint.is_complete, disk, transfer.manifest)
+            # No await from here to the exchange, so that these answers still hold.
+            transfer.check()
+            if not self._is_wanted(transfer):
+                await self._offload(incoming_checkpoint.clear, disk)
+                await self.clear_archive(transfer.number)
+                raise GivenUpError("the copy doesn't need it any more")
+            if not is_complete:
+                raise checkpoint.CheckpointError("files of the snapshot that had come in are gone")
+            try:
+                self._replace(transfer, partition)
+            except BackpressureError as error:
+                _log.warning(
+                    "partition %d: no room to begin with a snapshot: %s", transfer.number, error.message
+                )
+                return False
+            await self._publish(transfer, partition)
+            return True
+
+    def _is_wanted(self, transfer: Transfer) -> bool:
+        """Return whether the copy still lacks what the snapshot has."""
+        store, number, offer = self._store, transfer.number, transfer.offer
+        replica = store.replicas.get(number)
+        return (
+            replica is not None
+            and store.partitions[number].error is None
+            and replica.lacks(offer.offset, offer.last_epoch)
+        )
+
+    def _replace(self, transfer: Transfer, partition: Partition) -> None:
+        """Replace log and state, all at once.
+
+        Raises:
+            BackpressureError: the log has no room; nothing has changed.
+        """
+        number, offer, store = transfer.number, transfer.offer, self._store
+        replica = store.replicas[number]
+        members = tuple(Member(*pair) for pair in offer.members)
+        store.replicating.logs[number].reset(offer.offset, epoch=offer.last_epoch, append_ns=offer.append_ns)
+        self._manifests.forget(number)  # its checkpoint is of the log that is gone
+        store.partitions[number] = partition
+        store.end_generation(number)
+        if self._archiving.archiver is not None:
+            self._archiving.archiver.snapshots.log_replaced(number)
+        store.replicating.call(
+            number, replica.installed, offer.offset, Membership(members, offer.members_offset)
+        )
+        _log.info("partition %d: began with the snapshot of offset %d", number, offer.offset)
+
+    async def _publish(self, transfer: Transfer, partition: Partition) -> None:
+        """Publish the snapshot, once the log that begins with it is on the disk."""
+        number = transfer.number
+        try:
+            await publish_snapshot(
+                self._store, self._manifests, self._archiving, partition, transfer.manifest
+            )
+        except (DiskError, checkpoint.CheckpointError) as error:
+            # Whoever writes or removes checkpoint files next publishes first (`publish_late`), and so does a start.
+            _log.warning("partition %d: the snapshot is in force, but was not published: %s", number, error)

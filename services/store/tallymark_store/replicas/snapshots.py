@@ -1,0 +1,226 @@
+"""Snapshots: a checkpoint of a copy that leads gets to a copy that the leader's log no longer reaches.
+
+The replicas say which node is offered a snapshot (`offer`), and which offer is of use (`install`). `sending` does the leader's part,
+`fetching` and `installing` do the other store's part. This module decides which snapshot is taken, and when the next one is taken
+after a failure.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections import defaultdict
+
+from tallymark_protocol.errors import TallymarkError
+from tallymark_runtime.disk import DiskError, DiskFullError
+from tallymark_runtime.system.clock import Clock
+from tallymark_store.archive.manifest import ArchiveError
+from tallymark_store.archive.switch import Archiving
+from tallymark_store.checkpoints import incoming_checkpoint
+from tallymark_store.checkpoints.checkpoint import CheckpointError
+from tallymark_store.checkpoints.manifests import Manifests
+from tallymark_store.engine.ports import Offload
+from tallymark_store.engine.store import Store
+from tallymark_store.replicas.loans import Loans
+from tallymark_store.replicas.snapshot_fetcher import Fetcher
+from tallymark_store.replicas.snapshot_installer import Installer
+from tallymark_store.replicas.snapshot_sender import Sending
+from tallymark_store.replicas.transfers import GivenUpError, Transfer
+from tallymark_store.replication.background import Background
+from tallymark_store.replication.messages import Ask, Offer, Piece
+from tallymark_store.replication.ports import ReplicaConfig
+
+_log = logging.getLogger(__name__)
+
+BACK_OFF_NS = 1_000_000_000  # after the first snapshot that could not be installed; doubled each time
+BACK_OFF_NS_MAX = 60_000_000_000
+
+
+class Snapshots:
+    """Sends and takes snapshots, for all partitions of a store. `start` it once the archive is open.
+
+    Args:
+        store: the driver.
+        manifests: publishes the checkpoints.
+        loans: keep files that are sent.
+        clock: for waiting times.
+        archiving: archives go along with snapshots, if there are any.
+        config: of the replicas: times, and the rate at which copies are brought up.
+        salt: of this process's tables.
+        dedup_window_ns: of the partitions.
+        id_bytes: how much memory a partition's event ids may take when it begins; None: no bound.
+        offload: runs what waits for the disk, or takes long.
+
+    Attributes:
+        sending: the end that has files which others lack.
+        installer: puts snapshots in place.
+        installed: snapshots that have come in and are in force, since the start.
+        received_bytes: of pieces.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        manifests: Manifests,
+        loans: Loans,
+        clock: Clock,
+        *,
+        archiving: Archiving,
+        config: ReplicaConfig,
+        salt: int,
+        dedup_window_ns: int,
+        id_bytes: int | None,
+        offload: Offload,
+    ) -> None:
+        self.installed = self.received_bytes = 0
+        self._background = Background()
+        self.sending = Sending(store, manifests, loans, archiving=archiving, spawn=self._background.spawn)
+        self.installer = Installer(
+            store,
+            manifests,
+            archiving=archiving,
+            salt=salt,
+            dedup_window_ns=dedup_window_ns,
+            id_bytes=id_bytes,
+            offload=offload,
+        )
+        self._store = store
+        self._manifests = manifests
+        self._loans = loans
+        self._clock = clock
+        self._archiving = archiving
+        self._config = config
+        self._fetcher = Fetcher(store, archiving=archiving, clock=clock, config=config, offload=offload)
+        self._transfers: dict[int, Transfer] = {}  # by partition
+        self._coming: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)  # files of a partition
+        # By partition: how often in a row no snapshot could be installed, and until when none is taken.
+        self._failed: dict[int, tuple[int, int]] = {}
+        self._is_running = False
+
+    def is_receiving(self) -> bool:
+        """Return whether a snapshot is coming in."""
+        return bool(self._transfers) or any(lock.locked() for lock in self._coming.values())
+
+    def start(self) -> None:
+        """Take part: from now on the replicas' offers are sent and taken."""
+        self._is_running = True
+
+    def halt(self) -> None:
+        """Stop at once, as in a crash."""
+        self._is_running = False
+        self._background.cancel()
+
+    async def close(self) -> None:
+        """Give up the snapshots that are on their way."""
+        self.halt()
+        await self._background.close()
+
+    # ------------------------------------------------------------ what replicas and messages ask for
+
+    def offer(self, number: int, to: str, epoch: int) -> None:
+        """Offer a node the newest checkpoint of a partition, or the snapshot that it is getting. Never waits."""
+        if self._is_running:
+            self.sending.offer(number, to, epoch)
+
+    def take(self, sender: str, message: Ask | Piece) -> None:
+        """Take a message about the bytes of a snapshot. Never waits."""
+        if not self._is_running:
+            return
+        if isinstance(message, Ask):
+            self.sending.on_ask(sender, message)
+            return
+        transfer = self._transfers.get(message.partition)
+        if transfer is not None and transfer.take(message, self._clock.monotonic_ns()):
+            self.received_bytes += len(message.data)
+            self._fetcher.wake(transfer)
+
+    def install(self, number: int, leader: str, offer: Offer) -> None:
+        """Fetch and install a snapshot, unless it is on its way already. Never waits.
+
+        Raises:
+            RemoteProtocolError: the offer makes no sense.
+        """
+        manifest = incoming_checkpoint.manifest_of(offer)
+        now_ns = self._clock.monotonic_ns()
+        if not self._is_running or (number in self._failed and now_ns < self._failed[number][1]):
+            return
+        before = self._transfers.get(number)
+        if before is not None:
+            if not before.hear(offer, now_ns):
+                return
+            self._drop(before)
+        transfer = self._transfers[number] = Transfer(leader, offer, manifest, self._config, now_ns)
+        self._background.spawn(self._run(transfer))
+
+    def forget(self, number: int) -> None:
+        """Drop the snapshot for a copy that was discarded, and stop sending the copy's files."""
+        transfer = self._transfers.get(number)
+        if transfer is not None:
+            self._drop(transfer)
+        self._loans.forget(number)
+        if self._archiving.archiver is not None:
+            self._archiving.archiver.snapshots.copy_discarded(number)
+
+    def _drop(self, transfer: Transfer) -> None:
+        transfer.is_dropped = True
+        self._fetcher.wake(transfer)
+        if self._transfers.get(transfer.number) is transfer:
+            del self._transfers[transfer.number]
+
+    # ------------------------------------------------------------ one snapshot
+
+    async def _run(self, transfer: Transfer) -> None:
+        number = transfer.number
+        # One at a time: a snapshot that was dropped has to let go of the files first.
+        async with self._coming[number]:
+            if transfer.is_dropped:
+                return
+            offset = transfer.offer.offset
+            _log.info(
+                "partition %d: getting the snapshot of offset %d from %s", number, offset, transfer.leader
+            )
+            try:
+                await self._get(transfer)
+                self.installed += 1
+                self._failed.pop(number, None)
+            except GivenUpError as error:
+                _log.warning("partition %d: no snapshot was installed: %s", number, error)
+            except (DiskError, TallymarkError, CheckpointError, ArchiveError) as error:
+                _log.warning("partition %d: no snapshot was installed: %s", number, error)
+                self._back_off(transfer)
+                if isinstance(error, DiskFullError):
+                    await self._give_room_back(transfer)
+            except Exception:
+                # The files make no sense, or there is a defect: without a pause they would be fetched again and again.
+                _log.exception("partition %d: no snapshot was installed", number)
+                self._back_off(transfer)
+            finally:
+                self._drop(transfer)
+
+    async def _get(self, transfer: Transfer) -> None:
+        """Fetch a snapshot, and install it."""
+        number = transfer.number
+        await self.installer.clear(transfer)
+        await self._fetcher.fetch_checkpoint(transfer, self._manifests.folder(number))
+        async with contextlib.AsyncExitStack() as stack:
+            await stack.enter_async_context(self._fetcher.keeping(transfer))
+            if self._archiving.archiver is not None:  # this copy archives nothing meanwhile
+                await stack.enter_async_context(self._archiving.archiver.snapshots.receiving(number))
+            await self._fetcher.fetch_archive(transfer)
+            transfer.is_here = True
+            await self.installer.install(transfer)
+
+    async def _give_room_back(self, transfer: Transfer) -> None:
+        """Remove the files that have come in: the log needs the room. The next try removes what can't be removed now."""
+        with contextlib.suppress(GivenUpError, DiskError, TallymarkError):
+            await self.installer.clear(transfer)
+            await self.installer.clear_archive(transfer.number)
+
+    def _back_off(self, transfer: Transfer) -> None:
+        """Take no snapshot of a partition for a while, the longer the more often that has failed."""
+        if transfer.is_dropped:
+            return
+        failures, _ = self._failed.get(transfer.number, (0, 0))
+        pause_ns = min(BACK_OFF_NS << min(failures, 10), BACK_OFF_NS_MAX)
+        self._failed[transfer.number] = (failures + 1, self._clock.monotonic_ns() + pause_ns)

@@ -1,0 +1,88 @@
+"""Whether a store's disk is older than what the store has noted at the coordinator.
+
+Each start is a life of the store, and has a number. The number is raised on the disk first, then at the coordinator;
+`Copies.save_watermarks` raises it from time to time, too. So a disk with a lower number than the coordinator's was put back
+from a backup, or was forgotten and found again. It lacks what its copies have acknowledged since, and other stores may count
+on that. Such copies begin anew. An only copy goes on as it is, with a new history.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+import msgspec
+
+from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_runtime.cluster.assignments import Assignment, Life, assignment_key, life_key
+from tallymark_runtime.cluster.records import decode_value
+from tallymark_runtime.coordinator import Coordinator
+from tallymark_store.checkpoints.recovery import Recovered
+from tallymark_store.engine.histories import Histories
+from tallymark_store.replicas.hosted import checkpointed_memberships
+from tallymark_store.replication.ports import Member, Membership
+from tallymark_store.replication.promises import ReplicasFile
+from tallymark_store.replication.wal_log import WalLog
+from tallymark_store.wal import DamagedError
+
+
+async def begin_life(
+    node_id: str,
+    coordinator: Coordinator,
+    file: ReplicasFile,
+    found: Recovered,
+    foundings: Mapping[int, Membership],
+    histories: Histories,
+    report: Callable[[str], None],
+) -> frozenset[int]:
+    """Raise the number of this store's life; return the partitions whose copies lack what they have acknowledged.
+
+    Raises:
+        UnavailableError: the coordinator can't be reached.
+        DiskError: the disk refuses.
+    """
+    key = life_key(node_id)
+    item = await coordinator.get(key)
+    noted = 0 if item is None else decode_value(Life, item).number
+    outdated: set[int] = set()
+    put_back: list[int] = []
+    if not file.is_new and file.life < noted:
+        for number in sorted(file.states):
+            own = (Member(node_id, file.states[number].copy_id),)
+            wish = await coordinator.get(assignment_key(number))
+            is_assigned_alone = wish is not None and decode_value(Assignment, wish).nodes == (node_id,)
+            if is_assigned_alone and _is_only_copy(number, own, found, foundings):
+                report(
+                    f"partition {number}: the data directory is older than what this store has noted; there is no "
+                    f"other copy, so what was acknowledged since is lost"
+                )
+                put_back.append(number)
+            else:
+                outdated.add(number)
+    if put_back:
+        histories.put_back(put_back)  # before the number is raised: nothing would tell afterwards
+    states = {
+        number: msgspec.structs.replace(state, is_damaged=True) if number in outdated else state
+        for number, state in file.states.items()
+    }
+    file.begin_life(max(file.life, noted) + 1, states)
+    await coordinator.put(key, msgspec.msgpack.encode(Life(file.life)))
+    return frozenset(outdated)
+
+
+def _is_only_copy(
+    number: int, own: tuple[Member, ...], found: Recovered, foundings: Mapping[int, Membership]
+) -> bool:
+    """Return whether a partition never had other members than this copy, as far as the log says."""
+    log = WalLog(found.wal, number)
+    try:
+        history = log.memberships()
+    except (DamagedError, RemoteProtocolError):
+        return False
+    if log.log_start:
+        before = checkpointed_memberships(found.manifests.get(number))
+        if not before or before[0].offset >= 0:
+            return False  # nobody knows the first members any more
+        history = before + history
+    if number in foundings:
+        history.insert(0, foundings[number])
+    return bool(history) and all(membership.members == own for membership in history)

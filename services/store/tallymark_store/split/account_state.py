@@ -1,0 +1,194 @@
+"""A successor's share of what a checkpoint has of accounts beside their totals: names, the ledger, corrections and erasures. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+import numpy as np
+
+from tallymark_protocol.errors import InvalidRequestError
+from tallymark_store.checkpoints.container import Section
+from tallymark_store.fold import Fold
+from tallymark_store.fold.correction_steps import SealedValue
+from tallymark_store.fold.corrections import Correction, Corrections
+from tallymark_store.partition.account_names import AccountNames, Table
+from tallymark_store.partition.ledger.notes import Notes
+from tallymark_store.partition.ledger.tables import Rows
+from tallymark_store.partition.prepared import Ints
+from tallymark_store.split.successors import UNKNOWN, Mask, Owners, Successors
+from tallymark_store.split.totals import gathered_texts
+
+# The numbers that one name can have lie closer together than this. The numbers of different names hardly ever do.
+_NEIGHBOURS: Final = 1 << 20
+
+
+class AccountState:
+    """Takes one partition's state apart.
+
+    Args:
+        successors: of the partition.
+        owners: the successor of each event.
+        parts: of the partition's checkpoint.
+        fold: the partition's, at the same offset.
+
+    Raises:
+        InvalidRequestError: a name couldn't be found by the new number of partitions.
+    """
+
+    def __init__(self, successors: Successors, owners: Owners, parts: Mapping[str, Any], fold: Fold) -> None:
+        self._successors = successors
+        self._owners = owners
+        self._parts = parts
+        self._fold = fold
+        names = AccountNames.of_parts(parts)
+        self._names = names.table()
+        _check_second_choices(names, successors.new_count)
+        tables = {
+            name: parts[name]["account"] for name in parts if name.removeprefix("ledger.") in _OF_ACCOUNTS
+        }
+        tables |= {"names": self._names.numbers, "erased": fold.erased.accounts}
+        self._places = {name: successors.of(accounts) for name, accounts in tables.items()}
+
+    def share(self, place: int) -> dict[str, Section | None]:
+        """Return the parts that a successor has otherwise than the partition; None for a part that it lacks."""
+        erased = self._fold.erased.table()[self._places["erased"] == place]
+        corrections = self._corrections_of(place)
+        bills = self._fold.bills.share(
+            lambda accounts: self._successors.of(accounts) == place, corrections.adjustments
+        )
+        return {
+            **self._names_of(place),
+            **self._ledger_of(place),
+            "fold.corrections": corrections.encoded() or None,
+            "fold.bills": bills.encoded() or None,
+            "fold.erased": erased if len(erased) else None,
+            "fold.amounts": self._amounts_of(place),
+        }
+
+    def _is_of(self, place: int, account: int) -> bool:
+        return self._successors.of_one(account) == place
+
+    def _names_of(self, place: int) -> dict[str, Section | None]:
+        table, is_own = self._names, self._places["names"] == place
+        lengths = np.diff(table.ends, prepend=0)
+        texts, ends = gathered_texts(
+            np.frombuffer(table.texts, np.uint8), (table.ends - lengths)[is_own], lengths[is_own]
+        )
+        own = AccountNames(Table(table.numbers[is_own], ends, texts.tobytes()))
+        return {**{name: None for name in self._parts if name.startswith("names.")}, **own.parts()}
+
+    def _amounts_of(self, place: int) -> bytes | None:
+        if "fold.amounts" not in self._parts:
+            return None
+        ends = sorted(item for item in self._fold.amounts_end.items() if self._is_of(place, item[0]))
+        return msgspec.msgpack.encode((ends, self._fold.changes_from_ns))
+
+    # ------------------------------------------------------------ the ledger
+
+    def _ledger_of(self, place: int) -> dict[str, Section | None]:
+        parts = self._parts
+        is_own = {name: places == place for name, places in self._places.items() if name in parts}
+        own: dict[str, Any] = {name: parts[name][mask] for name, mask in is_own.items()}
+        if "ledger.billings" in own and not len(own["ledger.billings"]):
+            own |= {"ledger.billings": None, "ledger.zones": None}
+        if "ledger.grants" in own:
+            _renumber(own["ledger.grants"], "next", is_own["ledger.grants"])
+            own["ledger.reservations"] = self._reservations_of(place)
+        if "ledger.months" in own:
+            _renumber(own["ledger.months"], "next", is_own["ledger.months"])
+            annexes = parts["ledger.annexes"]
+            annexes = own["ledger.annexes"] = annexes[is_own["ledger.grants"][annexes["row"]]]
+            annexes["row"] = is_own["ledger.grants"].cumsum()[annexes["row"]] - 1
+            _renumber(annexes, "month", is_own["ledger.months"])
+        if "ledger.usages" in own:
+            _renumber(own["ledger.usages"], "next", is_own["ledger.usages"])
+            _renumber(own["ledger.annexes"], "usage", is_own["ledger.usages"])
+            notes = Notes(bytes(parts["ledger.notes"])).all
+            own["ledger.notes"] = msgspec.msgpack.encode(
+                [one for one in notes if self._is_of(place, one.account)]
+            )
+        return own
+
+    def _reservations_of(self, place: int) -> bytes:
+        encoded = self._parts["ledger.reservations"]
+        listed = msgspec.msgpack.decode(encoded) if encoded else []
+        places = self._successors.of(np.array([account for account, *_ in listed], np.uint64))
+        own = [listed[row] for row in np.flatnonzero(places == place).tolist()]
+        return msgspec.msgpack.encode(own) if own else b""
+
+    # ------------------------------------------------------------ corrections
+
+    def _corrections_of(self, place: int) -> Corrections:
+        old = self._fold.corrections
+        return Corrections(
+            {
+                key: self._correction_of(place, one)
+                for key, one in old.by_name.items()
+                if (account := one.terms.choice.account_id) is None or self._is_of(place, account)
+            },
+            old.out[self._has(place, old.out)],
+            {
+                name: found
+                for name, found in old.adjustments.items()
+                if self._is_of(place, found[1].change.account_id)
+            },
+            {key: amount for key, amount in old.refunded.items() if self._is_of(place, key[0])},
+        )
+
+    def _correction_of(self, place: int, old: Correction) -> Correction:
+        """Return a correction with a successor's events. Its terms name every partition that has it from now on."""
+        successors, until = self._successors, old.terms.until
+        numbers = (
+            range(successors.new_count)
+            if old.terms.choice.account_id is None
+            else [successors.numbers[place]]
+        )
+        until = {
+            number: until[number % successors.old_count]
+            for number in numbers
+            if number % successors.old_count in until
+        }
+        accounts = np.fromiter(old.accounts, np.uint64, len(old.accounts))
+        values, replaced = old.sealed_values, old.replaced.reshape(-1, 2)
+        return msgspec.structs.replace(
+            old,
+            terms=msgspec.structs.replace(old.terms, until=until),
+            accounts={
+                account: old.accounts[account]
+                for account in accounts[successors.of(accounts) == place].tolist()
+            },
+            covered=old.covered[self._has(place, old.covered)],
+            values=values[successors.of(values[:, SealedValue.ACCOUNT]) == place].reshape(-1),
+            due=old.due[self._has(place, old.due)],
+            replaced=replaced[self._has(place, replaced[:, 0])].reshape(-1),
+            kept_out=old.kept_out[self._has(place, old.kept_out)],
+        )
+
+    def _has(self, place: int, offsets: Ints) -> Mask:
+        """Return which events may be a successor's."""
+        return np.isin(self._owners.of(offsets), (place, UNKNOWN))
+
+
+# The ledger's tables that name accounts.
+_OF_ACCOUNTS: Final = frozenset(
+    {"grants", "months", "usages", "postings", "billings", "opening_grants", "opening_months"}
+)
+
+
+def _renumber(rows: Rows, field: str, is_kept: Mask) -> None:
+    """Have a field that is one plus a row of a table, or 0, count the kept rows of that table only."""
+    rows[field] = np.concatenate(([0], is_kept.cumsum()))[rows[field]]
+
+
+def _check_second_choices(names: AccountNames, new_count: int) -> None:
+    """See that every name which shares its hash with another one finds its number among more partitions, too."""
+    numbers = names.table().numbers
+    for number in numbers[1:][np.diff(numbers) < _NEIGHBOURS].tolist():
+        name = names.name_of(number).encode()
+        if name and names.find(name, new_count) != (number, True):
+            raise InvalidRequestError(
+                f"the account {name.decode()!r} shares its hash with another name, and would lose its number among "
+                f"{new_count} partitions: choose another number of partitions"
+            )

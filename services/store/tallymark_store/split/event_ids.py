@@ -1,0 +1,74 @@
+"""The successors' files of remembered ids.
+
+An id is a hash, and doesn't tell its account. The archive does, by the offset of the id's event. Where the archive has dropped that
+event, every successor gets the id, which matches no event of another account.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+
+import numpy as np
+
+from tallymark_runtime.disk import Disk
+from tallymark_store.checkpoints import checkpoint
+from tallymark_store.checkpoints.id_files import Entry, merged
+from tallymark_store.partition.dedup.id_file import ENTRY_DTYPE, ENTRY_WORDS, IdFile, IdWriter
+from tallymark_store.partition.dedup.id_index import stored_offsets
+from tallymark_store.split.successors import UNKNOWN, Owners, Successors
+
+_MERGED_FILES = 8  # the newest files are joined, so many at a time, where a successor has too many
+
+
+class IdSplit:
+    """Splits one partition's event ids.
+
+    Args:
+        successors: of the partition.
+        disks: the folder of each successor's checkpoint.
+        owners: the successor of each event.
+
+    Attributes:
+        files: of each successor, as its manifest lists them.
+    """
+
+    def __init__(self, successors: Successors, disks: Sequence[Disk], owners: Owners) -> None:
+        self.files: list[list[Entry]] = [[] for _ in disks]
+        self._successors = successors
+        self._disks = disks
+        self._owners = owners
+
+    def add(self, file: IdFile) -> None:
+        """Split the next file, whose events the archive has. Raises IdFileError, DiskError."""
+        counts = np.zeros(1 + len(self._disks), np.int64)  # first the ids that every successor gets
+        for words in file.pieces():
+            places = self._owners.of(stored_offsets(words.view(ENTRY_DTYPE)))
+            counts += np.bincount(places - UNKNOWN, minlength=len(counts))
+        name = checkpoint.ids_name(file.start, file.end)
+        with contextlib.ExitStack() as stack:
+            writers = {
+                place: stack.enter_context(
+                    contextlib.closing(
+                        IdWriter(self._disks[place], name, start=file.start, end=file.end, capacity=count)
+                    )
+                )
+                for place, count in enumerate((counts[0] + counts[1:]).tolist())
+                if count
+            }
+            for words in file.pieces():
+                places = self._owners.of(stored_offsets(words.view(ENTRY_DTYPE)))
+                for place, rows in enumerate(self._successors.rows(places)):
+                    if len(rows):
+                        writers[place].add(words.reshape(-1, ENTRY_WORDS)[rows].reshape(-1))
+            for place, writer in writers.items():
+                writer.finish()
+                self.files[place].append((name, file.start, file.end))
+
+    def limit_files(self) -> None:
+        """Join files where a successor has more than a checkpoint lists. Raises CheckpointError, DiskError."""
+        for disk, files in zip(self._disks, self.files, strict=True):
+            while len(files) >= checkpoint.ID_FILES_MAX:
+                newest = files[-_MERGED_FILES:]
+                files[-_MERGED_FILES:] = merged(disk, newest, 0)
+                checkpoint.remove(disk, [name for name, _, _ in newest])

@@ -1,0 +1,285 @@
+"""One old partition on its way into its successors: a copy that follows the log, and the files that are written from it.
+
+The steps, each of which may take long and belongs into a thread, one at a time:
+
+    add_archived    for each file of the old archive
+    begin           with the old checkpoint
+    take            the log's records, again and again
+    split_cold      once: the cells of periods and days that are over go to the successors
+    flush           raw events and event ids go to the successors; `take` does that by itself when many wait
+    finish          the successors get checkpoints and manifests at the log's end; again after further records
+
+So `finish` writes only the state that is in use, however old the partition is. A successor gets no record of the old log: its own log
+begins behind the checkpoint.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_runtime.disk import Disk
+from tallymark_store.archive import manifest as archives
+from tallymark_store.archive.metric_names import MetricNames
+from tallymark_store.archive.name_column import AccountTexts
+from tallymark_store.archive.slices import SLICE_EVENTS, plan_slice, write_slice
+from tallymark_store.checkpoints import checkpoint
+from tallymark_store.checkpoints.checkpoint_contents import judge_parts, totals_parts
+from tallymark_store.checkpoints.id_files import open_ids
+from tallymark_store.checkpoints.loader import restore
+from tallymark_store.checkpoints.log_recycler import recycle_floor, trim_log
+from tallymark_store.checkpoints.spilled_files import write_alerts
+from tallymark_store.engine.histories import new_name
+from tallymark_store.engine.logged_runs import replay
+from tallymark_store.fold.alert_positions import AlertPositions
+from tallymark_store.fold.rules import Predecessor, encode_rules
+from tallymark_store.fold.snapshots import meta_of, snapshot_of
+from tallymark_store.partition.dedup import write_id_file
+from tallymark_store.partition.dedup.id_index import SHARD_COUNT
+from tallymark_store.partition.folder import folder
+from tallymark_store.partition.partition import Partition
+from tallymark_store.queries.scan.archived_files import ArchiveFile
+from tallymark_store.queries.scan.record_source import WalSource
+from tallymark_store.replication.ports import Member
+from tallymark_store.split.account_state import AccountState
+from tallymark_store.split.event_ids import IdSplit
+from tallymark_store.split.raw_events import ArchiveSplit
+from tallymark_store.split.successors import Owners, Successors
+from tallymark_store.split.totals import Share, TotalsSplit
+from tallymark_store.verify.scratch_room import spill_what_is_over
+from tallymark_store.wal import RecordMeta, WalConfig, open_wal
+
+_WAL: Final = WalConfig(segment_bytes=8 * 1024 * 1024)
+_SYNC_BYTES: Final = 4 * 1024 * 1024  # of the log between two syncs
+_FLUSH_OFFSETS: Final = 4 * SLICE_EVENTS  # bounds the ids in memory, and the log on the disk
+# The parts of a checkpoint that every successor gets as they are. A part that is in no list would be lost or doubled.
+_COMMON: Final = (
+    "windows", "outcomes", "times", "keeps-chunks", "fold.fold_schemas", "ledger.features", "ledger.posted", "ledger.zones",
+    "ledger.versions",
+)  # fmt: skip
+
+
+class RecordEnd(NamedTuple):
+    """An offset at which a record ends, with that record's epoch and append time. Two logs that agree in these are equal below."""
+
+    offset: int
+    epoch: int
+    append_ns: int
+
+
+class PartitionSplit:
+    """Splits one partition. Close it at the end.
+
+    Args:
+        successors: of the partition.
+        scratch: an empty folder for the copy.
+        store: the new store's folder, which has no files of these successors.
+        dedup_window_ns: of the cluster.
+        rng: for ids and names.
+
+    Attributes:
+        archive_folder: takes a file of the old archive, for `add_archived`.
+        checkpoint_folder: takes the files of the old checkpoint, for `begin`.
+        partition: the copy.
+    """
+
+    def __init__(
+        self, successors: Successors, scratch: Disk, store: Disk, *, dedup_window_ns: int, rng: random.Random
+    ) -> None:
+        number = successors.partition
+        self.archive_folder = scratch.at("archive")
+        self.checkpoint_folder = scratch.at("checkpoints").at(folder(number))
+        self._successors = successors
+        self._scratch = scratch
+        self._rng = rng
+        self._checkpoints = [store.at("checkpoints").at(folder(new)) for new in successors.numbers]
+        self._wal, _ = open_wal(scratch.at("wal"), new_log_id=rng.randbytes(16), config=_WAL)
+        self.partition = Partition(
+            number, dedup_window_ns=dedup_window_ns, indexes=self._wal.partitions, salt=rng.getrandbits(63)
+        )
+        self._owners = Owners(scratch)
+        self._raw_events = ArchiveSplit(
+            successors, [store.at("archive").at(folder(new)) for new in successors.numbers], self._owners
+        )
+        self._ids = IdSplit(successors, self._checkpoints, self._owners)
+        self._totals = TotalsSplit(successors, self._checkpoints)
+        self._archive = archives.Manifest(number, "")  # its end says how far events were split
+        self._split_ids_end = 0  # exclusive; the successors have the ids of the events below
+
+    def close(self) -> None:
+        """Close the copy's files."""
+        self._owners.close()
+        self._wal.close()
+
+    # ------------------------------------------------------------ following
+
+    def add_archived(self, file: ArchiveFile) -> None:
+        """Split the next file of the archive, and remove it. Raises ArchiveError, DiskError."""
+        self._raw_events.add(self.archive_folder, file)
+        self.archive_folder.remove(file.name)
+
+    def begin(
+        self, manifest: checkpoint.Manifest | None, archive: archives.Manifest | None, log_start: RecordEnd
+    ) -> None:
+        """Load the checkpoint. Without an archive, raw events begin with the log.
+
+        Raises:
+            CheckpointError, RemoteProtocolError: the checkpoint is damaged.
+        """
+        number, start = self.partition.partition, log_start.offset
+        if start:
+            self._wal.reset(number, start, epoch=log_start.epoch, append_ns=log_start.append_ns)
+        self._archive = archive or archives.Manifest(number, "", end_offset=start, start_offset=start)
+        if self._archive.end_offset < start:
+            self._archive = archives.extended(self._archive, start)
+        if manifest is not None:
+            restore(self.partition, self.checkpoint_folder, manifest, self.partition.salt, id_bytes=0)
+            self.partition.judged.dedup.spill(
+                manifest.offset, open_ids(self.checkpoint_folder, manifest.id_files)
+            )
+
+    @property
+    def log_end(self) -> RecordEnd:
+        """The end of the log that was taken."""
+        index = self.partition.index
+        return RecordEnd(index.log_end, index.last_epoch(), index.last_append_ns())
+
+    def take(self, records: Iterable[tuple[RecordMeta, bytes]]) -> None:
+        """Take the next committed records. Raises RemoteProtocolError where they don't follow the log, DiskError."""
+        partition, waiting = self.partition, 0
+        for meta, payload in records:
+            if meta.base_offset != partition.log_end:
+                raise RemoteProtocolError(
+                    f"partition {meta.partition}: a record at offset {meta.base_offset} follows the end at {partition.log_end}"
+                )
+            self._wal.append(meta, [payload])
+            waiting += len(payload)
+            if waiting >= _SYNC_BYTES:
+                self._wal.sync_all()
+                waiting = 0
+        self._wal.sync_all()
+        replay(self._wal, partition)
+        if partition.applied <= partition.log_end and partition.applied - self._flushed_end >= _FLUSH_OFFSETS:
+            self.flush()
+
+    @property
+    def _flushed_end(self) -> int:
+        return min(self._archive.end_offset, self._split_ids_end)
+
+    def split_cold(self) -> None:
+        """Give the successors the cells and alert records that no event is expected for. Raises DamagedError, DiskError."""
+        fold = self.partition.fold
+        spill_what_is_over(self.partition, self._scratch.at("checkpoints"))
+        self._totals.split_files(fold, self._scratch)
+        for file in fold.alerts.files.files:  # the heir keeps all alerts
+            records = (rows for _, rows in file.pieces(file.start, file.end))
+            write_alerts(
+                self._checkpoints[0], file.name, fold.partition, file.start, records, file.end - file.start
+            )
+
+    def flush(self) -> None:
+        """Give the successors the raw events and the ids up to the log's end. Raises DamagedError, DiskError."""
+        partition = self.partition
+        assert partition.applied == partition.log_end, "the log reaches the checkpoint, and is folded"
+        self._flush_events()
+        self._flush_ids()
+        self._totals.follow_erasures(partition.fold, self._scratch)
+        floor = recycle_floor(
+            self._wal.partitions, {partition.partition: partition.applied}, self._wal.synced_end.segment
+        )
+        trim_log(self._wal, {partition.partition: partition}, floor)
+        self._wal.remove_segments_before(floor)
+
+    def _flush_events(self) -> None:
+        partition = self.partition
+        source, metrics = WalSource(self._wal, partition.partition), MetricNames(partition.fold.schemas)
+        names = partition.judged.names.table()
+        accounts = AccountTexts(names) if len(names.numbers) else None
+        while self._archive.end_offset < partition.applied:
+            planned = plan_slice(source, self._archive.end_offset, partition.applied)
+            assert planned is not None, "the log has the records that the archive lacks"
+            file = write_slice(self.archive_folder, partition.partition, metrics, planned, accounts=accounts)
+            if file is not None:
+                self.add_archived(file)
+            self._archive = msgspec.structs.replace(self._archive, end_offset=planned.end_offset)
+
+    def _flush_ids(self) -> None:
+        partition, disk = self.partition, self.checkpoint_folder
+        dedup, floor = partition.judged.dedup, partition.committed_floor()
+        start, end, files = dedup.spilled_end, partition.applied, list(dedup.files)
+        if len(entries := dedup.entries(0, start, end, shards=SHARD_COUNT)):
+            name = checkpoint.ids_name(start, end)
+            write_id_file(disk, name, entries, start, end)
+            files += open_ids(disk, [(name, start, end)])
+        dedup.spill(end, files)
+        dedup.sweep(floor, SHARD_COUNT, end)
+        for file in files:
+            if file.start >= self._split_ids_end and file.end > floor:
+                self._ids.limit_files()
+                self._ids.add(file)
+        self._split_ids_end = end
+
+    # ------------------------------------------------------------ the successors' checkpoints
+
+    def finish(self, copies: Mapping[int, Member]) -> None:
+        """Make the successors whole as of the log's end.
+
+        Args:
+            copies: the only copy of each new partition.
+
+        Raises:
+            InvalidRequestError: a name would lose its number.
+            DamagedError, DiskError: a file can't be read or written.
+        """
+        self.flush()
+        fold = self.partition.fold
+        manifest, parts = judge_parts(self.partition)
+        snapshot = snapshot_of(fold)
+        parts |= totals_parts(snapshot)
+        accounts = AccountState(self._successors, self._owners, parts, fold)
+        for place, share in enumerate(self._totals.shares(fold, snapshot)):
+            number, disk = self._successors.numbers[place], self._checkpoints[place]
+            copy = copies[number]
+            own = {name: parts[name] for name in _COMMON if name in parts}
+            changed = accounts.share(place) | totals_parts(self._fold_parts(number, share, snapshot))
+            assert not parts.keys() - own.keys() - changed.keys(), (
+                "every part of a checkpoint is split or shared"
+            )
+            state = {name: part for name, part in (own | changed).items() if part is not None}
+            listed = msgspec.structs.replace(
+                manifest,
+                format_version=checkpoint.CELLS_FORMAT_VERSION,
+                partition=number,
+                state_file=checkpoint.state_name(manifest.offset),
+                # Without members, no other store takes the checkpoint.
+                memberships=[(-1, [(copy.node_id, copy.copy_id)])],
+                id_files=self._ids.files[place],
+                cell_files=share.cell_files,
+                alert_files=manifest.alert_files if number == fold.partition else [],
+            )
+            checkpoint.write_container(disk, listed.state_file, state)
+            checkpoint.publish(disk, listed)
+            if earlier := checkpoint.unlisted(disk.list(), listed):
+                checkpoint.remove(disk, earlier)
+            self._raw_events.publish(place, self._archive, copy.copy_id)
+
+    def _fold_parts(self, number: int, share: Share, snapshot: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a successor's parts of the fold's snapshot, but for those of `AccountState`."""
+        fold = self.partition.fold
+        predecessors = (*fold.rules.predecessors, Predecessor(fold.partition, fold.applied))
+        rules = msgspec.structs.replace(fold.rules, predecessors=predecessors)
+        alerts, positions, filed_alerts = snapshot["alerts"], fold.alerts.positions, fold.alerts.files.end
+        if number != fold.partition:
+            # A history of its own: another move of the same old cluster must not give its alerts the same ids.
+            alerts, positions, filed_alerts = alerts[:0], AlertPositions(), 0
+            positions.begin(new_name(self._rng), self.partition.judged.last_append_ns, 0)
+        return share.tables | {
+            "fold_meta": meta_of(number, fold.applied, rules, (*share.spilled, filed_alerts), is_whole=False),
+            "fold_rules": encode_rules(rules),
+            "alerts": alerts,
+            "alert_positions": msgspec.msgpack.encode(positions.starts),
+        }

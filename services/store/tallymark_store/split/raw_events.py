@@ -1,0 +1,65 @@
+"""The successors' archives: each file of the old archive becomes a file of each successor, with the same range of offsets."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+
+import msgspec
+import numpy as np
+
+from tallymark_runtime.disk import Disk
+from tallymark_store.archive import manifest as manifests
+from tallymark_store.archive.cut import PartWriter, row_groups
+from tallymark_store.archive.parquet_files import compacted, offsets_metadata, open_file
+from tallymark_store.queries.scan.archived_files import ArchiveFile
+from tallymark_store.split.successors import UNKNOWN, Owners, Successors
+
+
+class ArchiveSplit:
+    """Splits one partition's archive.
+
+    Args:
+        successors: of the partition.
+        disks: the folder of each successor's archive.
+        owners: learns the successor of each event.
+    """
+
+    def __init__(self, successors: Successors, disks: Sequence[Disk], owners: Owners) -> None:
+        self._successors = successors
+        self._disks = disks
+        self._owners = owners
+        self._files: list[list[ArchiveFile]] = [[] for _ in disks]
+
+    def add(self, source: Disk, file: ArchiveFile) -> None:
+        """Split the next file, whose checksum was verified. Raises ArchiveError, DiskError."""
+        start, end = file.start_offset, file.end_offset
+        owners = np.full(end - start, UNKNOWN, np.int16)
+        with contextlib.ExitStack() as stack:
+            writers = [
+                stack.enter_context(PartWriter(disk, file, file.name, offsets_metadata(number, start, end)))
+                for number, disk in zip(self._successors.numbers, self._disks, strict=True)
+            ]
+            for group in row_groups(open_file(source, file.name)):
+                places = self._successors.of(group.column("account").to_numpy())
+                owners[group.column("offset").to_numpy() - start] = places
+                for writer, rows in zip(writers, self._successors.rows(places), strict=True):
+                    if len(rows):
+                        # An erasure clears only the files of the account's own partition, so no word of another account may stay.
+                        writer.add(compacted(group.take(rows), also_small=True))
+            for files, writer in zip(self._files, writers, strict=True):
+                if (made := writer.finish()) is not None:
+                    files.append(made)
+        self._owners.note(start, owners)
+
+    def publish(self, place: int, old: manifests.Manifest, copy_id: str) -> None:
+        """Write a successor's manifest. `old` says where the archive begins and ends, and what it lacks."""
+        manifest = msgspec.structs.replace(
+            old,
+            partition=self._successors.numbers[place],
+            copy_id=copy_id,
+            files=tuple(self._files[place]),
+            # Nobody knows whose events were dropped.
+            dropped=tuple(msgspec.structs.replace(item, is_at_most=True) for item in old.dropped),
+        )
+        manifests.publish(self._disks[place], manifest)

@@ -1,0 +1,225 @@
+"""The successors' totals: cells, sets and thresholds, in a file and in memory, with the dimension values that they use.
+
+The old partition's files of cells are split once, while the old cluster serves. The switch splits only the cells in memory, which take
+the place of older ones in the files, as in any store.
+
+A free value that only erased accounts of a successor use gets another text there: the later erasure of the value's last account
+reaches only that account's partition.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from tallymark_core.layouts import Cell, Dimension, DimensionValue, Member
+from tallymark_core.library import core
+from tallymark_runtime.disk import Disk, File
+from tallymark_store.checkpoints import checkpoint
+from tallymark_store.checkpoints.spilled_files import write_cells
+from tallymark_store.fold import Fold, units
+from tallymark_store.fold.cells import CELL_BYTES, FREE, NO_COMBO, PERIOD
+from tallymark_store.fold.dimensions import C_CODES, VALUES, Dimensions
+from tallymark_store.fold.erased import NOBODY
+from tallymark_store.fold.erased_values import REPLACED, combos_of_others, without_erased_values
+from tallymark_store.fold.freed_rows import close_threshold_gaps
+from tallymark_store.fold.uniques import FREE_MEMBER
+from tallymark_store.fold.unit_files import PIECE_RECORDS, merged_records
+from tallymark_store.partition.prepared import Ints
+from tallymark_store.split.successors import Successors
+
+_LOW: Final = 0xFFFFFFFF
+_NO_COMBOS: Final = np.zeros(0, np.int64)
+
+
+class _Filed(NamedTuple):
+    """A successor's file of cells."""
+
+    names: list[str]  # one, or none
+    combos: Ints  # the old numbers of the combinations that the file has, ascending; their new numbers count from 1
+    combos_of_others: Ints  # the same, of accounts that aren't erased
+    cells: int
+    members: int
+
+
+class Share(NamedTuple):
+    """A successor's totals."""
+
+    tables: dict[str, npt.NDArray[Any]]  # parts of a snapshot
+    cell_files: list[str]
+    spilled: tuple[int, int]  # the cells and the entries of sets that only files have
+
+
+class TotalsSplit:
+    """Splits one partition's totals.
+
+    Args:
+        successors: of the partition.
+        disks: the folder of each successor's checkpoint.
+    """
+
+    def __init__(self, successors: Successors, disks: Sequence[Disk]) -> None:
+        self._successors = successors
+        self._disks = disks
+        self._filed = [_Filed([], _NO_COMBOS, _NO_COMBOS, 0, 0) for _ in disks]
+        self._erased = NOBODY  # when the files were split
+
+    # ------------------------------------------------------------ files
+
+    def split_files(self, fold: Fold, scratch: Disk) -> None:
+        """Give each successor one file with its share of the fold's files. The fold gets no further file afterwards.
+
+        Raises:
+            DamagedError, DiskError: a file can't be read or written.
+        """
+        self._erased = fold.erased
+        if not fold.state.spilled.files:
+            return
+        with contextlib.ExitStack() as stack:
+            shares = [
+                stack.enter_context(contextlib.closing(scratch.create(f"records-{place}")))
+                for place in range(len(self._disks))
+            ]
+            for records in merged_records(fold.partition, fold.state.spilled.files):
+                places = self._successors.of(records[:, Cell.ACCOUNT])
+                for share, rows in zip(shares, self._successors.rows(places), strict=True):
+                    if len(rows):
+                        share.write(share.size(), [records[rows].reshape(-1).view(np.uint8)])
+            for place, share in enumerate(shares):
+                if share.size():
+                    self._filed[place] = self._write_file(place, share)
+                scratch.remove(f"records-{place}")
+
+    def follow_erasures(self, fold: Fold, scratch: Disk) -> None:
+        """Split the files again if accounts were erased since, and the files have combinations. Raises as `split_files`."""
+        if fold.erased is not self._erased and any(len(filed.combos) for filed in self._filed):
+            self.split_files(fold, scratch)
+
+    def _write_file(self, place: int, share: File) -> _Filed:
+        combos, of_others, cells, members = _NO_COMBOS, _NO_COMBOS, 0, 0
+        for records in _pieces(share):
+            kinds = units.combos_of(records)
+            combos = np.union1d(combos, kinds[units.has_combo(kinds)])
+            of_others = np.union1d(of_others, combos_of_others(records, self._erased))
+            cells += int(np.count_nonzero((kinds != units.MEMBERS) & (kinds != units.THRESHOLDS)))
+            operations = records[kinds == units.MEMBERS, Cell.LINKS]
+            members += int(np.count_nonzero(operations & 0xFF) + np.count_nonzero(operations & 0xFF00))
+        name, number = checkpoint.cells_name(0, 0), self._successors.numbers[place]
+        renumbered = (_with_combos(records.copy(), combos) for records in _pieces(share))
+        write_cells(self._disks[place], name, number, renumbered, share.size() // CELL_BYTES, cells)
+        return _Filed([name], combos, of_others, cells, members)
+
+    # ------------------------------------------------------------ memory
+
+    def shares(self, fold: Fold, snapshot: Mapping[str, Any]) -> Iterator[Share]:
+        """Yield each successor's totals, given the fold's snapshot. Raises DamagedError."""
+        cells, members = snapshot["cells"], snapshot["members"]
+        live = np.flatnonzero(cells[:, Cell.KEY] != FREE)
+        places = np.zeros(len(cells), np.int64)
+        places[live] = self._successors.of(cells[live, Cell.ACCOUNT])
+        members = members[members[:, Member.OWNER] != FREE_MEMBER]
+        hidden = _hidden_in_files(fold)
+        new_rows = np.zeros(len(cells), np.int64)  # of each cell at its successor
+        of_cells = self._successors.rows(places[live])
+        of_members = self._successors.rows(places[members[:, Member.OWNER] & _LOW])
+        for number, filed, among_live, entries in zip(
+            self._successors.numbers, self._filed, of_cells, of_members, strict=True
+        ):
+            rows = live[among_live]
+            new_rows[rows] = np.arange(len(rows))
+            own, own_members = cells[rows], members[entries]
+            owners = own_members[:, Member.OWNER]
+            own_members[:, Member.OWNER] = owners & ~_LOW | new_rows[owners & _LOW]
+            _relink_days(own, new_rows)
+            threshold_rows = snapshot["threshold_rows"][close_threshold_gaps(own)]
+            kinds = units.combos_of(own)
+            combos = np.concatenate((filed.combos, np.setdiff1d(kinds[units.has_combo(kinds)], filed.combos)))
+            dimensions = _dimensions_of(snapshot, combos, is_heir=number == fold.partition)
+            if fold.erased.end:
+                kept = np.union1d(filed.combos_of_others, combos_of_others(own, fold.erased))
+                dimensions = _only_with_texts_of(
+                    1 + np.flatnonzero(np.isin(combos, kept)), dimensions, number
+                )
+            tables = {
+                "cells": _with_combos(own, combos),
+                "members": own_members,
+                "threshold_rows": threshold_rows,
+            }
+            hidden_cells, hidden_members = hidden[rows].sum(axis=0).tolist()
+            spilled = filed.cells - hidden_cells, filed.members - hidden_members
+            yield Share(tables | dimensions, filed.names, spilled)
+
+
+def _pieces(share: File) -> Iterator[Ints]:
+    """Yield the records of a file of nothing but records."""
+    for position in range(0, share.size(), PIECE_RECORDS * CELL_BYTES):
+        yield share.read(position, PIECE_RECORDS * CELL_BYTES).view(np.int64).reshape(-1, Cell.WORDS)
+
+
+def _hidden_in_files(fold: Fold) -> Ints:
+    """Return by row how many cells and entries of sets the files have of the unit that begins there. Raises DamagedError."""
+    counts = np.zeros((fold.state.cell_rows, 2), np.int64)
+    if fold.state.spilled.files and not core.count_hidden_units(
+        fold.state.arrays.native, len(counts), counts
+    ):
+        raise fold.state.spilled.damaged(-1)
+    return counts
+
+
+def _with_combos(cells: Ints, combos: Ints) -> Ints:
+    """Give cells the new numbers of their combinations; `combos` are the old numbers in the new order."""
+    old = units.combos_of(cells)
+    rows = np.flatnonzero(units.has_combo(old))
+    order = np.argsort(combos)
+    new = 1 + order[np.searchsorted(combos, old[rows], sorter=order)]
+    cells[rows, Cell.KEY] = cells[rows, Cell.KEY] & _LOW | new << 32
+    return cells
+
+
+def _relink_days(cells: Ints, new_rows: Ints) -> None:
+    """Have the chains of day cells name the new rows."""
+    links = cells[:, Cell.LINKS]
+    linked = np.flatnonzero((units.combos_of(cells) != PERIOD) & (links & _LOW != 0))
+    links[linked] = links[linked] & ~_LOW | new_rows[(links[linked] & _LOW) - 1] + 1
+
+
+def _dimensions_of(snapshot: Mapping[str, Any], used: Ints, *, is_heir: bool) -> dict[str, npt.NDArray[Any]]:
+    """Return the dimensions of a snapshot with some combinations only, and without the free values that these don't use."""
+    keys, values = snapshot["dimension_keys"].copy(), snapshot["dimension_values"]
+    combos = snapshot["combos"][np.concatenate(([NO_COMBO], used))]
+    is_kept = np.concatenate(
+        (np.ones(VALUES, np.bool_), keys[values[:, DimensionValue.OWNER], Dimension.ANY] == 0)
+    )
+    is_kept[combos[:, C_CODES:]] = True
+    if is_heir:
+        # Replacements have the partition's number in their text, so the heir has to know them all, or it would give one out again.
+        is_kept[VALUES:] |= values[:, DimensionValue.SINCE] == REPLACED
+    combos[:, C_CODES:] = (is_kept.cumsum() - 1)[combos[:, C_CODES:]]
+    values = values[is_kept[VALUES:]]
+    starts = np.concatenate((keys[:, Dimension.KEY_START], values[:, DimensionValue.START]))
+    lengths = np.concatenate((keys[:, Dimension.KEY_END], values[:, DimensionValue.END])) - starts
+    pool, ends = gathered_texts(snapshot["dimension_pool"], starts, lengths)
+    keys[:, Dimension.KEY_END], values[:, DimensionValue.END] = np.split(ends, [len(keys)])
+    keys[:, Dimension.KEY_START], values[:, DimensionValue.START] = np.split(ends - lengths, [len(keys)])
+    return {"dimension_keys": keys, "combos": combos, "dimension_values": values, "dimension_pool": pool}
+
+
+def _only_with_texts_of(
+    combos: Ints, dimensions: dict[str, npt.NDArray[Any]], partition: int
+) -> dict[str, npt.NDArray[Any]]:
+    """Return a successor's dimensions in which the free values of all other combinations are erased."""
+    if len(combos) == len(dimensions["combos"]) - 1:
+        return dimensions
+    return without_erased_values(Dimensions.restore(dimensions), partition, lambda: combos).snapshot()
+
+
+def gathered_texts(
+    pool: npt.NDArray[np.uint8], starts: Ints, lengths: Ints
+) -> tuple[npt.NDArray[np.uint8], Ints]:
+    """Return some texts of a pool one after the other, and where each of them ends."""
+    ends = lengths.cumsum()
+    return pool[np.repeat(starts - (ends - lengths), lengths) + np.arange(lengths.sum())], ends

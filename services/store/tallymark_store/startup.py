@@ -1,0 +1,233 @@
+"""The first part of a store's start: its data directory is locked, checked against the coordinator, and recovered.
+
+Nothing is answered meanwhile, and nothing but the store's own files and its life's number is written.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from tallymark_protocol.errors import UnavailableError
+from tallymark_runtime.cluster.assignments import FOUNDING
+from tallymark_runtime.cluster.epochs import read_base
+from tallymark_runtime.cluster.records import CLUSTER, Cluster, establish_cluster, node_key
+from tallymark_runtime.coordinator import Coordinator, Get
+from tallymark_runtime.disk import Disk
+from tallymark_runtime.disk.reserved import Reserve, ReservedDisk
+from tallymark_store import memory_budget
+from tallymark_store.checkpoints import checkpoint, recovery
+from tallymark_store.cluster_id_file import check_cluster
+from tallymark_store.config import StoreConfig
+from tallymark_store.engine.histories import Histories
+from tallymark_store.engine.ports import Ports
+from tallymark_store.partition.partition import Partition
+from tallymark_store.partition_news import seen_revision
+from tallymark_store.replicas.hosted import checkpointed_memberships
+from tallymark_store.replication.coordination import founding_of
+from tallymark_store.replication.driver import Identity
+from tallymark_store.replication.ports import Member, Membership
+from tallymark_store.replication.promises import NAME as REPLICAS
+from tallymark_store.replication.promises import ReplicasFile, ReplicasFileError
+from tallymark_store.replication.wal_log import WalLog
+from tallymark_store.restore_detection import begin_life
+from tallymark_store.wal import Wal, kept_room
+
+
+class Opened(NamedTuple):
+    """An open data directory, and what the coordinator says of it."""
+
+    cluster: Cluster
+    identity: Identity
+    disk: Disk
+    reserve: Reserve | None  # room for overwrites on a copy-on-write file system; None: none is needed
+    file: ReplicasFile
+    recovered: recovery.Recovered
+    foundings: dict[int, Membership]  # the first members, by partition
+    outdated: frozenset[int]  # partitions whose copies lack what they have acknowledged (`lives`)
+    histories: Histories
+    salt: int  # of this process's hash tables
+    resources: contextlib.ExitStack  # closes the files, and unlocks the directory
+
+    @property
+    def token(self) -> int:
+        """A number of this process for names of files. Others see the names, and must not learn the salt."""
+        return int.from_bytes(hashlib.blake2b(self.salt.to_bytes(8), digest_size=8).digest())
+
+
+async def open_data(config: StoreConfig, ports: Ports) -> Opened:
+    """Open a store's data directory. Close its `resources` at the end.
+
+    Raises:
+        UnavailableError: the directory is of another cluster, another store has this node's name, or a file is missing.
+        DiskError: the disk refuses, or another process has the directory.
+    """
+    wanted = Cluster(
+        config.partition_count,
+        cluster_id=ports.new_id(),
+        dedup_window_ns=config.dedup_window_ns,
+    )
+    cluster = await establish_cluster(ports.coordinator, wanted)
+    with contextlib.ExitStack() as resources:
+        ports.disk.lock("LOCK")  # recovery writes; two processes on one log would destroy it
+        resources.callback(ports.disk.unlock)
+        disk, reserve = await _reserve_room(config, ports)
+        check_cluster(disk, cluster)
+        _report_constants(config, ports, cluster)
+        identity = Identity(config.node_id, f"{ports.rng.getrandbits(64):016x}", cluster.cluster_id)
+        await _wait_for_namesake(config, ports.coordinator, disk)
+        foundings = {
+            int(item.key[len(FOUNDING) :]): founding_of(item)
+            for item in (await ports.coordinator.range(FOUNDING)).items
+        }
+        file = _open_replicas(disk)
+        resources.callback(file.close)
+        salt = ports.rng.getrandbits(63)
+        recovered = _recover(config, ports, cluster, disk, file, foundings, salt)
+        resources.callback(recovered.wal.close)
+        if file.is_new and any(recovered.wal.log_end(number) for number in recovered.wal.partitions):
+            # With a new file in its place, the next start would take these copies for removed ones.
+            raise UnavailableError(
+                f"the store's data has no file {REPLICAS}, though its log has records: what its copies have promised is "
+                f"not known; restore it, or the data directory as a whole",
+                retriable=False,
+            )
+        file.use_log(recovered.wal.log_id)
+        histories = ports.histories(
+            disk,
+            recovered.wal.partitions,
+            partition_count=cluster.partition_count,
+            rng=ports.rng,
+            is_host=ports.hosts_coordinator,
+        )
+        outdated = await begin_life(
+            config.node_id, ports.coordinator, file, recovered, foundings, histories, ports.report
+        )
+        return Opened(
+            cluster,
+            identity,
+            disk,
+            reserve,
+            file,
+            recovered,
+            foundings,
+            outdated,
+            histories,
+            salt,
+            resources.pop_all(),
+        )
+
+
+async def check_revision(coordinator: Coordinator, partitions: Iterable[Partition]) -> None:
+    """Refuse a coordinator that has seen less than the log: its state was lost, or restored from a backup.
+
+    Revisions only rise. So uids that such a coordinator gives to new metrics stand for other metrics in the log.
+
+    Raises:
+        UnavailableError: it has seen less, or can't be reached.
+    """
+    seen = max((seen_revision(partition) for partition in partitions), default=0)
+    # With a read in it: a member that is behind may answer a transaction without one.
+    now = await coordinator.txn([], [Get(CLUSTER)])
+    revision = now.revision + (await read_base(coordinator)).base
+    if revision < seen:
+        raise UnavailableError(
+            f"the coordinator is at revision {revision}, but the log has seen {seen}: the coordinator's state was "
+            f"lost or belongs to another store; restore it, or run `tallymark cluster recover`",
+            retriable=False,
+        )
+
+
+async def _reserve_room(config: StoreConfig, ports: Ports) -> tuple[Disk, Reserve | None]:
+    """On a copy-on-write file system, keep room for the files that must be written however full the disk is."""
+    if ports.disk.overwrite_bytes() is None:
+        return ports.disk, None
+    reserve = Reserve(ports.disk, kept_room.disk_bytes(config.wal.segment_bytes))
+    await ports.offload(reserve.restore)
+    return ReservedDisk(ports.disk, reserve), reserve
+
+
+def _report_constants(config: StoreConfig, ports: Ports, cluster: Cluster) -> None:
+    """Report settings that the cluster ignores, as it was created with others."""
+    if config.is_partition_count_set and cluster.partition_count != config.partition_count:
+        ports.report(
+            f"this cluster was created with {cluster.partition_count} partitions, and keeps them: the setting "
+            f"of {config.partition_count} is ignored; `tallymark cluster move` gives a cluster more partitions"
+        )
+    if config.is_dedup_window_set and cluster.dedup_window_ns != config.dedup_window_ns:
+        ports.report(
+            f"this cluster was created to remember event ids for {cluster.dedup_window_ns // 10**9} s, and does: "
+            f"the setting of {config.dedup_window_ns // 10**9} s is ignored"
+        )
+
+
+async def _wait_for_namesake(config: StoreConfig, coordinator: Coordinator, disk: Disk) -> None:
+    """With an empty data directory, wait until no store of this name is registered.
+
+    The registration of a process that has died ends with its lease. A process that lives would lose its partitions to this
+    one.
+
+    Raises:
+        UnavailableError: another store has the name.
+    """
+    if disk.at("wal").list():
+        return
+    key = node_key("store", config.node_id)
+    deadline = asyncio.get_running_loop().time() + 1.5 * config.lease_ttl_s
+    while await coordinator.get(key) is not None:
+        if asyncio.get_running_loop().time() > deadline:
+            raise UnavailableError(
+                f"the partitions of the node {config.node_id!r} are led by another store of that name: give "
+                f"this one another node_id",
+                retriable=False,
+            )
+        await asyncio.sleep(config.lease_ttl_s / 20)
+
+
+def _open_replicas(disk: Disk) -> ReplicasFile:
+    try:
+        return ReplicasFile(disk)
+    except ReplicasFileError as error:
+        # Nobody knows what the copies here have promised: all of them must begin anew, or the file be restored.
+        raise UnavailableError(
+            f"{error}; restore it, or the data directory as a whole", retriable=False
+        ) from error
+
+
+def _recover(
+    config: StoreConfig,
+    ports: Ports,
+    cluster: Cluster,
+    disk: Disk,
+    file: ReplicasFile,
+    foundings: dict[int, Membership],
+    salt: int,
+) -> recovery.Recovered:
+    """Load the partitions, and fold their logs as far as they are known to be committed."""
+
+    def committed_end(wal: Wal, number: int, manifest: checkpoint.Manifest | None) -> int:
+        log = WalLog(wal, number)
+        state = file.states.get(number)
+        memberships = checkpointed_memberships(manifest) + log.memberships()
+        current = memberships[-1] if memberships else foundings.get(number)
+        if state is None or current is None:
+            return log.log_end if state is None and current is None else 0
+        if current.members == (Member(config.node_id, state.copy_id),):
+            return log.log_end
+        return min(state.high_watermark, log.log_end)
+
+    return recovery.recover(
+        disk,
+        partition_count=cluster.partition_count,
+        dedup_window_ns=cluster.dedup_window_ns,
+        wal_config=config.wal,
+        new_log_id=ports.rng.randbytes(16),
+        salt=salt,
+        report=ports.report,
+        committed_end=committed_end,
+        id_bytes=memory_budget.ids_of(config.memory_bytes),
+        threads=ports.recovery_threads,
+    )
