@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from .bills import simulation as bills
 from .calls import simulation as calls
 from .erasures import simulation as erasures
 from .joins import simulation as joins
@@ -35,3 +36,8 @@ def test_sim_a_power_failure_after_an_erasure() -> None:
 def test_sim_a_statement_right_after_the_grace_time_is_set() -> None:
     """A query node that didn't know the grace time yet refused the statement for good."""
     joins.PROFILE.check([184, 197])
+
+
+def test_sim_moved_credits_after_all_gateways_restart() -> None:
+    """A restarted gateway waited a minute before it first compared moved credits with their source."""
+    bills.PROFILE.check([1_118])

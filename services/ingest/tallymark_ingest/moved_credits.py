@@ -58,7 +58,7 @@ class MovedCredits:
                     await self._compare(join)
 
     async def _poll(self) -> None:
-        pause_s, after = _IDLE_S, -1
+        pause_s, after = _POLL_S, -1  # differences may have been waiting while no gateway ran
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
