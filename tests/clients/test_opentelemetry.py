@@ -254,17 +254,17 @@ async def test_bad_bodies_and_sources_are_refused(client, post, address):
         rb'{"\ud800": 1}',
     ):
         status, answer = await post("/otlp/v1/metrics", body)
-        assert (status, answer["code"], "no export of metrics" in answer["message"]) == (400, 3, True)
+        assert (status, answer["code"], "not an export of metrics" in answer["message"]) == (400, 3, True)
     spans = b'{"resourceSpans": [{"scopeSpans": [{"spans": [{"spanId": "no hex"}]}]}]}'
     status, answer = await post("/otlp/v1/traces", spans)
-    assert (status, "no export of trace" in answer["message"]) == (400, True)
+    assert (status, "not an export of trace" in answer["message"]) == (400, True)
     assert (
-        "no export of trace"
+        "not an export of trace"
         in (await post("/otlp/v1/traces", b"\xff\xff", **{"Content-Type": "text/plain"}))[1]["message"]
     )
     async with aiohttp.ClientSession(address, headers={"Content-Type": "application/x-protobuf"}) as session:
         for path, wanted, words in (
-            ("traces", (400, 3), "no export of trace"),
+            ("traces", (400, 3), "not an export of trace"),
             ("logs", (404, 5), "there is no path"),
         ):
             async with session.post(f"/otlp/v1/{path}", data=b"\xff\xff") as answer:
@@ -273,7 +273,7 @@ async def test_bad_bodies_and_sources_are_refused(client, post, address):
                 assert (answer.content_type, words in found.message) == ("application/x-protobuf", True)
     for kind, aggregation, said in (
         ("gb", AggType.SUM, "its subject"),
-        ("otlp:gb", AggType.COUNT, "aggregation sum"),
+        ("otlp:gb", AggType.COUNT, "sum aggregation"),
     ):
         with pytest.raises(InvalidRequestError, match=said):
             await client.metrics.create(

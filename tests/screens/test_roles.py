@@ -148,7 +148,7 @@ async def test_the_first_page_shows_the_latest_month_with_usage(world):
         "April 2025, the latest month with usage",
         "1,301",
         "+34 % from 971",
-        "1 without usage any more",
+        "1 with no more usage",
         "none\t1 load not applied yet",
     ):
         assert words in text
@@ -312,20 +312,24 @@ async def test_plans_are_made_after_a_preview_and_undone(world):
     await page.click("Undo it")
     await page.click("Yes, undo it")
     await page.text_with("2 events would be lost")
-    assert "1 of 2 accounts have that much" in await submit("Add the threshold", name="budget", value="100.5")
+    assert "Already reached in the current billing period: 1 of 2 accounts" in await submit(
+        "Add the threshold", name="budget", value="100.5"
+    )
     await confirm("Add the threshold")
     await undo()
     assert [(one.value, one.retired) for one in (await client.metrics.get("gb")).thresholds] == [
         (1_005, True)
     ]
-    assert "2 of 2 accounts have used" in await submit("Set the feature", code="storage", amount="20")
+    assert "Already reached this month by 2 of 2 accounts" in await submit(
+        "Set the feature", code="storage", amount="20"
+    )
     await confirm("Set the feature")
     await undo()
     await client.features.create(
         Feature("storage", [Draw("gb")], default=Allowance(200, limit="soft", max_overage=70))
     )
     asked = await submit("Set the feature", code="storage", amount="50", limit="soft")
-    assert "50 each month, soft limit with up to 7 over, in place of 20 each month" in asked
+    assert "50 each month, soft limit with up to 7 over, instead of 20 each month" in asked
     await confirm("Set the feature")
     assert (await client.entitlement("new", "storage")).left == 500
     await undo()
@@ -338,14 +342,18 @@ async def test_plans_are_made_after_a_preview_and_undone(world):
     changed = await client.metrics.get("gb")
     assert (changed.description, changed.grace_seconds) == ("", 3 * 86_400)
     await page.go(f"{base}#/accounts/new")
-    assert "It has 20 left now, and up to 95 then" in await submit("Grant the amount", amount="75", every="")
-    assert "default. It has 20 left now, and up to 75 then" in await submit("Grant the amount", amount="75")
+    assert "It has 20 left now, and up to 95 afterwards" in await submit(
+        "Grant the amount", amount="75", every=""
+    )
+    assert "default. It has 20 left now, and up to 75 afterwards" in await submit(
+        "Grant the amount", amount="75"
+    )
     await confirm("Grant the amount")
     await page.text_with("75 left")
     await undo()
     assert (await client.entitlement("new", "storage")).left == 200
     await page.go(f"{base}#/senders")
-    assert "2 accounts have some" in await submit(
+    assert "has usage from 2 accounts" in await submit(
         "Create the sender", kind="cloudevents", url="http://127.0.0.1:9/"
     )
     await confirm("Create the sender")
@@ -376,8 +384,8 @@ async def test_a_file_that_would_lose_usage_asks_first(world):
     text = await page.text_with("doesn't count yet")
     for words in (
         "1 further event could not be stored",
-        "In a, its 1 event (11) replace the 1 event (10)",
-        "In b, its 0 events (0) replace",
+        "In a, this file's 1 event (11) will permanently replace 1 event (10)",
+        "In b, this file's 0 events (0) will permanently replace",
     ):
         assert words in text
     assert [(await client.query("acme", code, ALL_TIME)).total for code in "ab"] == [10, 20]
@@ -409,9 +417,9 @@ async def test_a_dropped_file_is_corrected_counted_and_taken_back(world):
     await page.click("Count 4 events")
     await page.text_with("The file counts, as the load gb.csv")
     assert (await client.query(None, "gb", ALL_TIME)).sum == 155
-    await page.click("Take it back")
-    await page.click("Yes, take it back")
-    await page.text_with("is taken back")
+    await page.click("Revert the load")
+    await page.click("Yes, revert the load")
+    await page.text_with("The load is reverted")
     assert (await client.query(None, "gb", ALL_TIME)).count == 0
 
 
@@ -426,7 +434,7 @@ async def test_a_file_of_distinct_values_counts_for_good(world):
             *(f"acme,users,{user},2025-04-0{day}T00:00:00Z" for day, user in enumerate((7, 8, 7), 1)),
         ],
     )
-    await page.text_with("this file can't be taken back")
+    await page.text_with("this file can't be reverted")
     await page.click("Count 3 events")
     await page.text_with("3 events stored")
     assert (await client.query("acme", "users", ALL_TIME)).total == 2

@@ -75,10 +75,10 @@ async def test_every_figure_leads_to_its_events(node):
         assert "3,703,704" in text
         assert "3 accounts" in text
         assert SCRIPT in text
-        await page.click("The same as a table")
+        await page.click("Show as a table")
         assert "November 2026" in await page.click("2026-11")
         assert "By model" in await page.click("acme")
-        text = await page.click("The same as a table")
+        text = await page.click("Show as a table")
         assert "2026-11-30\t1,234,568\t2" in text
         await page.click("2026-11-30")
         text = await page.text_with("acme-0")
@@ -115,7 +115,7 @@ async def test_figures_stay_up_to_date(node):
     """New usage appears without a click, and what somebody has opened stays open."""
     async with browser() as page, AsyncClient(node.address, key=ADMIN) as client:
         await page.go(f"http://{node.api_address}/#/accounts/acme/tokens?period=2026-11")
-        await page.click("The same as a table")
+        await page.click("Show as a table")
         await client.ingest([Event("acme", "tokens", 10, NOON)])
         await page.text_with("2026-11-30\t1,234,569\t3")
         assert page.errors == []
@@ -261,7 +261,7 @@ async def test_keys_and_webhooks_are_made_and_removed(node):
         await page.click("Revoke")
         assert [key.name for key in await client.keys.list()] == ["report"]
         await page.click("Yes, revoke")
-        await page.text_with("No key yet.")
+        await page.text_with("No keys yet.")
         await page.go(f"http://{node.api_address}/#/webhooks")
         await page.click("New webhook")
         await page.text_with("Create the webhook")
@@ -289,7 +289,7 @@ async def test_operations_show_what_runs_and_who_has_changed_what(node, monkeypa
         with pytest.raises(UnavailableError):
             await client.backfill("later", timeout=0.5)
         await page.go(f"http://{node.api_address}/#/operations")
-        assert "metric create" in await page.text_with("waits: the leader is away")
+        assert "metric create" in await page.text_with("waiting: the leader is away")
         monkeypatch.undo()
         await page.click("initech")
         assert "<b>ticket</b> 7" in await page.text_with("No operation is running.")
@@ -344,7 +344,7 @@ async def test_support_sees_a_correction_and_reverts_it(node):
         assert "-1,234,567.5\ta replay\topen" in await page.text_with("Adjustments of closed bills")
         await page.click("Revert")
         await page.click("Yes, revert")
-        assert "\t1,234,567.5\tend of a replay\topen" in await page.text_with("end of a replay")
+        assert "\t1,234,567.5\trevert of a replay\topen" in await page.text_with("revert of a replay")
         assert page.errors == []
 
 
@@ -447,7 +447,7 @@ async def test_the_screens_of_joined_accounts_name_each_other(node):
         await page.go(f"http://{node.api_address}/#/accounts/rival?period=2026-11")
         await page.text_with("Its usage counts for acme")
         await page.go(f"http://{node.api_address}/#/accounts/acme?period=2026-11")
-        await page.text_with("Its totals have the usage of rival")
+        await page.text_with("Its totals include the usage of rival")
         await page.text_with("2,469,136")
         await page.go(f"http://{node.api_address}/#/accounts/acme/tokens?period=2026-11")
         await page.text_with(" of rival")

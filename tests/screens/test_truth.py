@@ -24,7 +24,7 @@ async def test_a_page_says_that_its_server_is_gone(tmp_path):
             assert "unknown" not in text
         await page.text_with("The cluster's state is unknown")
         text = await page.text_with("may be out of date: the server doesn't answer")
-        assert "Nothing needs doing" not in text
+        assert "The cluster is healthy" not in text
         assert "All stores are up" not in text
 
 

@@ -1,6 +1,6 @@
-"""Usage files: tables as people have them, read as events.
+"""Reads usage files, such as CSV exports and spreadsheets, and turns their rows into events.
 
-A file's way, top to bottom: `unpacking` opens it, `text_encoding` makes UTF-8 of it, `tables` and its neighbours give rows of
-text, `recognising` finds which column is what, `numbers` and `times` decide what a column's cells mean, `events` makes events,
-`identity` gives them ids, and `loading` sends them. `survey` does all but the sending, for a look before it counts.
+The pipeline: `streams` opens and decompresses a file, `cells.text_encoding` converts it to UTF-8, `formats` yields rows of text,
+`recognition` detects what each column means, `cells.numbers` and `cells.times` parse the cells, `rows.converter` builds events,
+`rows.event_ids` gives them ids, and `ingestion.loader` sends them. `ingestion.preview` shows the result without sending anything.
 """

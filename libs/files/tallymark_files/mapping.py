@@ -1,4 +1,4 @@
-"""What a file's columns mean, and how its cells are read."""
+"""Types that describe what a file's columns mean and how its cells are parsed."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Mapping(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Manner(msgspec.Struct, frozen=True, kw_only=True):
-    """How cells are read. An empty setting is found out."""
+    """How cells are parsed. An empty setting is detected."""
 
     date_order: str = ""  # dmy or mdy
     time_unit: str = ""  # of numbers: s, ms, us, ns, days; iso: numbers are no times

@@ -1,4 +1,4 @@
-"""Known exports: `presets.toml` says what their columns are."""
+"""Loads the presets for well-known exports, whose columns `presets.toml` describes."""
 
 from __future__ import annotations
 

@@ -232,7 +232,7 @@ def test_a_table_with_a_column_for_each_account_is_offered_as_such():
 
 
 def test_a_column_that_may_be_an_account_or_not_is_not_dropped_unseen():
-    with pytest.raises(InvalidRequestError, match="'Code' may be an account's or not"):
+    with pytest.raises(InvalidRequestError, match="'Code' may or may not be an account"):
         totals_of(f"day,acme,globex,Code\n{DAY},1,2,4\n", account="*")
 
 
@@ -328,4 +328,4 @@ def test_a_name_with_a_hidden_character_stays_and_gets_a_warning(name, words):
     assert totals == {"Big Co": 1, name: 2}
     (warning,) = name_warnings([*totals, 42, "Müller GmbH"])
     assert words in warning
-    assert "another account than 'Big Co'" in warning
+    assert "a different account from 'Big Co'" in warning

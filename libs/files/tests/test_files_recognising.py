@@ -186,7 +186,7 @@ def test_a_company_may_be_called_total():
 def test_one_account_may_have_the_whole_file():
     """Its events are those of a file with a column of that account."""
     text = "date,minutes\n2026-11-29,2\n2026-11-30,3\nTotal,5\n"
-    with pytest.raises(InvalidRequestError, match="whose usage the whole file has"):
+    with pytest.raises(InvalidRequestError, match="the account that the whole file belongs to"):
         events_of(text)
     events, refused, left_out = events_of(text, one_account="acme")
     assert ([event[1:3] for event in events], refused, left_out) == (
@@ -197,7 +197,7 @@ def test_one_account_may_have_the_whole_file():
     with_column = "customer,date,minutes\nacme,2026-11-29,2\nacme,2026-11-30,3\n"
     assert ids_of(text, one_account="acme") == ids_of(with_column)
     assert [event[1] for event in events_of(text, one_account="042")[0]] == [42, 42]
-    with pytest.raises(InvalidRequestError, match="give one of them"):
+    with pytest.raises(InvalidRequestError, match="not both"):
         events_of(with_column, one_account="acme", account="customer")
 
 

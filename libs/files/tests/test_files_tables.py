@@ -269,7 +269,7 @@ def test_a_cut_file_gives_its_rows_and_then_its_end():
     assert found == [str(n) for n in range(len(found))]
     assert found
     document = json.dumps({"events": [{"a": n} for n in range(50_000)]})
-    with pytest.raises(InvalidRequestError, match="behind its object"):
+    with pytest.raises(InvalidRequestError, match="after object"):
         list(table_of(document[: len(document) // 2]).rows(["a"]))
 
 

@@ -1,1 +1,1 @@
-"""The HTTP API: a stateless role in front of the protocol's client side."""
+"""The HTTP API: a stateless role that translates HTTP requests into SDK calls to the cluster."""

@@ -1,4 +1,4 @@
-"""The counters of the API; `telemetry` reads them."""
+"""Counters of an API instance, which `telemetry` exports."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ class ApiCounters:
     Attributes:
         latency_ns: durations of requests, by route.
         answers: answers by HTTP status.
-        pending_bytes: of request bodies under way.
+        pending_bytes: of request bodies in flight.
         under_way: requests without an answer so far.
     """
 

@@ -1,7 +1,7 @@
-"""An instance of the API: its listening socket, and the HTTP server behind it.
+"""Runs an API instance: opens the listening socket and starts the HTTP server behind it.
 
-The HTTP library takes longer to load than the whole rest of a server. So an instance can wait for its first caller with
-that: the system queues connections meanwhile.
+The HTTP library takes longer to import than all the rest of a server, so an instance can defer the import until the first client
+connects. The operating system queues connections in the meantime.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class ApiInstance:
                 raise
 
     async def close(self) -> None:
-        """Answer the requests under way, then stop. Call it once."""
+        """Finish the requests in progress, then stop. Call it once."""
         if self._loading is not None:
             self._loading.cancel()
             await asyncio.gather(self._loading, return_exceptions=True)

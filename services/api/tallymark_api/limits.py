@@ -1,4 +1,4 @@
-"""The limits of HTTP requests. Beyond a limit a request is refused quickly, and others are served."""
+"""Size, count and time limits of HTTP requests. A request over a limit is refused quickly, so other requests are still served."""
 
 from typing import Final
 
@@ -25,7 +25,7 @@ FILE_ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024  # of what a process says about 
 FILE_REFUSED_MAX: Final = 1_000  # refused rows that an answer lists
 EVENTS_MAX: Final = 100_000  # of a request
 BODY_SECONDS: Final = 30.0  # for a request's body to arrive
-PENDING_BYTES_MAX: Final = 64 * 1024 * 1024  # of all bodies under way; more gets the status 429
+PENDING_BYTES_MAX: Final = 64 * 1024 * 1024  # of all bodies in flight; more gets the status 429
 LINE_BYTES_MAX: Final = 8 * 1024  # of a request's first line, and of each header
 HEADERS_MAX: Final = 64
 CONNECTIONS_MAX: Final = 10_000  # further connections are cut at once

@@ -1,10 +1,10 @@
-"""The API's shell: HTTP connections, the way to the right route, and bounds for everything.
+"""The API's HTTP server: accepts connections, routes requests and enforces limits.
 
-Connections that send nothing, or half a request, are closed after a while. The role keeps no state: it checks, translates, and asks
-the cluster by the SDK. `executing` has a request's way from there on.
+Connections that send nothing, or an incomplete request, are closed after a timeout. The role is stateless: it validates and
+translates requests, and calls the cluster through the SDK. `server.executor` handles a request once it is routed.
 
-A browser may be made to send requests by a foreign page. So a request with a foreign `Origin` is refused, and one whose `Host` is
-a name that this instance doesn't have: otherwise any name could be pointed at this address.
+Another site's page can make a browser send requests. The server therefore refuses a request with a foreign `Origin`, or with a
+`Host` that isn't one of this instance's names: otherwise any DNS name could be pointed at this address.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ class ApiService:
 
     def problem(self) -> str:
         """Return why the instance can't serve; "" while it can."""
-        return "" if self._around is not None else "no gateway is connected to"
+        return "" if self._around is not None else "not connected to a gateway"
 
     # ------------------------------------------------------------ start and end
 
@@ -120,7 +120,7 @@ class ApiService:
         self._tasks.append(loop.create_task(self._sweep()))
 
     async def close(self) -> None:
-        """Answer the requests under way, then stop. Call it once."""
+        """Finish the requests in progress, then stop. Call it once."""
         self._is_closing = True
         if self._listener is not None:
             self._listener.close()
@@ -164,7 +164,7 @@ class ApiService:
                 await client.connect()
                 break
             except UnavailableError as error:
-                _log.warning("no gateway is connected to: %s", error)
+                _log.warning("not connected to a gateway: %s", error)
 
         def way() -> Way:
             return Way(addresses, self._nodes.insides(), identity.shown, identity.files)
@@ -239,7 +239,7 @@ class ApiService:
         except TallymarkError as error:
             found = problem_of(error)
         except Exception:
-            _log.exception("a request could not be answered")
+            _log.exception("a request failed with an internal error")
             found = problem(500, "internal", "the server failed: its log says why").problem
         finally:
             self.counters.under_way -= 1

@@ -6,9 +6,9 @@ from tallymark_api.instance import ApiInstance
 from tallymark_runtime.monitoring.telemetry import NS, Family, Scrape
 
 SECONDS = Family(
-    "tallymark_api_seconds", "histogram", "Time from HTTP request to answer.", ("route",), scale=NS
+    "tallymark_api_seconds", "histogram", "Time from HTTP request to response.", ("route",), scale=NS
 )
-ANSWERS = Family("tallymark_api_answers_total", "counter", "HTTP answers by status.", ("status",))
+ANSWERS = Family("tallymark_api_answers_total", "counter", "HTTP responses by status.", ("status",))
 UNDER_WAY = Family("tallymark_api_under_way", "gauge", "HTTP requests in progress.")
 PENDING = Family("tallymark_api_pending_bytes", "gauge", "Bytes of request bodies in progress.")
 CONNECTIONS = Family("tallymark_api_connections", "gauge", "HTTP connections.")

@@ -58,7 +58,7 @@ def test_refused_rows_are_named_by_their_lines(api):
     [
         ("", b"", "empty"),
         ("", b"\x00\x01\x02", ""),
-        ("", bytes(range(256)) * 8, "no text"),
+        ("", bytes(range(256)) * 8, "isn't text"),
         ("?metric=bad+code", b"customer,at,gb\n42,2026-11-01,5\n", "'bad code' must be"),
         ("?value=mb", b"customer,at,gb\n42,2026-11-01,5\n", "value: the file has no column 'mb'"),
         ("?sums=add", b"customer,at,gb\n42,2026-11-01,5\n", "one of count, leave-out"),
@@ -110,7 +110,7 @@ def test_a_file_names_the_version_that_it_has_filled(api):
         assert api("POST", f"{path}/apply", document)[0] == 200
         assert api("GET", usage)[1]["total"] == total
     status, found, _ = api("POST", f"{path}/apply", {"version": second})
-    assert (status, "a later one took its place" in found["detail"]) == (404, True)
+    assert (status, "a later version replaced it" in found["detail"]) == (404, True)
     assert api("POST", f"{path}/apply", {"versions": third})[0] == 400
     assert api("GET", f"{path}/repeats?version={third}")[1]["events"] == 0
 

@@ -118,7 +118,7 @@ def test_a_billable_metric_that_would_lack_events_is_refused(api):
     assert api("POST", "/v1/metrics", {"code": "elsewhere", "source": {"type": "early"}})[0] == 201
     send(api, "early", "acme", 1)
     status, problem = create(api, "early")
-    assert (status, "POST /v1/metrics, with a `source`" in problem["detail"]) == (400, True), problem
+    assert (status, "POST /v1/metrics and a `source`" in problem["detail"]) == (400, True), problem
     assert create(api, "late")[0] == 200
     send(api, "late", "acme", 1, gb=1)
     assert create(api, "late")[0] == 200
@@ -164,8 +164,8 @@ def cloud(api):
         ("charge_code=cpu&full_usage=true", {"cpu": "67"}),
         ("charge_code=cpu&full_usage=true&group[cloud]=aws", {"cpu": "65"}),
         ("charge_code=other", "there is no metric or charge 'other'"),
-        ("group[region]=eu", "tells its usage apart by region"),
-        ("charge_code=calls&group[cloud]=aws", "tells its usage apart by cloud"),
+        ("group[region]=eu", "can filter its usage by region"),
+        ("charge_code=calls&group[cloud]=aws", "can filter its usage by cloud"),
         ("filter_by_group=aws", "write filter_by_group[KEY]=VALUE"),
         ("filter_by_presentation=[%22engineering%22]", "leave it out"),
         ("full_usage=maybe", "leave it out"),

@@ -48,7 +48,7 @@ async def test_a_caller_with_many_answers_waits_for_itself(monkeypatch):
         for _ in range(limits.ANSWERS_AT_ONCE):
             group.create_task(ask("many"))
         await asyncio.sleep(0)
-        with pytest.raises(BackpressureError, match="too many long answers"):
+        with pytest.raises(BackpressureError, match="too many large responses"):
             await ask("many")
         monkeypatch.setattr(limits, "ANSWER_WAIT_SECONDS", SECONDS)
         waiting = [group.create_task(ask(caller)) for caller in ("many", "many", "one")]

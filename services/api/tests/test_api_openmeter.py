@@ -113,7 +113,7 @@ def advanced(**filters):
         ("filterGroupBy[region]=eu&" + advanced(model={"$eq": "small"}), [(1, None)]),
         ("subject=acme&groupBy=region&filterGroupBy[region]=eu", [(3, "acme", "eu")]),
         ("filterGroupBy[model]=small&" + advanced(model={"$eq": "large"}), "one filter"),
-        (advanced(model={"$ne": "small"}), "advanced ones with $eq or $in"),
+        (advanced(model={"$ne": "small"}), "advanced filters with $eq or $in"),
         (advanced(model={"$eq": "small", "$in": ["large"]}), "one filter"),
         (advanced(model={}), "one filter"),
         ("filterCustomerId=01KA", "name the accounts as `subject`"),
@@ -231,7 +231,7 @@ def test_a_meter_that_would_lack_earlier_events_is_refused(api, settings):
     name = f"lacking_{zlib.crc32(str(settings).encode())}"
     counted(api, name, (f"{name}_tokens", "SUM"))
     status, problem = create(api, f"{name}_later", name, **settings)
-    assert (status, "POST /v1/metrics, with a `source`" in problem["detail"]) == (400, True), problem
+    assert (status, "POST /v1/metrics and a `source`" in problem["detail"]) == (400, True), problem
     assert api("GET", f"/api/v1/meters/{name}_later")[0] == 404
 
 

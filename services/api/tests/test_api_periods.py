@@ -93,8 +93,8 @@ def test_a_billing_day_moves_the_running_months(api, period):
     ("params", "words"),
     [
         ({"period": "2025-11", "from": "2025-11-01"}, "not both"),
-        ({"period": "month", "billing_day": "15"}, "billing_day goes with"),
-        ({"from": "2025-11-01", "billing_day": "15"}, "billing_day goes with"),
+        ({"period": "month", "billing_day": "15"}, "billing_day needs"),
+        ({"from": "2025-11-01", "billing_day": "15"}, "billing_day needs"),
         ({"period": "last", "billing_day": "32"}, "1 to 31"),
         ({"period": "2025-11", "billing_day": "first"}, "1 to 31, or own"),
         ({"from": ""}, "isn't of the form"),

@@ -86,7 +86,7 @@ def test_a_count_ignores_values(api):
     events = [{"account": "post", "metric": "parcels", "value": value} for value in (1.25, "2.5 kg", 7)]
     status, stored, _ = api("POST", "/v1/events", events)
     assert (status, stored["stored"]) == (200, 3)
-    assert stored["note"].startswith("parcels counts events, each as one, whatever its value")
+    assert stored["note"].startswith("parcels counts events and ignores their values")
     assert "note" not in api("POST", "/v1/events", {"account": "other", "metric": "parcels"})[1]
     assert total(api, "post", "parcels") == "3"
     (alert,) = api("GET", "/v1/alerts?metric=parcels")[1]["alerts"]

@@ -136,7 +136,7 @@ def test_a_file_is_loaded_apart_and_taken_back(client, tally, tmp_path):
     file.write_text("account,amount,day\nacme,10,2026-11-02\nglobex,5,2026-11-03\n")
     tally("metrics", "create", "amounts", "--agg", "sum", "--period", "calendar")
     options = ("--metric", "amounts", "--value", "amount", "--load", "aws")
-    assert "counts after: tallymark loads apply amounts aws" in tally("ingest", file, *options).output
+    assert "to apply it, run: tallymark loads apply amounts aws" in tally("ingest", file, *options).output
     assert "aws" in tally("loads", "list", "amounts").stdout
     (load,) = json.loads(tally("loads", "list", "amounts", "--json").stdout)
     assert (load["name"], load["state"], load["total"], load["events"]) == ("aws", "staged", "15", 2)
@@ -173,7 +173,7 @@ def test_corrected_rows_come_into_the_load_that_refused_them(client, tally, tmp_
     def totals():
         return [client.query(account, metric, Period(0, 2**62)).sum for account in ("first", "second")]
 
-    assert "would leave these alone in it" in tally("ingest", rejects, *options, status=2).output
+    assert "would leave only these rows in the load" in tally("ingest", rejects, *options, status=2).output
     assert totals() == [0, 0]
     if applied == "by hand":
         tally("loads", "apply", metric, "aws")
@@ -204,7 +204,7 @@ def test_corrected_rows_come_into_no_later_version(client, tally, tmp_path):
     lines = tally("loads", "list", "days").stdout.splitlines()
     assert [line.split()[:3] for line in lines[-2:]] == [["aws", "staged", "5"], ["aws", "staged", "7"]]
     tally("loads", "apply", "days", "aws")
-    assert "a later one took its place" in tally("ingest", rejects, status=1).output
+    assert "a later version replaced it" in tally("ingest", rejects, status=1).output
     assert client.query("first", "days", Period(0, 2**62)).sum == 7
 
 
@@ -259,7 +259,7 @@ def test_whoever_loads_the_rows_of_a_load_again_is_told(client, tally, tmp_path)
     file.write_text(file.read_text().replace("5,", "7,") + "late,3,2026-12-04\n")
     output = tally("ingest", file, *options, "--load", "corrected", "--apply").output
     assert "1 event of the load corrected equal events of other loads of named" in output
-    assert "replace it under its own name (--replace)" in output
+    assert "replace it under the same name (--replace)" in output
     assert total() == 35
     assert client.loads.repeats("named", "corrected").in_loads == 1
     tally("loads", "revert", "named", "corrected")
@@ -267,7 +267,7 @@ def test_whoever_loads_the_rows_of_a_load_again_is_told(client, tally, tmp_path)
     file.write_text(file.read_text().replace("7,", "5,"))
     output = tally("ingest", file, *options).output
     assert (
-        "the load november of named has 2 events of this file, such as the one of acme at 2026-11-02"
+        "the load november of named already has 2 events of this file, such as one for acme at 2026-11-02"
         in output
     )
     assert total() == 18
@@ -361,7 +361,7 @@ def test_two_programs_replace_a_load_at_the_same_time(client, server):
         assert (listed.applied_code, listed.code) == (first, second)
         assert other.loads.apply("shared", "aws").code == second
         assert client.query("a", "shared", current_month()).total == 3
-        with pytest.raises(NotFoundError, match="a later one took its place") as caught:
+        with pytest.raises(NotFoundError, match="a later version replaced it") as caught:
             person.loads.apply("shared", "aws", first)
         assert not caught.value.retriable
         assert person.loads.apply("shared", "aws", listed).code == second

@@ -80,7 +80,7 @@ def bearer(key):
 
 def test_a_timeout_ends_only_the_waiting(client, code, held, api):
     """Meanwhile the correction is incomplete, and no export has the total of 0."""
-    with pytest.raises(UnavailableError, match="goes on by itself: the leader is away") as caught:
+    with pytest.raises(UnavailableError, match="continues in the background: the leader is away") as caught:
         replace(client, code, timeout=0.3)
     (running,) = client.operations.list(running=True)
     assert (running.name, running.state, running.waits_for) == (
@@ -142,7 +142,7 @@ def test_the_command_says_what_it_waits_for(client, code, held, tally):
         "--yes",
     )
     said = tally(*words, "--timeout", 0.3, status=3).stderr
-    assert "finishes it also without this command\n" in said
+    assert "finishes it even if this command exits\n" in said
     assert "waits: the leader is away" in said
     assert "is not cancelled" in said
     assert "the leader is away" in " ".join(tally("operations", "--running").stdout.split())
@@ -156,7 +156,7 @@ def test_an_operation_keeps_the_rights_of_a_revoked_key(server, client, code, he
     key = client.keys.create(code, allow=["manage"], metric_codes=[code])
     with (
         Client([server], key=key.secret) as caller,
-        pytest.raises(UnavailableError, match="goes on by itself"),
+        pytest.raises(UnavailableError, match="continues in the background"),
     ):
         replace(caller, code, timeout=0.1)
     client.keys.revoke(code)
@@ -174,7 +174,7 @@ def test_a_correction_over_http_is_that_of_its_preview(client, code, api):
     client.ingest(Event(code, code, 7))
     document = choice | {"name": "cents", "until": preview["until"], "previewed": preview["period"]}
     status, problem, _ = api("POST", path, document | {"period": "last-month"})
-    assert (status, "has moved on" in problem["detail"]) == (400, True)
+    assert (status, "has changed since the preview" in problem["detail"]) == (400, True)
     answers = [api("POST", path, document, headers={"Idempotency-Key": key})[1] for key in "ab"]
     assert [one["is_new"] for one in answers] == [True, False]
     assert client.query(code, code, ALL_TIME).total == 1 + 7
@@ -189,7 +189,7 @@ def test_a_name_stands_for_one_operation(client, code):
         )
 
     for _ in range(2):
-        with pytest.raises(InvalidRequestError, match="counts the events of no other metric"):
+        with pytest.raises(InvalidRequestError, match="is not a derived metric"):
             submit(code)
     with pytest.raises(AlreadyExistsError, match="another operation has the name"):
         submit("another")
@@ -225,7 +225,7 @@ def test_the_log_has_the_key_of_each_way(server, client, code, api, monkeypatch)
 
 def test_an_erasure_waits_for_the_load_of_a_correction(client, code, held):
     """Else the account would lose both its events and the load's."""
-    with pytest.raises(UnavailableError, match="goes on by itself"):
+    with pytest.raises(UnavailableError, match="continues in the background"):
         replace(client, code, timeout=0.05)
     with pytest.raises(UnavailableError, match="has to end first"):
         client.accounts.erase(code, timeout=0.1)
@@ -236,7 +236,7 @@ def test_an_erasure_waits_for_the_load_of_a_correction(client, code, held):
 
 def test_no_load_is_discarded_between_two_metrics(client, code, held):
     request = messages.LoadsRequest("right", {code: client.loads.get(code, "right").code})
-    with pytest.raises(UnavailableError, match="goes on by itself"):
+    with pytest.raises(UnavailableError, match="continues in the background"):
         client._wait(client._async.operations._run(request, 0.05))
     with pytest.raises(UnavailableError, match="has to end first"):
         client.loads.discard(code, "right", timeout=0.1)

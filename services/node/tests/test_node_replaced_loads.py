@@ -61,7 +61,7 @@ def test_whose_usage_goes_is_said(client, tally, tmp_path, metrics):
     for day, accounts in enumerate((("acme", "globex"), ("acme", "globex", "initech"), ("acme",)), 1):
         rows = [f"{account},{day},2026-11-0{day}" for account in accounts]
         output = tally("ingest", write(tmp_path / f"{day}.csv", *rows, header="account,amount,day"), *options)
-        gone = "2 of the 3 accounts that it had, such as globex, have no usage in it any more"
+        gone = "2 of the 3 accounts in its previous version, such as globex, have no usage in it any more"
         assert (gone in output.output) == (day == 3)
         assert ("any more" in output.output) == (day == 3)
 
@@ -89,7 +89,7 @@ def test_a_file_without_rows_leaves_nothing(client, tally, tmp_path, metrics):
     file = write(tmp_path / "none.csv", header=header)
     tally("ingest", file, "--load", "all", "--replace", "--apply", "--dry-run")
     assert (
-        "are of several files"
+        "come from several files"
         in tally("ingest", file, "--load", "all", "--replace", "--apply", status=2).output
     )
     tally("ingest", file, "--metric", metrics[0], "--load", "all", "--replace", "--apply")
@@ -106,7 +106,7 @@ def test_loads_of_an_early_release_are_named(client, tally, tmp_path, metrics):
         client.loads.apply(code, "old")
     file = write(tmp_path / "old.csv", f"acme,{metrics[0]},7,2026-11-03")
     output = tally("ingest", file, *OPTIONS, "--load", "old", "--replace").output
-    assert f"{metrics[1]} has a load old, too, and this file has no rows for it" in output
+    assert f"{metrics[1]} also has a load named old, and this file has no rows for it" in output
     assert [client.query("acme", code, EVER).sum for code in metrics] == [7, 5]
 
 
@@ -117,7 +117,7 @@ def test_a_corrected_file_with_other_metrics_names_the_former_ones(client, tally
     tally("ingest", first, *OPTIONS, "--load", "renamed", "--replace")
     second = write(tmp_path / "b.csv", f"acme,{letters},7,2026-11-02")
     output = tally("ingest", second, *OPTIONS, "--load", "renamed", "--replace").output
-    assert f"{sms} has a load renamed, too, and this file has no rows for it" in output
+    assert f"{sms} also has a load named renamed, and this file has no rows for it" in output
     path = "/v1/files?name=f.csv&metric_column=metric&value=amount&load=renamed&replace=true"
     assert (
         api("POST", path, body=second.read_bytes())[1]["other_loads"] == []

@@ -1,1 +1,1 @@
-"""The text of single cells: encodings, numbers and times."""
+"""Parses the text of single cells: encodings, numbers and times."""

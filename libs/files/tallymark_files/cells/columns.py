@@ -1,4 +1,4 @@
-"""Columns of text cells, and a way to read each different text only once."""
+"""Helpers for columns of text cells, which parse each distinct text only once."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ _MISSING_VALUES: Final = frozenset(
 
 
 class CellError(Exception):
-    """A cell has no such meaning; the message says why."""
+    """A cell can't be parsed; the message says why."""
 
 
 class UnclearError(InvalidRequestError):
-    """A file can be read in several ways, which give different usage. Only a person can choose.
+    """A file is ambiguous, and its interpretations give different usage. The user has to choose.
 
     Attributes:
         option: the setting that decides, such as `decimal_sign`.

@@ -1,7 +1,7 @@
-"""Numbers as people write them: `1.234,5`, `1,234.5`, `59200.0`, `1.2e-05`.
+"""Parses numbers in common notations: `1.234,5`, `1,234.5`, `59200.0`, `1.2e-05`.
 
-Whether a column's decimal sign is a point or a comma is decided once, for all cells (`SignSearch`): a cell such as `1.300`
-has two readings, and only other cells tell which is meant.
+The decimal sign, point or comma, is decided once for a whole column (`SignSearch`): a cell such as `1.300` is ambiguous, and only
+other cells show which sign is meant.
 """
 
 from __future__ import annotations
@@ -130,12 +130,12 @@ def decimal_of(text: str, sign: str) -> Decimal:
     if other in whole:
         if not _GROUPED[other].fullmatch(whole):
             raise CellError(
-                f"{text!r:.60} is not a number with {sign!r} as its decimal sign, as others of its column are"
+                f"{text!r:.60} is not a number with {sign!r} as its decimal sign, which the rest of its column uses"
             )
         whole = whole.replace(other, "")
     if other in fraction or sign in fraction:
         raise CellError(
-            f"{text!r:.60} is not a number with {sign!r} as its decimal sign, as others of its column are"
+            f"{text!r:.60} is not a number with {sign!r} as its decimal sign, which the rest of its column uses"
         )
     return Decimal(f"{match[1]}{whole or '0'}{'.' if point else ''}{fraction}{match[3]}")
 
@@ -224,7 +224,7 @@ def unclear_durations(column: str, cells: pa.Array) -> dict[int, str]:
     if not has_unit and count == len(cells) - cells.null_count:
         return {}
     return {
-        place: f"{cells[place].as_py()!r:.40} would count its seconds, and {column} seems to have another unit: write numbers"
+        place: f"{cells[place].as_py()!r:.40} would be counted in seconds, but {column} seems to have another unit: write plain numbers"
         for place in np.flatnonzero(are_durations.to_numpy(zero_copy_only=False)).tolist()
     }
 
@@ -249,8 +249,8 @@ def _scaled(text: str, sign: str, decimals: int, rounds: bool) -> int:
         if rounded != number and not (decimals and _is_noise(number, rounded)):
             if not rounds:
                 raise CellError(
-                    f"{text.strip():.60} has more than {decimals} decimals, which is all that the metric keeps: have values rounded "
-                    f"(--round), or load them into a metric with more, up to {limits.DECIMALS_MAX}"
+                    f"{text.strip():.60} has more than {decimals} decimals, the most that the metric keeps: round the values "
+                    f"(--round), or load them into a metric with more decimals, up to {limits.DECIMALS_MAX}"
                     if decimals
                     else f"{text.strip():.60} is not a whole number, and the metric has no decimals"
                 )

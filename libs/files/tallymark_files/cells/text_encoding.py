@@ -1,4 +1,4 @@
-"""The encoding of text files: found where the bytes show it, and otherwise asked for."""
+"""Detects the encoding of a text file and converts it to UTF-8. If the bytes don't reveal the encoding, the user is asked."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _WESTERN_LETTERS: Final = frozenset("àáâãäåæçèéêëìíîïñòóôõ�
 _WESTERN_SIGNS: Final = frozenset("€£§©®™°±²³µ·×½¼¾ºª¿¡«»–—‘’‚“”„•…\xa0")
 _CONTROL: Final = re.compile(rb"[\0-\x08\x0e-\x1a\x1c-\x1f]")  # bytes that texts hardly have
 _CONTROLS_ONE_OF: Final = 50  # in a file with more of them, the bytes are no text
-_NO_TEXT: Final = "the file has no table: it is no text, workbook or Parquet file"
+_NO_TEXT: Final = "the file has no table: it isn't text, a workbook or a Parquet file"
 _WORD = re.compile(r"[^\W\d_]+")
 
 

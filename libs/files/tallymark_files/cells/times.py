@@ -1,7 +1,7 @@
-"""Times as people write them: ISO 8601, `30.11.2026`, `11/30/2026 8:05 PM`, `30 Nov 2026`, Unix time.
+"""Parses times in common notations: ISO 8601, `30.11.2026`, `11/30/2026 8:05 PM`, `30 Nov 2026`, Unix time.
 
-In `12/01/2026` either number may be the month. Their order is decided once for a column (`OrderSearch`), by a cell that shows
-it. A time without a zone is a reading of a clock in a given zone.
+In `12/01/2026` either number may be the month. The order is decided once per column (`OrderSearch`), from an unambiguous cell. A
+time without a zone is local time in a given zone.
 """
 
 from __future__ import annotations
@@ -267,7 +267,7 @@ def _day(text: str, order: str, unit: str) -> int:
     elif match := next(filter(None, (form.fullmatch(text) for form in _NAMED)), None):
         named = _MONTHS.get(match["month"].lower()[:3])
         if named is None:
-            raise CellError(f"{text!r:.60} has no month that is known here: write dates as 2026-11-30")
+            raise CellError(f"{text!r:.60} has an unknown month name: write dates as 2026-11-30")
         year, month, day = int(match["year"]), named, int(match["day"])
     elif (found := _first_of_month(text)) is not None:
         year, month, day = found
@@ -328,11 +328,11 @@ def _counted(text: str, unit: str, zone: ZoneTable) -> int:
     found = unit or _unit_of(len(whole.lstrip("0")))
     if not found and len(whole) == 5:
         raise CellError(
-            f"{text!r:.60} is not a date, but perhaps a spreadsheet's number of one: format the column as dates"
+            f"{text!r:.60} is not a date, but may be a spreadsheet's serial number for a date: format the column as dates"
         )
     if not found:
         raise CellError(
-            f"{text!r:.60} is no Unix time of this century in s, ms, us or ns: if it is one, say its unit (--time-unit)"
+            f"{text!r:.60} is not a Unix time of this century in s, ms, us or ns: if it is a Unix time, give its unit (--time-unit)"
         )
     time_ns, rest = divmod(int(whole + fraction) * UNITS[found], int(10 ** len(fraction)))
     if rest and set(fraction[9:]) - {"0"}:

@@ -1,7 +1,7 @@
-"""Tables whose columns are aligned by spaces, as `sqlite3 -column`, `kubectl` and `column -t` print them.
+"""Reads tables whose columns are aligned with spaces, as printed by `sqlite3 -column`, `kubectl` and `column -t`.
 
-A line has two readings: by the gaps between its cells, and by the positions of the columns. Only positions show an empty cell, and only
-gaps survive a cell that is wider than its column. A line whose readings differ is refused.
+A line can be split in two ways: at the gaps between its cells, or at the column positions. Only positions reveal an empty cell,
+and only gaps handle a cell that is wider than its column. A line is refused if the two splits differ.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Tables of text: CSV in any dialect.
+"""Reads CSV files in any dialect.
 
-pyarrow reads a piece of a few megabytes at a time. A piece that it refuses, or that has cells of several lines or empty lines,
-goes through Python's `csv`, which is slower and tells which row is wrong, and why.
+pyarrow parses a few megabytes at a time. A block that pyarrow refuses, or that contains multi-line cells or empty lines, is
+parsed with Python's `csv`, which is slower but reports which row is invalid and why.
 """
 
 from __future__ import annotations
@@ -310,7 +310,7 @@ class CsvTable:
             line = self._dialect.delimiter.join(fields)
             if line.startswith(_FIELDS) and line.removeprefix(_FIELDS).split() != self._dialect.names:
                 raise InvalidRequestError(
-                    "the log's columns change: load the parts behind each #Fields line as files of their own"
+                    "the log's columns change: load the part after each #Fields line as a separate file"
                 )
             return True
         return fields == [_FENCE] or _DRAWN.fullmatch(self._dialect.delimiter.join(fields)) is not None

@@ -1,4 +1,4 @@
-"""From a file to its rows of text, whatever its form."""
+"""Detects a file's format and opens it as rows of text."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ COLUMNS_MAX: Final = 4_096
 
 
 class Form(msgspec.Struct, frozen=True, kw_only=True):
-    """What a caller says about a file's form. A setting that is None is found out."""
+    """The format settings that a caller gives. A setting that is None is detected."""
 
     kind: str | None = None  # of text: csv or json
     encoding: str | None = None
@@ -99,9 +99,9 @@ def _open(source: SourceFile, form: Form, unpacked_max: int | None) -> Table:
     if kind == "packed":
         head = unpacked_head(head)
         if not head:
-            raise InvalidRequestError("the packed file is empty, damaged or cut off")
+            raise InvalidRequestError("the compressed file is empty, damaged or cut off")
         if kind_of(head) != "text":
-            raise InvalidRequestError("the packed file has no text: unpack it, and load what it holds")
+            raise InvalidRequestError("the compressed file has no text: unpack it, and load its content")
     return _open_text(source, form, head, unpacked_max, is_packed=kind == "packed")
 
 

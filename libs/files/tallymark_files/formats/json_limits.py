@@ -1,7 +1,7 @@
-"""JSON that a parser can take: without numbers of thousands of digits, and nested no deeper than usage is.
+"""Refuses JSON that is unsafe to parse: numbers with thousands of digits, or deeper nesting than usage data has.
 
-A long number ends the process in which it is parsed. Of deep objects, each place has a name as long as the way to it, so that 200 KB take
-gigabytes.
+A very long number crashes the process that parses it. In deeply nested objects each member is named by its full path, so 200 KB
+of input take gigabytes of memory.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Lists of objects within an object: each entry is a row, with what the object says of all of them.
+"""Flattens a list of objects inside a JSON object: each entry becomes a row that also has the outer object's members.
 
-A measurement of several kinds, or a day's usage by model, is written like that.
+Typical examples are a measurement of several kinds, or a day's usage by model.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Tables of JSON: one object a line, an array, or a document with a list in it.
+"""Reads JSON as a table: one object per line, an array, or a document that contains a list.
 
-A column is a member of the objects, also of nested ones: `usage.tokens`. A list of keys and values, as clouds write labels,
-is read like an object: `labels.env`. The entries of a list of other objects are rows: `measurements.value`.
+Each member of the objects is a column, including nested members: `usage.tokens`. A list of key-value pairs, the form in which
+cloud providers write labels, is read like an object: `labels.env`. The entries of any other list of objects become rows:
+`measurements.value`.
 """
 
 from __future__ import annotations
@@ -325,7 +326,7 @@ def _place_of_objects(head: bytes, opener: Opener, *, can_search: bool) -> str:
             while part := set(islice(parts, _PARTS)):
                 found |= part
                 if any(len(place) > _PLACE_CHARACTERS_MAX for place, _ in part):
-                    raise InvalidRequestError("the file's objects are nested deeper than usage is")
+                    raise InvalidRequestError("the file's objects are nested deeper than usage data can be")
                 if len(found) > _PLACES_MAX:
                     break
         except (
@@ -367,7 +368,7 @@ def _of_document(opener: Opener, place: str) -> Iterator[_Objects]:
                 yield _Objects(documents, lines, bad)
             if failure is not None:
                 raise InvalidRequestError(
-                    f"the file can't be read behind its object {count:,}: {failure!s:.200}"
+                    f"the file can't be read after object {count:,}: {failure!s:.200}"
                 ) from failure
             if not documents and not bad:
                 return

@@ -1,4 +1,4 @@
-"""Logs of web servers in the common and the combined format, as nginx and Apache write them."""
+"""Reads web server logs in the common and combined formats of nginx and Apache."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tables with a column of values for each day or month, as reports and spreadsheets have them."""
+"""Unpivots tables that have a column of values for each day or month, as is common in reports and spreadsheets."""
 
 from __future__ import annotations
 

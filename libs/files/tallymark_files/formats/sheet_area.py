@@ -1,7 +1,7 @@
-"""How large a sheet of a workbook becomes when it is read.
+"""Checks how large a workbook's sheet would become in memory, before it is read.
 
-A sheet is read as a rectangle up to its last column and its last row, so a single cell far from all others takes gigabytes. This module
-finds the rectangle in the workbook's XML first, and refuses one that is nearly empty.
+A sheet is read as a rectangle up to its last column and last row, so a single distant cell takes gigabytes. This module first
+finds the rectangle in the workbook's XML, and refuses a rectangle that is nearly empty.
 """
 
 from __future__ import annotations
@@ -59,8 +59,8 @@ def check_sheets(workbook: BinaryIO, wanted: str | None) -> None:
                 cells = area.rows * area.columns
                 if cells > max(AREA_MAX, _EMPTY_MAX * area.filled):
                     raise InvalidRequestError(
-                        f"the sheet {name!r:.60} reaches to column {area.columns:,} of row {area.rows:,}, and has hardly a cell there: "
-                        "delete the rows and columns between its table and the last cell"
+                        f"the sheet {name!r:.60} reaches to column {area.columns:,} of row {area.rows:,}, but is almost empty: delete the "
+                        "rows and columns between its table and the last cell"
                     )
     except (zipfile.BadZipFile, KeyError, OSError, EOFError, NotImplementedError, RuntimeError):
         return  # whoever reads the sheets says what is wrong

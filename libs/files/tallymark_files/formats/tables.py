@@ -1,4 +1,4 @@
-"""Rows of text, as every kind of file gives them, and the search for the header among the first ones."""
+"""The `Table` interface through which every format yields rows of text, and header detection in the first rows."""
 
 from __future__ import annotations
 

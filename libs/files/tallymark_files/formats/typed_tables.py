@@ -1,4 +1,4 @@
-"""Tables whose cells have types: Parquet files and workbooks. Their cells become texts, and are read as those of other files."""
+"""Reads formats with typed cells: Parquet files and workbooks. Cells are converted to text, and parsed like those of other formats."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Files of CloudEvents, such as another meter's export of its events: JSON, or a table with a column for each attribute.
+"""Reads files of CloudEvents, such as another metering product's export: JSON, or a table with a column for each attribute.
 
-The events count for the metrics whose `source` names their type, and have the ids that they get over HTTP. So an event that a
-program has sent, too, counts once.
+The events count for the metrics whose `source` names their type, and get the same ids as over HTTP. An event that a program also
+sent therefore counts once.
 """
 
 from __future__ import annotations
@@ -180,7 +180,7 @@ def _counted(documents: list[dict[str, Any]], numbers: list[int], counting: Coun
         found = _event_in(document)
         try:
             if found is None:
-                raise InvalidRequestError("no CloudEvent: it needs specversion, id, source and type")
+                raise InvalidRequestError("not a CloudEvent: it needs specversion, id, source and type")
             event = msgspec.convert(found, CloudEvent)
             schemas = counting.get(event.type, ())
             if schemas:

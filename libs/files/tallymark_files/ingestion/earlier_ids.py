@@ -1,8 +1,9 @@
-"""Finding events that are stored under another id than the file's rows have now.
+"""Finds events of a file that are already stored under a different id.
 
-Another load of the file may have taken ids from a column, where this one makes them from what events say, or the reverse: by its
-options, or because an id came twice only later. The first releases knew a row without an id by its text. A database's numbers may
-be stored as texts: those releases loaded them so, and programs may send them so.
+An earlier load of the file may have taken ids from a column while this load derives them from the events' content, or the
+reverse: because of its options, or because a duplicate id appeared only later. The first releases identified a row without an id
+by its text. Numeric database ids may be stored as strings: those releases loaded them as strings, and programs may send them as
+strings.
 """
 
 from __future__ import annotations

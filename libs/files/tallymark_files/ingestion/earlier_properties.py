@@ -1,10 +1,11 @@
-"""Events that are stored with other properties, as an earlier export had a column less, or one more.
+"""Finds events that are already stored with different properties, because an earlier export had one column fewer or more.
 
-An event that has no id of its own is known by what it says, and its properties are a part of that. So where a file has gained or lost the
-column of a dimension, this module asks for its events as the earlier file said them. An event counts once, and keeps its properties.
+An event without its own id is identified by its content, which includes its properties. If a file gained or lost a dimension's
+column, this module looks its events up in the form that the earlier file gave them. Such an event counts once and keeps its
+stored properties.
 
-Events that only resemble each other may be further usage. The rows of an export that was loaded before match all together: of the events
-between the first match and the last one, nearly all are stored. Where fewer are, nobody can tell, and the events count.
+Events that only resemble stored events may be new usage. The rows of a previously loaded export match as a block: nearly all
+events between the first and the last match are stored. If fewer are stored, the case can't be decided, and the events count.
 """
 
 from __future__ import annotations

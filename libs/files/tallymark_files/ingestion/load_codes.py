@@ -1,7 +1,8 @@
-"""The codes under which a file's events go into loads, one for each of its metrics.
+"""Manages the load codes under which a file's events are stored, one for each of the file's metrics.
 
-The versions that one file makes share a mark. So a file that replaces a load finds the metrics that the former file had, and gives those
-an empty version that it has no rows for. Loads of other files may have the same name, and stay.
+The versions that one file creates share a marker. A file that replaces a load uses the marker to find the previous file's
+metrics, and creates an empty version for each of them that it has no rows for. Loads from other files may have the same name, and
+are left alone.
 """
 
 from __future__ import annotations
@@ -137,8 +138,8 @@ class LoadCodes:
             former = {*others.values()}
             if len({*map(_mark_of, former)}) > 1:
                 raise InvalidRequestError(
-                    f"the file has no rows, and the loads {self._name!r} of {', '.join(others):.200} are of several files: say which "
-                    "metric's is replaced (--metric)"
+                    f"the file has no rows, and the loads {self._name!r} of {', '.join(others):.200} come from several files: say "
+                    "which metric's load to replace (--metric)"
                 )
         marks = {*map(_mark_of, former)}
         for metric, code in others.items():
@@ -175,5 +176,5 @@ def check_kept(rejected: Iterable[Any]) -> None:
     """Raise NotFoundError where a load's events were refused because their version has ended; `rejected` is a receipt's."""
     if any(item.reason == Reason.UNKNOWN_METRIC for item in rejected):
         raise NotFoundError(
-            "the load doesn't have this version any more: a later one took its place, or it was discarded"
+            "the load doesn't have this version any more: a later version replaced it, or it was discarded"
         )

@@ -1,12 +1,12 @@
-"""Loading a file: a thread reads it, batch by batch, and several requests are in flight.
+"""Loads a file: a thread reads it batch by batch, while several requests are in flight.
 
-This module has the events between the file and the cluster, and the outcome of every row (`Tally`). It prints nothing.
+This module owns the events on their way from the file to the cluster, and the outcome of every row (`Tally`). It prints nothing.
 
-**Files that somebody still writes.** The reading thread may wait for a pipe for any time. The rows that it has read are sent at
-once, answers are taken, and the caller may cancel.
+**Files that are still being written.** The reading thread may block on a pipe indefinitely. Rows that it has read are sent
+immediately, responses are processed, and the caller may cancel.
 
-**Order.** Batches in flight may overtake each other. That matters only for LATEST and COUNT_UNIQUE metrics, and only for events
-with the same time; load those with one batch in flight.
+**Order.** Batches in flight may overtake each other. This matters only for LATEST and COUNT_UNIQUE metrics, and only for events
+with the same time; load such files with one batch in flight.
 """
 
 from __future__ import annotations

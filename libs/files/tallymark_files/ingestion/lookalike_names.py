@@ -1,7 +1,7 @@
-"""Names of accounts that people can't tell from other names: they have a no-break space, or a character without width.
+"""Warns about account names that look like other names, because they contain a no-break space or a zero-width character.
 
-Such names are loaded as they are. An event's id is made from its account's name, and programs send names unchanged, so a normalised name
-would count a file twice that is loaded already.
+Such names are loaded unchanged. Event ids are derived from the account name, and programs send names unchanged, so normalising a
+name would make an already loaded file count twice.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ def _warning(name: str) -> str:
     )
     visible = " ".join(re.sub(_ZERO_WIDTH, "", name).split())
     return (
-        f"the account {name!r} has {character} in its name, so it is another account than {visible!r}. If both are one customer, "
-        "correct the name before the file's first load, or join the accounts after it (tallymark accounts join)"
+        f"the account {name!r} has {character} in its name, so it is a different account from {visible!r}. If both are "
+        "one customer, correct the name before the file's first load, or join the accounts afterwards (tallymark "
+        "accounts join)"
     )

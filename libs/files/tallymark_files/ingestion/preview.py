@@ -1,4 +1,4 @@
-"""A look at what a load would do: its totals by month, its first events, the rows that it leaves out."""
+"""Previews a load: its totals by month, its first events, and the rows that it would skip."""
 
 from __future__ import annotations
 

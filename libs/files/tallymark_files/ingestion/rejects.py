@@ -1,4 +1,4 @@
-"""The file of rejected rows: CSV that can be corrected and loaded itself."""
+"""Writes rejected rows to a CSV file that can be corrected and then loaded."""
 
 from __future__ import annotations
 

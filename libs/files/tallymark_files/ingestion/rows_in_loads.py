@@ -1,6 +1,7 @@
-"""Rows of a file that a load has already, and that count there.
+"""Finds rows of a file that already count as part of a load.
 
-An id is known for each load by itself. So the metric takes the rows of such a file for new usage, if it comes again without the load.
+Ids are deduplicated separately for each load. If the same file is sent again without the load, the metric would treat its rows as
+new usage.
 """
 
 from __future__ import annotations

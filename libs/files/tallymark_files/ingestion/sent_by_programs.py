@@ -1,4 +1,4 @@
-"""Corrected rows of a load that counts already, which programs have sent as well: nobody compares the load with the metric again."""
+"""Finds corrected rows for an applied load that programs also sent as events. An applied load isn't compared with its metric again."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tables with a column of values for each account, as reports of costs have them."""
+"""Unpivots tables that have a column of values for each account, as is common in cost reports."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ class AccountColumnsTable:
         for column in columns:
             if column.is_number and plain(column.name) in _DOUBTFUL:
                 raise InvalidRequestError(
-                    f"the column {column.name!r:.80} may be an account's or not: remove it, or give it a longer name of the account"
+                    f"the column {column.name!r:.80} may or may not be an account: remove it, or rename it to a longer name for the account"
                 )
         self.doubt: UnclearError | None = table.doubt
         self.zone = table.zone

@@ -1,6 +1,6 @@
-"""The words by which the columns of usage files are known, the most telling first.
+"""The words that identify the columns of usage files, the most indicative first.
 
-A word also counts as the beginning of another one: `kunde` of `kundennr`.
+A word also matches as a prefix: `kunde` matches `kundennr`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Finding out which column of a file is the account, the time, the value: by a preset, or by names and cells.
+"""Detects which columns of a file hold the account, the time and the value: from a preset, or from column names and cells.
 
-Names are compared by their words. Where two columns may be meant, a person has to say which.
+Names are compared word by word. If two columns are candidates, the user has to choose.
 """
 
 from __future__ import annotations
@@ -206,8 +206,8 @@ def _no_account(columns: Sequence[Column]) -> UnclearError:
         and (not column.is_number or _NUMBERED.intersection(column.words) or column.name.endswith(KEYS))
     ]
     return UnclearError(
-        f"no column is named as accounts are: say which column has them (--account), of {listed}, or whose usage the whole file has "
-        "(--one-account)",
+        f"no column name suggests accounts: name the account column (--account), one of {listed}, or the account that the "
+        "whole file belongs to (--one-account)",
         "account",
         _choices(sorted(possible, key=lambda column: not column.name.endswith(KEYS))[:_CHOICES_MAX]),
     )
@@ -332,7 +332,7 @@ def _check_odd_values(columns: Sequence[Column], used: set[str | None]) -> None:
             if any(sign_shown(text) is not None for text in column.cells):
                 choices.insert(0, (column.name, f"the values of {column.name}; rows without one are refused"))
             raise UnclearError(
-                f"{column.name} has {odd!r:.40}, which is no value, and no other column has values",
+                f"{column.name} has {odd!r:.40}, which isn't a value, and no other column has values",
                 "value",
                 choices,
             )

@@ -1,7 +1,7 @@
-"""Whether a column has the ids of a file's events, and whether events come again under theirs.
+"""Decides whether a column holds the ids of a file's events, and detects repeated ids.
 
-A column named `id` may also have the numbers of customers, or of products. Rows with the same number then say different things, and
-only the whole file shows it.
+A column named `id` may also hold customer or product numbers. Rows with the same number then differ in content, which only the
+whole file reveals.
 """
 
 from __future__ import annotations

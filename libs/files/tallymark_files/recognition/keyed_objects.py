@@ -1,7 +1,7 @@
-"""JSON that has its rows under keys, as in `{"acme": {"minutes": 5}, "globex": {"minutes": 7}}`, or in `{"acme": 5, "globex": 7}`.
+"""Reads JSON whose rows are stored under keys, as in `{"acme": {"minutes": 5}, "globex": {"minutes": 7}}` or `{"acme": 5, "globex": 7}`.
 
-A **path** is the names of the members that lead to the object with the keys; it is empty for the row's own object. Each key becomes a row,
-with the members of the objects around it. The key is in the column `*`, or `usage.*` for the path `usage`.
+A **path** lists the member names that lead to the object with the keys; it is empty for the row's own object. Each key becomes a
+row that also has the members of the enclosing objects. The key is in the column `*`, or in `usage.*` for the path `usage`.
 """
 
 from __future__ import annotations

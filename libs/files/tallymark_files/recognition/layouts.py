@@ -1,6 +1,6 @@
-"""Where a file has its accounts: in a column, in the header, or in the keys of JSON objects.
+"""Detects where a file has its accounts: in a column, in the header, or in the keys of JSON objects.
 
-`arranged` gives the planner a table with one account in each row, or refuses options that would load one account and lose the others.
+`arranged` gives the planner a table with one account per row, or refuses options that would load one account and drop the others.
 """
 
 from __future__ import annotations
@@ -238,8 +238,8 @@ def _check_dimensions(schema: MetricSchema, keyed: Keyed) -> None:
         rests = [plain(item.key.removeprefix(start)) for start in starts if item.key.startswith(start)]
         if any(rest.startswith(member) for rest in rests for member in members):
             raise InvalidRequestError(
-                f"metric {schema.code} has the dimension {item.key}, so a load of one account's object has created it, and that account "
-                "would count twice: load the file into a new metric (--metric), and delete this one"
+                f"metric {schema.code} has the dimension {item.key}, so it was created by loading one account's object, and that "
+                "account would count twice: load the file into a new metric (--metric), and delete this one"
             )
 
 
@@ -272,7 +272,7 @@ def _ask_for_keys(columns: Sequence[Column], said: Said, choices: list[tuple[str
     dates = [plain(column.name) for column in columns if has_dates(column)]
     if dates == [plain(account)] and said.time is None:
         raise UnclearError(
-            f"{account} has dates, which are no accounts: choose other accounts, without --value and --at",
+            f"{account} has dates, which aren't accounts: choose other accounts, without --value and --at",
             "account",
             choices,
         )

@@ -1,4 +1,4 @@
-"""The metrics that a file needs and nobody has created: a count, or a sum with room for the file's decimals."""
+"""Defines the metrics that a file needs but that don't exist yet: a count, or a sum with enough decimals for the file's values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""From what a caller says, and what a file shows, to a plan: which columns mean what, and which metrics they count for."""
+"""Combines the caller's options with the file's content into a plan: what each column means, and which metrics it counts for."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tallymark_protocol.model import MetricSchema
 
 
 class Said(msgspec.Struct, frozen=True, kw_only=True):
-    """What a caller says of a file's columns; None: it is found out."""
+    """The caller's options for a file's columns. None: the column is detected."""
 
     account: str | None = None
     one_account: str | None = None  # the account of all rows, in place of a column
@@ -86,8 +86,8 @@ def make_plan(
     )  # others may be mere numbers of rows
     if mapping.time is None and manner.at_ns is None and not has_ids and not manner.source:
         raise UnclearError(
-            "the file has no times and no ids, so equal rows of another day can't be told from a repeat: give the time of its "
-            "usage (--at), or a name for this file (--source)",
+            "the file has no times and no ids, so identical rows from another day would look like duplicates: give the time "
+            "of its usage (--at), or a name for this file (--source)",
             "at",
             [],
         )
@@ -223,7 +223,7 @@ class _Planner:
         if said.one_account is not None:
             if said.account is not None:
                 raise InvalidRequestError(
-                    "events have the accounts of a column (--account), or all have one (--one-account): give one of them"
+                    "give either a column of accounts (--account) or one account for all events (--one-account), not both"
                 )
             return None
         account = self._column(said.account, "--account")
@@ -315,7 +315,7 @@ class _Planner:
         found = columns.find_value(self._columns, used) or self._late_value(used)
         if found is None and schema is not None:
             raise InvalidRequestError(
-                f"metric {schema.code} is no count: name the column of its values (--value)"
+                f"metric {schema.code} is not a count: name the column of its values (--value)"
             )
         return found
 
@@ -390,7 +390,8 @@ def _of_rows(mapping: Mapping, table: Table) -> Mapping:
         return msgspec.structs.replace(mapping, properties=kept)
     if table.other_list:
         raise InvalidRequestError(
-            f"the objects have several lists, {list_name} and {table.other_list}: save the one that has the usage alone, as with jq"
+            f"the objects have several lists, {list_name} and {table.other_list}: save only the list that has the usage, for "
+            "example with jq"
         )
     mapping = msgspec.structs.replace(
         mapping, other_ids=tuple(name for name in mapping.other_ids if is_within(name, list_name))
@@ -423,8 +424,8 @@ def _check_operations(mapping: Mapping, existing: MappingOf[str, MetricSchema]) 
     ]
     if mapping.operation is not None and others:
         raise InvalidRequestError(
-            f"{mapping.operation} can't be taken for operations (--operation): {others[0]} counts no distinct values. For a metric that sums, "
-            "write what is taken away as negative values"
+            f"{mapping.operation} can't be used for operations (--operation): {others[0]} counts no distinct values. For a "
+            "metric that sums, write removals as negative values"
         )
 
 

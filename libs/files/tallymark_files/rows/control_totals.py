@@ -1,4 +1,4 @@
-"""Whether the sums that a file states are those of its rows: a file that was cut off has too few."""
+"""Checks a file's total rows against the sum of its other rows, to detect a truncated file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""From rows of text to events, as columns."""
+"""Converts rows of text into events in columnar form."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class EventReader:
         manner: how cells are read.
         schemas: the metrics by code.
         forms: of the file's numbers and dates.
-        has_ids: whether events get ids; a look at a file needs none.
+        has_ids: whether events get ids; a preview needs none.
         sums: looks for rows with the sum of others; None: this reader has one of its own.
 
     Attributes:
@@ -96,11 +96,11 @@ class EventReader:
             if manner.cloud_source
             else "an event with this id but other content is stored already"
             if mapping.id is not None
-            else "it was loaded before with other options, and counts as it did then"
+            else "it was loaded before with other options, and the earlier event still counts"
         )
         self.has_other_ids = False
         self._ids = EventIds()
-        self._whole = EventIds()  # of events with their values and times, for a look
+        self._whole = EventIds()  # of events with their values and times, for a preview
         self._source = text_keys([manner.source])[0].tolist() if manner.source else []
         self._metric_words: dict[str, list[int]] = {}
         self._zones: dict[str, ZoneTable] = {}
@@ -364,7 +364,9 @@ class EventReader:
         """Return which rows can't count 1 each: those for metrics of values without one, and the reverse."""
         code = schema.code
         if schema.aggregation.has_values:
-            reason = f"metric {code} is no count, and no column has its values: say which one does (--value)"
+            reason = (
+                f"metric {code} is not a count, and no column has its values: say which column does (--value)"
+            )
             return dict.fromkeys(places.tolist(), reason)
         if column is None or column.endswith(ANY):  # an export's properties may be anything
             return {}
@@ -373,7 +375,7 @@ class EventReader:
         return {
             int(
                 places[number]
-            ): f"metric {code} counts events, so that it can't take the value {cells[number].as_py()!r:.40}"
+            ): f"metric {code} counts events, so it can't take the value {cells[number].as_py()!r:.40}"
             for number in np.flatnonzero(is_other.to_numpy(zero_copy_only=False)).tolist()
         }
 

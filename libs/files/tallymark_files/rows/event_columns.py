@@ -1,4 +1,4 @@
-"""Events as columns, on their way from a file to the cluster."""
+"""The columnar batches that carry events from a file to the cluster."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class Batch(NamedTuple):
     left_out: Counter[str]
     source: Rows
     equal: int  # events that say the same as an earlier one of the file, and have no ids of their own
-    repeated: int = 0  # events whose id came before in the file, and which a look leaves out
+    repeated: int = 0  # events whose id came before in the file, and which a preview leaves out
 
 
 def sample_of(count: int) -> Ints:

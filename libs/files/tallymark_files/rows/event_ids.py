@@ -1,10 +1,10 @@
-"""Ids of events whose file has none: an event is known by what it says.
+"""Derives event ids from the events' content, for files that have no ids.
 
-An id is a hash of account, metric, time, value, operation and properties, followed by the event's number among equal ones. So the
-same usage counts once, however its file is written, and the second of two equal events counts, too. Equal events of different
-files count once, unless a source name tells the files apart.
+An id is a hash of account, metric, time, value, operation and properties, followed by the event's sequence number among identical
+events. The same usage therefore counts once however its file is formatted, and the second of two identical events also counts.
+Identical events in different files count once, unless a source name distinguishes the files.
 
-The numbers of a few million different events are in memory, and those of further ones in a temporary file.
+The counters for a few million distinct events are kept in memory; the rest spill to a temporary file.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""How a file's numbers and dates are written, decided for each column when a cell first needs it.
+"""Determines how each column writes numbers and dates, when a cell first needs that decision.
 
-A column of whole numbers needs no decimal sign, and one of ISO dates no order. Where a cell has two readings, the whole file is
-searched for one that has only one.
+A column of whole numbers needs no decimal sign, and a column of ISO dates needs no day-month order. If a cell is ambiguous, the
+whole file is searched for an unambiguous cell.
 """
 
 from __future__ import annotations

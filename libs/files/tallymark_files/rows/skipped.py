@@ -1,4 +1,4 @@
-"""Rows that are no usage: empty ones, days without usage, units below a header, and sums of other rows."""
+"""Detects rows that aren't usage: empty rows, days without usage, units below a header, and sums of other rows."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from tallymark_files.formats.tables import Rows
 from tallymark_files.mapping import Mapping
 from tallymark_files.rows.total_rows import TOTAL, is_only_total
 
+# These texts are keys of `left_out` in a preview's JSON. The screen `files.js` looks them up to word them.
 SUMS: Final = "rows with the sum of others"
 UNFIT: Final = "rows with another sum than the rows above have: the file may lack some"
 EMPTY: Final = "rows without usage"

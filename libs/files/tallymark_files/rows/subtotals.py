@@ -1,7 +1,7 @@
-"""Rows with the sum of one account's others: `Total` in place of a region, or `acme Total` as the account.
+"""Detects subtotal rows of one account: `Total` in place of a region, or `acme Total` as the account.
 
-A region may be called so, too. So a row is taken for a sum only where its value is that of the account's other rows, of its time or of all;
-and then a person says which.
+A region could really have that name. A row is therefore a suspected subtotal only if its value equals the sum of the account's
+other rows, for its time or for all times. The user then has to decide.
 """
 
 from __future__ import annotations

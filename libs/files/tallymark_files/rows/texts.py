@@ -1,4 +1,4 @@
-"""The texts of rows: whose usage they are, and their properties."""
+"""Reads the text fields of rows: accounts and properties."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Rows with the sum of others, as reports have them for each day or month, or at their end.
+"""Detects total rows, which reports have for each day or month, or at their end.
 
-Such a row names no customer but `Total`. A company may be called so, too, and only the numbers of the whole file tell which is meant.
-So a file that has such a name is read once more before its rows count.
+Such a row has `Total` in place of a customer. A company could really have that name, and only the numbers in the whole file show
+which is meant. A file with such a name is therefore read one extra time before its rows count.
 """
 
 from __future__ import annotations

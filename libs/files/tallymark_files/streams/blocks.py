@@ -1,4 +1,4 @@
-"""A stream of text in pieces that end with a row."""
+"""Splits a text stream into blocks that end at a row boundary."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Streams whose data is checked before anybody reads it."""
+"""Wraps a stream so that its data is checked before the reader gets it."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Opening a file of usage: by path or from a stream, packed or not.
+"""Opens a usage file from a path or a stream, and decompresses it if needed.
 
-The first bytes tell what a file is, never its name. A `SourceFile` can be read from its start again and again, since some
-files show only at their end how their cells are meant; a pipe is copied to a temporary file for that.
+The file type is detected from the first bytes, never from the name. A `SourceFile` can be reread from the start, because some
+files reveal only at their end how to parse their cells. A pipe is copied to a temporary file for this purpose.
 """
 
 from __future__ import annotations

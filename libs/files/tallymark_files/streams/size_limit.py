@@ -1,4 +1,4 @@
-"""A limit to what a packed file may hold: a few megabytes can become gigabytes."""
+"""Limits the decompressed size of a file, because a few megabytes can expand to gigabytes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def limited(stream: io.BufferedReader, bytes_max: int | None) -> io.BufferedRead
 def too_much(bytes_max: int) -> InvalidRequestError:
     """Return the error for a file that holds too much."""
     return InvalidRequestError(
-        f"the packed file holds more than {bytes_max:,} bytes", code=ErrorCode.TOO_LARGE
+        f"the compressed file holds more than {bytes_max:,} bytes", code=ErrorCode.TOO_LARGE
     )
 
 

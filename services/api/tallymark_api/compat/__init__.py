@@ -1,1 +1,1 @@
-"""The HTTP APIs of OpenMeter and Lago, for programs that use those products' clients."""
+"""Compatibility routes that implement the HTTP APIs of OpenMeter and Lago, so that those products' clients work unchanged."""

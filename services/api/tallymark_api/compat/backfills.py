@@ -1,7 +1,8 @@
-"""The earlier events of a new meter: OpenMeter's meters count events from before their creation, too.
+"""Backfills a new meter, because OpenMeter's meters also count events from before their creation.
 
-Only events that some metric counts are stored, and only with what that metric needs of them. So a new meter of a known type counts the
-events of such a metric, from the first one on, or is refused: with a part of its events it would be wrong, and look right.
+Tallymark stores only events that some metric counts, and only the fields which that metric needs. A new meter of a known event
+type therefore counts all events of an existing metric, or its creation is refused: with only some of the events its totals would
+be wrong but look right.
 """
 
 from __future__ import annotations
@@ -68,7 +69,11 @@ async def with_history(context: ApiContext, schema: MetricSchema) -> MetricSchem
                 source=EventSource(metric=other.code),
                 decimals=other.decimals if schema.aggregation.has_values else None,
             )
-    cause = "some came in a load, or too many meters count them" if whole else "not all have what it needs"
+    cause = (
+        "some of them came in a load, or too many meters count them"
+        if whole
+        else "some of them lack fields that it needs"
+    )
     raise _refused(schema, f"and it can't: {cause}")
 
 
@@ -151,8 +156,8 @@ async def fill(context: ApiContext, schema: MetricSchema) -> None:
 
 def _refused(schema: MetricSchema, cause: str) -> InvalidRequestError:
     return InvalidRequestError(
-        f"{schema.code!r} would have to count earlier events of its type, {cause}. To count those from now on, create it by "
-        "POST /v1/metrics, with a `source`"
+        f"{schema.code!r} would have to count earlier events of its type, {cause}. To count only new events, create it "
+        "with POST /v1/metrics and a `source`"
     )
 
 

@@ -1,1 +1,1 @@
-"""OpenTelemetry's protocol over HTTP: metrics and spans become usage."""
+"""Decodes OpenTelemetry exports (OTLP over HTTP), whose metrics and spans become usage."""

@@ -1,8 +1,8 @@
-"""Equal points of two Node.js processes, told from a repeated export. Pure.
+"""Distinguishes identical points from two Node.js processes from a retried export. Pure.
 
-The JavaScript SDK gives its process no identity, and its times have milliseconds. So two processes of a service can send the same
-bytes. Their exports arrive together, each over a connection of its own. A repeat comes after the exporter's backoff of about a second,
-or after its first connection has ended.
+The JavaScript SDK gives its process no identity, and its timestamps have millisecond precision, so two processes of a service can
+send identical bytes. Their exports arrive at the same time on separate connections. A retry arrives after the exporter's backoff
+of about a second, or after the first connection closed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""OTLP's encoding in JSON, read into a message. Protobuf's `ParseDict` is some twenty times slower."""
+"""Parses OTLP's JSON encoding into a protobuf message. Protobuf's own `ParseDict` is about twenty times slower."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The messages of OTLP in its two encodings. Their modules are loaded with the first request, because most servers get none."""
+"""Decodes and encodes OTLP messages as protobuf or JSON.
+
+The protobuf modules are imported on the first request, because most servers never receive OTLP.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ class Signal(NamedTuple):
             return json_values(body)
         count = protobuf_messages(body, self._type("Request").DESCRIPTOR)
         if count is None:
-            raise self._malformed("it is no protobuf, or is nested too deeply")
+            raise self._malformed("it isn't valid protobuf, or is nested too deeply")
         return count
 
     def request(self, body: bytes, media: str) -> Any:
@@ -73,7 +76,7 @@ class Signal(NamedTuple):
         return getattr(module, f"Export{self.name}Service{kind}")
 
     def _malformed(self, cause: str) -> ProblemError:
-        return problem(400, "malformed", f"the body is no export of {self.name.lower()}: {cause:.300}")
+        return problem(400, "malformed", f"the body is not an export of {self.name.lower()}: {cause:.300}")
 
 
 METRICS: Final = Signal("Metrics", "rejected_data_points")

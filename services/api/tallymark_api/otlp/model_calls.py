@@ -1,7 +1,7 @@
-"""The tokens of spans: each call of a model counts once, however many spans report it. Pure.
+"""Extracts token usage from spans, counting each model call once however many spans report it. Pure.
 
-Frameworks repeat the tokens of calls on the span of an agent, and two instrumentations may each make a span of one call. So the spans of
-agents and tools don't count, and neither does a span whose usage is the sum of its children's.
+Frameworks repeat the tokens of model calls on an agent's span, and two instrumentations may each create a span for the same call.
+Agent and tool spans therefore don't count, and neither does a span whose usage is the sum of its children's usage.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The points in an export of metrics, and the spans with tokens in an export of traces. Pure.
+"""Extracts the data points from a metrics export, and the spans with token counts from a traces export. Pure.
 
 The work is linear in the size of an export: a resource is read once for all its scopes, and a scope once for all its points.
 """

@@ -1,4 +1,4 @@
-"""Counts the messages in a protobuf body before the body is decoded, to bound the work. Pure."""
+"""Counts the messages in a protobuf body before decoding it, to limit the decoding work. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an instance remembers of the exports that it has answered."""
+"""The in-memory state that an instance keeps about the OTLP exports it has handled."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Telemetry that has not counted, or may have counted wrongly. Exporters log little, so the screens show it. Pure."""
+"""Records OTLP points that weren't counted or may be miscounted. Exporters log little, so the screens show these warnings. Pure."""
 
 from __future__ import annotations
 
@@ -17,13 +17,15 @@ _VALUE_MAX: Final = 10**30
 
 
 class TelemetryNote(msgspec.Struct, frozen=True, kw_only=True):
-    """Points of one type that have not counted, or are doubtful, for one cause."""
+    """Points of one type that weren't counted, or may be miscounted, for the same reason."""
 
-    type: Annotated[str, Meta(description="As a metric's `source` would name it.")]
+    type: Annotated[str, Meta(description="The type, as it would appear in a metric's `source`.")]
     metric: Annotated[str | None, Meta(description="null: no metric counts the type.")]
     detail: str
     points: int
-    usage: Annotated[str | None, Meta(description="The sum of their values, if they lack only an account.")]
+    usage: Annotated[
+        str | None, Meta(description="The sum of the points' values, if only the account is missing.")
+    ]
     last_at: str
 
 

@@ -1,4 +1,4 @@
-"""The page `/docs`: the OpenAPI document for people. It loads nothing from anywhere."""
+"""Renders the OpenAPI document as the HTML page `/docs`. The page loads no other resources."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The API's description: OpenAPI 3.1, made from the routes and the types that decode their documents."""
+"""Generates the OpenAPI 3.1 document from the routes and their request and response types."""
 
 from __future__ import annotations
 
@@ -114,14 +114,14 @@ _FILTERS: Final[dict[str, Any]] = {
         "propertyNames": {"pattern": r"^filter\."},
         "additionalProperties": {"type": "string"},
     },
-    "description": 'Only events with these values of dimensions, as in {"filter.region": "eu"}.',
+    "description": 'Only events with these dimension values, as in {"filter.region": "eu"}.',
 }
 _KEY: Final[dict[str, Any]] = {
     "name": "Idempotency-Key",
     "in": "header",
     "required": False,
     "schema": {"type": "string", "maxLength": limits.KEY_BYTES_MAX},
-    "description": "A repeated request with the same key has the effect of one.",
+    "description": "Makes retries safe: requests with the same key take effect once.",
 }
 
 

@@ -1,7 +1,7 @@
-"""The screens: pages for people, which use nothing but the routes of this API.
+"""Serves the static files of the screens, the web UI, which uses only the routes of this API.
 
-Browsers load all of it from this server, and refuse everything else, also markup that a text might hold. Other sites can show
-one page in a frame, where the operator allows it: a customer's own.
+The content security policy lets browsers load resources only from this server, and blocks markup injected through text. Only the
+customer's page can be framed by other sites, and only if the operator allows it.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def _picture(path: Path) -> tuple[str, bytes]:
     kind = _PICTURES.get(path.suffix.lower())
     if kind is None:
         raise InvalidRequestError(
-            f"api_brand_logo names a file that ends with {', '.join(_PICTURES)}, not {path.name!r:.80}"
+            f"api_brand_logo must name a file that ends with {', '.join(_PICTURES)}, not {path.name!r:.80}"
         )
     try:
         return kind, path.read_bytes()

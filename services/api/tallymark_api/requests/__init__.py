@@ -1,1 +1,1 @@
-"""What every route handler works with: the request, its body, cursors, caches and large responses."""
+"""Helpers shared by route handlers: the request, its body, cursors, caches and large responses."""

@@ -1,4 +1,4 @@
-"""Cursors: text that callers pass back unread, to go on where a page ended. Pure."""
+"""Encodes and decodes pagination cursors: opaque strings that callers pass back to get the next page. Pure."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def decoded(cursor: str) -> bytes:
     try:
         return base64.b64decode(cursor + "=" * (-len(cursor) % 4), b"-_", validate=True)
     except (binascii.Error, ValueError):
-        raise InvalidRequestError(f"{cursor!r:.40} is no cursor") from None
+        raise InvalidRequestError(f"{cursor!r:.40} isn't a valid cursor") from None
 
 
 def text_of_positions(positions: dict[int, int]) -> str:
@@ -35,4 +35,4 @@ def positions_of(cursor: str) -> dict[int, int]:
     try:
         return msgspec.msgpack.decode(decoded(cursor), type=dict[int, int])
     except (ValueError, RecursionError):
-        raise InvalidRequestError(f"{cursor!r:.40} is no cursor") from None
+        raise InvalidRequestError(f"{cursor!r:.40} isn't a valid cursor") from None

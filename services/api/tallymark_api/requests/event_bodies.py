@@ -1,6 +1,6 @@
-"""The body of `POST /v1/events`: one event, an array, or one event a line. Pure.
+"""Parses the body of `POST /v1/events`: one event, an array, or one event per line. Pure.
 
-An event that can't be read is refused alone, with its position; only a body that isn't JSON is refused whole.
+An invalid event is refused individually, with its position. The whole request is refused only if the body isn't JSON.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ T = TypeVar("T", NewEvent, CloudEvent)
 LINES: Final = frozenset(
     {"application/x-ndjson", "application/jsonl", "application/x-jsonlines", "application/jsonlines"}
 )
-_LINES_ADVICE: Final = "; one event a line needs `Content-Type: application/x-ndjson`"
+_LINES_ADVICE: Final = "; one event per line needs `Content-Type: application/x-ndjson`"
 _decoder: Final = decimal_decoder(NewEvent | list[NewEvent])
 _lines_decoder: Final = decimal_decoder(NewEvent)
 _any_decoder: Final = decimal_decoder(Any)

@@ -1,7 +1,7 @@
-"""A long JSON array in pieces that are arrays themselves, so that none of them holds up the server. Pure.
+"""Splits a long JSON array into smaller arrays, so that decoding never blocks the event loop for long. Pure.
 
-Decoding 16 MiB at once would take a second in which nobody else is answered. This module finds the commas between the entries of the array
-without decoding it. A piece ends at such a comma, so what is wrong within an entry is found when its piece is decoded.
+Decoding 16 MiB at once would stall all other requests for a second. This module finds the commas between the array's entries
+without decoding them. Each piece ends at such a comma, so an error inside an entry is found when its piece is decoded.
 """
 
 from __future__ import annotations
@@ -77,7 +77,9 @@ def json_pieces(body: bytes, *, is_batch: bool = True) -> Generator[None, None, 
 def _check(commas: int) -> None:
     if commas > EVENT_VALUES_MAX:
         raise problem(
-            413, "too_large", f"an event has over {EVENT_VALUES_MAX} values: send what counts alone"
+            413,
+            "too_large",
+            f"an event has over {EVENT_VALUES_MAX} values: send only the fields that are counted",
         )
 
 

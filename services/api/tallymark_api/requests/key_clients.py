@@ -1,4 +1,7 @@
-"""A client for each key that changes something. Its connections name the key, so the audit log has it, and operations get its rights."""
+"""Keeps one SDK client for each key that makes changes.
+
+The client's connections identify the key, so the audit log records the key and operations run with its rights.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Answers with many rows: a few are made at once, row by row, and what waits for slow readers is limited in all.
+"""Builds responses with many rows, row by row and only a few at a time, and limits the total memory held for slow readers.
 
-Requests with short answers never wait for the others.
+Requests with short responses never wait for large ones.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _ROWS: Final = 128  # of a piece
 
 
 class Pieces(list[bytes]):
-    """The bytes of a document. They are never put together: much memory at once takes long to get."""
+    """A document's bytes in pieces. They are never joined, because one large allocation is slow."""
 
     @property
     def size(self) -> int:
@@ -36,7 +36,7 @@ def check_size(size: int) -> None:
     """Raise ProblemError where an answer has too many bytes."""
     if size > limits.ANSWER_BYTES_MAX:
         most = limits.ANSWER_BYTES_MAX // 2**20
-        raise problem(400, "too_large", f"the answer would have more than {most} MiB: ask for less at once")
+        raise problem(400, "too_large", f"the response would have more than {most} MiB: ask for less at once")
 
 
 async def with_rows(document: msgspec.Struct, name: str, rows: Iterable[Any]) -> Pieces:
@@ -69,7 +69,7 @@ class _Waiting(NamedTuple):
 
 
 class LongAnswers:
-    """The answers with many rows that are being made, and the long ones that are being read.
+    """Tracks the large responses that are being built or read.
 
     A caller that has many of them waits for itself: others have their turn first.
     """
@@ -94,7 +94,7 @@ class LongAnswers:
                 async with asyncio.timeout(limits.ANSWER_WAIT_SECONDS):
                     await waiting.begun
             except TimeoutError:
-                raise BackpressureError("too many long answers are being made or read") from None
+                raise BackpressureError("too many large responses are being built or read") from None
             yield
         finally:
             if waiting in self._waiting:
@@ -118,7 +118,7 @@ class LongAnswers:
     def check_room(self, caller: Hashable, body: Pieces) -> None:
         """Refuse an answer that is long, but didn't wait for its turn, where too many are being read. Raises BackpressureError."""
         if body.size > limits.LONG_BYTES and not self.has_room(caller):
-            raise BackpressureError("too many long answers are being read")
+            raise BackpressureError("too many large responses are being read")
 
     def has_room(self, caller: Hashable) -> bool:
         """Return whether a caller may have a further long answer."""

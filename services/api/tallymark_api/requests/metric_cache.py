@@ -1,4 +1,4 @@
-"""The metrics and their units, as the coordinator has them: a value in units can't be read without its metric."""
+"""Caches the coordinator's metric definitions, which are needed to convert values from and to units."""
 
 from __future__ import annotations
 

@@ -29,9 +29,7 @@ async def billed_period(
     name = params.period if params.has_period else "current"
     month = MONTH.fullmatch(name or "")
     if month is None and name not in {"current", "last"}:
-        raise InvalidRequestError(
-            "billing_day goes with the period current or last, or with a month such as 2026-11"
-        )
+        raise InvalidRequestError("billing_day needs the period current or last, or a month such as 2026-11")
     if day == OWN:
         if account is None:
             raise InvalidRequestError(
@@ -65,7 +63,7 @@ async def listed_range(
         return period
     if metric is None:
         raise InvalidRequestError(
-            "dates and periods go by a metric's zone: name the metric, or give instants such as 2026-11-01T00:00:00Z"
+            "dates and periods depend on a metric's time zone: name the metric, or give instants such as 2026-11-01T00:00:00Z"
         )
     period = await billed_period(client, params, metric, account)
     with with_right_to_read():

@@ -1,4 +1,4 @@
-"""The last requests and events that this instance has refused before they reached the log, so that the log can't tell of them."""
+"""Remembers the latest requests and events that this instance refused before they reached the log, which has no record of them."""
 
 from __future__ import annotations
 

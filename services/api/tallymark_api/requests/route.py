@@ -1,7 +1,7 @@
-"""The routes of the API: for each its path, its documents, its rules, and the function that answers.
+"""Defines `Route`: an endpoint's path, request and response types, rules and handler.
 
-The rules of a route are who may make its requests, how many bytes and values a body may have, which answers are short, and how a repeated request is
-known. The service follows them before the function runs, so a function can't forget them.
+The rules say who may call the route, how many bytes and values a body may contain, which responses are short, and how a retry is
+recognised. The service enforces them before the handler runs, so a handler can't forget them.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class ApiContext(NamedTuple):
-    """What the functions that answer work with."""
+    """The dependencies of route handlers."""
 
     client: AsyncClient
     metrics: MetricCache
@@ -69,7 +69,7 @@ class Call(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """What goes back."""
+    """A handler's response."""
 
     status: int
     document: Any = None  # None: no body; bytes go out as they are
@@ -152,7 +152,7 @@ def always(_: Call) -> bool:
 
 
 class Repeats(enum.Enum):
-    """What becomes of a request that is repeated with its `Idempotency-Key`."""
+    """How a retry with the same `Idempotency-Key` is handled."""
 
     KEPT = enum.auto()  # it gets the answer that was kept, and nothing is done
     # It is executed, and what it stores has the same ids: for requests that may come by the thousand.
@@ -182,7 +182,9 @@ class Route(NamedTuple):
     may_lack_body: bool = False  # whether no body stands for a document without entries
     has_filters: bool = False  # whether it takes parameters `filter.KEY`
     takes_query: bool = False  # whether the function reads the query parameters itself
-    finishes: bool = False  # whether a request goes on once its body is there, though its client hangs up
+    finishes: bool = (
+        False  # whether a request continues once its body has arrived, even if its client disconnects
+    )
     # Whether an answer has few rows; None: unless it is about usage.
     is_short: Callable[[Call], bool] | None = None
     repeats: Repeats | None = None  # None: `HARMLESS` for GET, else `KEPT`

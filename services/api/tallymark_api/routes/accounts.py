@@ -1,4 +1,4 @@
-"""`/v1/accounts` and `/v1/billing`: the names of accounts, and their billing days."""
+"""`/v1/accounts` and `/v1/billing`: account names and billing days."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class AccountParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     prefix: str = ""
     search: Search = ""
-    cursor: Annotated[str, Meta(description="Of the page before.")] = ""
+    cursor: Annotated[str, Meta(description="The cursor from the previous page.")] = ""
     limit: Annotated[int, Meta(ge=1, le=limits.PAGE_MAX)] = 1_000
 
 
@@ -60,17 +60,17 @@ def _name_of(cursor: str) -> str:
     try:
         return decoded(cursor).decode()
     except UnicodeDecodeError:
-        raise InvalidRequestError(f"{cursor!r:.40} is no cursor") from None
+        raise InvalidRequestError(f"{cursor!r:.40} isn't a valid cursor") from None
 
 
 class NewBilling(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The day on which an account's months begin, and its time zone."""
+    """The day on which an account's billing months start, and its time zone."""
 
     account: Account
-    day: Annotated[int, Meta(description="1 to 31; in a shorter month the last day.")]
+    day: Annotated[int, Meta(description="1 to 31. A shorter month uses its last day.")]
     time_zone: str
     since: (
-        Annotated[str, Meta(description="A date from which on the first billing day holds. Default: now.")]
+        Annotated[str, Meta(description="The date from which the first billing day applies. Default: now.")]
         | None
     ) = None
 
@@ -78,21 +78,22 @@ class NewBilling(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
 class BillingParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The query parameters of `/v1/billing`."""
 
-    account: Annotated[str | None, Meta(description="A customer token needn't name its account.")] = None
+    account: Annotated[str | None, Meta(description="Optional with a customer token.")] = None
     at: Annotated[
-        str | None, Meta(description="An instant of the month to tell (RFC 3339). Default: now.")
+        str | None,
+        Meta(description="An instant within the billing month to return (RFC 3339). Default: now."),
     ] = None
 
 
 class BillingDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """An account's own month. All fields are null where the account has no billing day."""
+    """An account's billing month. All fields are null if the account has no billing day."""
 
     day: int | None = None
     time_zone: str | None = None
     period: Interval | None = None
     next_day: Annotated[
         int | None,
-        Meta(description="As it was set last: a change holds from the end of the running month on."),
+        Meta(description="The latest setting. A change takes effect when the current billing month ends."),
     ] = None
     next_time_zone: str | None = None
 
@@ -142,23 +143,23 @@ ROUTES = [
         forget_account,
         {200: NamedAccount},
         MANAGING,
-        description="Its usage stays under its number.",
+        description="The account's usage remains under its number.",
     ),
     Route(
         "PUT",
         "/v1/billing",
-        "Give an account months of its own",
+        "Set an account's billing day",
         set_billing,
         {200: BillingDocument},
         Permit((Right.CREDIT,), lambda call: [values.account(call.document.account)], lambda _: None),
         body=NewBilling,
         finishes=True,
-        description="The first billing day holds at once. A change holds from the end of the running month on.",
+        description="The first billing day takes effect immediately. A change takes effect when the current billing month ends.",
     ),
     Route(
         "GET",
         "/v1/billing",
-        "Read an account's own month",
+        "Read an account's billing month",
         get_billing,
         {200: BillingDocument},
         Permit((Right.READ, Right.CREDIT), asked_accounts, nothing, for_customers=True),

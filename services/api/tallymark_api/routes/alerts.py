@@ -1,4 +1,4 @@
-"""`GET /v1/alerts`: the alerts that were raised, in pages."""
+"""`GET /v1/alerts`: lists raised alerts, page by page."""
 
 from __future__ import annotations
 
@@ -80,6 +80,7 @@ ROUTES = [
         READING,
         params=AlertParams,
         is_short=is_short_page,
-        description="The alerts raised in the period, by default all; each account's in the order of raising. A page may be empty and still have `more`.",
+        description="Returns the alerts raised in the period (default: all time). Each account's alerts are in the order they were "
+        "raised. A page may be empty and still have `more`.",
     ),
 ]

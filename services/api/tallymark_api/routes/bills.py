@@ -1,4 +1,4 @@
-"""`/v1/bills`: what accounts are billed for, and closing a month."""
+"""`/v1/bills`: reads accounts' bills, and closes the bills of a month."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _PAGE_MAX: Final = 1_000
 
 
 class BillParams(RangeParams, frozen=True, kw_only=True):
-    """The query parameters of `/v1/bills`. The period stands for the bills whose last instants lie in it."""
+    """The query parameters of `/v1/bills`. The period selects the bills whose last instant lies in it."""
 
     account: Annotated[
         str | None,
@@ -36,18 +36,22 @@ class BillParams(RangeParams, frozen=True, kw_only=True):
     group_by: Annotated[
         str,
         Meta(
-            description="Keys of dimensions, with commas between them. Each metric is grouped by those that it has."
+            description="Comma-separated dimension keys. Each metric is grouped by the listed dimensions that it has."
         ),
     ] = ""
-    cursor: Annotated[str, Meta(description="`next` of the page before.")] = ""
-    limit: Annotated[int, Meta(ge=1, le=_PAGE_MAX, description="Accounts of a page, at most.")] = _PAGE_MAX
+    cursor: Annotated[str, Meta(description="The `next` value of the previous page.")] = ""
+    limit: Annotated[
+        int, Meta(ge=1, le=_PAGE_MAX, description="The maximum number of accounts per page.")
+    ] = _PAGE_MAX
 
 
 class BillDocuments(msgspec.Struct, frozen=True):
-    """A page of bills. It may be empty though more pages follow."""
+    """A page of bills. It may be empty even if more pages follow."""
 
     bills: list[BillDocument]
-    unanswered: Annotated[dict[str, str], Meta(description="By account, why its bill can't be made.")]
+    unanswered: Annotated[
+        dict[str, str], Meta(description="For each account whose bill can't be computed, the reason.")
+    ]
     next: Annotated[str | None, Meta(description="The cursor of the next page; null: there is none.")]
 
 
@@ -59,13 +63,14 @@ class MonthToClose(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
 
 class ClosedDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """What a closing has done. Bills without lines aren't counted."""
+    """The result of closing a month. Bills without lines aren't counted."""
 
     closed: int
     closed_before: int
     running: Annotated[int, Meta(description="Bills that haven't ended, and stay open.")]
     unanswered: Annotated[
-        dict[str, str], Meta(description="By account, why its bill can't be made and stays open.")
+        dict[str, str],
+        Meta(description="For each account whose bill can't be computed and stays open, the reason."),
     ]
 
 
@@ -108,7 +113,7 @@ ROUTES = [
         {200: BillDocuments},
         Permit((Right.READ,), asked_accounts, covered_metrics, for_customers=True),
         BillParams,
-        description="A key that is bound to metrics gets their lines alone.",
+        description="A key that is restricted to metrics gets only the lines of those metrics.",
     ),
     Route(
         "POST",
@@ -119,6 +124,6 @@ ROUTES = [
         Permit((Right.MANAGE,), _closed_accounts),
         body=MonthToClose,
         finishes=True,
-        description="A closed bill never changes: whatever comes later is an adjustment on a later bill. Running bills stay open.",
+        description="A closed bill never changes: later changes become adjustments on a later bill. Running bills stay open.",
     ),
 ]

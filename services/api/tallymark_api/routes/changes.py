@@ -1,4 +1,4 @@
-"""`GET /v1/changes`: whose usage has risen or fallen most from one range of time to another."""
+"""`GET /v1/changes`: the accounts whose usage rose or fell most between two time ranges."""
 
 from __future__ import annotations
 
@@ -26,9 +26,7 @@ _Row = TypeVar("_Row", AccountTotal, FeatureUsage)
 _WITHOUT_STROKE: Final = str.maketrans("øłđı", "oldi")
 Search = Annotated[
     str,
-    Meta(
-        description="Only accounts whose name has each of these words, in any case and without regard to accents."
-    ),
+    Meta(description="Only accounts whose name contains all of these words, ignoring case and accents."),
 ]
 Order = Literal["total", "rise", "fall", "change"]
 _KEYS: Final[dict[Order, Callable[[Decimal, Decimal], Decimal]]] = {
@@ -44,7 +42,7 @@ class ChangeParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
     metric: str
     start: Annotated[str, Meta(description=BOUND)] = msgspec.field(name="from")
-    end: Annotated[str, Meta(description="The end, excluded.")] = msgspec.field(name="to")
+    end: Annotated[str, Meta(description="The end of the range, exclusive.")] = msgspec.field(name="to")
     before_from: Annotated[str, Meta(description="The start of the range to compare with.")]
     before_to: str
     order: Annotated[Order, Meta(description="`change`: the largest rises and falls together.")] = "change"
@@ -61,12 +59,12 @@ class AccountChange(msgspec.Struct, frozen=True):
 
 
 class Changes(msgspec.Struct, frozen=True):
-    """The accounts with usage in one of the ranges."""
+    """The accounts with usage in either range."""
 
     rows: list[AccountChange]
-    accounts: Annotated[int, Meta(description="How many there are, beyond `limit` too.")]
-    began: Annotated[int, Meta(description="How many of them have no usage in the range before.")]
-    stopped: Annotated[int, Meta(description="How many of them have usage only in the range before.")]
+    accounts: Annotated[int, Meta(description="The total number of accounts, regardless of `limit`.")]
+    began: Annotated[int, Meta(description="The number of accounts without usage in the earlier range.")]
+    stopped: Annotated[int, Meta(description="The number of accounts with usage only in the earlier range.")]
 
 
 async def changes(context: ApiContext, call: Call) -> Answer:
@@ -132,6 +130,6 @@ ROUTES = [
         {200: Changes},
         Permit((Right.READ,), metrics=lambda call: [call.params.metric]),
         params=ChangeParams,
-        description=f"Exact over all accounts, of which at most {ACCOUNTS_MAX:,} may have usage in a range.",
+        description=f"The comparison is exact and covers all accounts. At most {ACCOUNTS_MAX:,} accounts may have usage in a range.",
     )
 ]

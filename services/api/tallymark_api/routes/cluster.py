@@ -1,4 +1,4 @@
-"""`/v1/cluster`: the stores and the partitions."""
+"""`/v1/cluster`: the status of the stores and partitions."""
 
 from __future__ import annotations
 
@@ -19,28 +19,38 @@ class StoreOut(msgspec.Struct, frozen=True, kw_only=True):
     address: str
     zone: str
     is_up: bool
-    is_draining: Annotated[bool, Meta(description="Its copies move to other stores.")]
-    is_full: Annotated[bool, Meta(description="Its disk has no room for more events.")]
-    copies: Annotated[int, Meta(description="Of partitions.")]
-    leads: Annotated[int, Meta(description="How many partitions it leads.")]
+    is_draining: Annotated[bool, Meta(description="Whether the store's replicas are moving to other stores.")]
+    is_full: Annotated[bool, Meta(description="Whether the store's disk is too full for more events.")]
+    copies: Annotated[int, Meta(description="The number of replicas on the store.")]
+    leads: Annotated[int, Meta(description="The number of partitions that the store leads.")]
     log_bytes: int
-    free_bytes: Annotated[int | None, Meta(description="Of its disk; null where the store didn't say.")]
-    queued_bytes: Annotated[int, Meta(description="Of events that wait for the disk, or to be counted.")]
-    syncs: Annotated[int, Meta(description="How often it has made its log durable since its start.")]
-    sync_ns: Annotated[int, Meta(description="How long that took in all.")]
-    error: Annotated[str, Meta(description="Why the store didn't answer.")]
+    free_bytes: Annotated[
+        int | None, Meta(description="Free disk space; null if the store didn't report it.")
+    ]
+    queued_bytes: Annotated[
+        int, Meta(description="The size of the events that wait to be written or counted.")
+    ]
+    syncs: Annotated[
+        int, Meta(description="How often the store has synced its log to disk since it started.")
+    ]
+    sync_ns: Annotated[int, Meta(description="The total duration of those syncs.")]
+    error: Annotated[str, Meta(description="Why the store didn't respond.")]
 
 
 class PartitionOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A partition: a part of all accounts."""
+    """A partition, which holds a subset of the accounts."""
 
     partition: int
-    leader: Annotated[str, Meta(description="The store that leads it; empty: none.")]
-    members: Annotated[list[str], Meta(description="The stores with a copy.")]
-    events: Annotated[
-        int, Meta(description="Stored so far, with the few records that the cluster writes itself.")
+    leader: Annotated[
+        str, Meta(description="The store that leads the partition; empty if there is no leader.")
     ]
-    behind: Annotated[dict[str, int], Meta(description="How many events a store's copy lacks.")]
+    members: Annotated[list[str], Meta(description="The stores that have a replica.")]
+    events: Annotated[
+        int, Meta(description="The number of stored events, including the cluster's few control records.")
+    ]
+    behind: Annotated[
+        dict[str, int], Meta(description="For each lagging store, how many events its replica is behind.")
+    ]
     error: str
 
 
@@ -50,7 +60,10 @@ class ClusterOut(msgspec.Struct, frozen=True, kw_only=True):
     stores: list[StoreOut]
     partitions: list[PartitionOut]
     events: Annotated[
-        int, Meta(description="Of all partitions. Two answers tell how many events come in a second.")
+        int,
+        Meta(
+            description="The number of events in all partitions. Compare two responses to get the ingest rate."
+        ),
     ]
 
 
@@ -93,5 +106,12 @@ async def show(context: ApiContext, _: Call) -> Answer:
 
 
 ROUTES = [
-    Route("GET", "/v1/cluster", "See the stores and partitions", show, {200: ClusterOut}, ADMINISTERING)
+    Route(
+        "GET",
+        "/v1/cluster",
+        "Read the status of stores and partitions",
+        show,
+        {200: ClusterOut},
+        ADMINISTERING,
+    )
 ]

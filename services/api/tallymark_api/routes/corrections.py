@@ -1,4 +1,4 @@
-"""Corrections of many events, and the adjustments of closed lines, over HTTP."""
+"""Routes for corrections of many events, and for the adjustments of closed bill lines."""
 
 from __future__ import annotations
 
@@ -26,16 +26,19 @@ _TIMEOUT: Final = limits.CALL_SECONDS
 
 
 class EventChoice(PeriodParams, frozen=True, kw_only=True):
-    """Events of a range. They are voided, unless `value`, `factor` or `properties` say how they are amended."""
+    """A selection of events in a time range. They are voided, unless `value`, `factor` or `properties` say how to amend them."""
 
     account: Annotated[str | None, Meta(description="null: all accounts.")]
     where: Annotated[
-        dict[str, str | list[str]], Meta(description="By property its value, or several values.")
+        dict[str, str | list[str]],
+        Meta(description="For each property, the value or list of values to match."),
     ] = msgspec.field(default_factory=dict)
     id_prefix: str = ""
-    load: Annotated[str | None, Meta(description='Only events of this load; "": of no load.')] = None
+    load: Annotated[
+        str | None, Meta(description='Only events of this load; "" selects events outside any load.')
+    ] = None
     repeats: Annotated[
-        bool, Meta(description="Only events that equal an earlier one in all but their ids.")
+        bool, Meta(description="Only events that equal an earlier event in everything but the id.")
     ] = False
     value: Any = None
     factor: Annotated[str | None, Meta(description='Such as "1000" or "1/1000".')] = None
@@ -49,12 +52,12 @@ class NewCorrection(EventChoice, frozen=True, forbid_unknown_fields=True, kw_onl
     reason: str = ""
     author: str = ""
     until: Annotated[
-        dict[int, int] | None, Meta(description="Of the preview; null: the events that are stored by now.")
+        dict[int, int] | None, Meta(description="The `until` of the preview; null: all events stored so far.")
     ] = None
     previewed: Annotated[
         Interval | None,
         Meta(
-            description="The `period` of the preview. Where a period such as `last` has moved on since, the request is refused."
+            description="The `period` of the preview. The request is refused if a relative period such as `last` has changed since the preview."
         ),
     ] = None
     with_load: Annotated[str, Meta(description="A staged load that is applied in place of the events.")] = ""
@@ -63,22 +66,28 @@ class NewCorrection(EventChoice, frozen=True, forbid_unknown_fields=True, kw_onl
 class EffectOut(msgspec.Struct, frozen=True, kw_only=True):
     """What a correction would change, or has changed."""
 
-    period: Annotated[Interval, Meta(description="In which the chosen events are timed.")]
+    period: Annotated[Interval, Meta(description="The time range of the selected events.")]
     events: int
     out_already: Annotated[
-        int, Meta(description="Of these, the events that another correction has taken out.")
+        int, Meta(description="How many of the selected events another correction already removed.")
     ]
-    changes: Annotated[list[ChangeOut], Meta(description="At most 1,000 of each partition.")]
+    changes: Annotated[list[ChangeOut], Meta(description="At most 1,000 per partition.")]
     change_count: int
     examples: list[EventOut]
-    firsts: Annotated[list[EventOut], Meta(description="For repeats: by example, the event that it repeats.")]
-    until: Annotated[
-        dict[int, int], Meta(description="By partition, the offset below which events are covered.")
+    firsts: Annotated[
+        list[EventOut],
+        Meta(description="With `repeats`: for each example, the earlier event that it duplicates."),
     ]
-    is_new: Annotated[bool, Meta(description="False: an earlier request had done all the work.")]
+    until: Annotated[
+        dict[int, int], Meta(description="For each partition, the offset below which events are covered.")
+    ]
+    is_new: Annotated[bool, Meta(description="False if an earlier request already did all the work.")]
     joined: (
         Annotated[
-            list[str], Meta(description="Accounts whose events count for the chosen one, and aren't covered.")
+            list[str],
+            Meta(
+                description="Accounts that are joined into the selected account. Their events aren't covered."
+            ),
         ]
         | msgspec.UnsetType
     ) = msgspec.UNSET
@@ -112,7 +121,7 @@ class AdjustmentsOut(msgspec.Struct, frozen=True):
 
 
 class OfAccount(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The query parameter that a key needs which is bound to accounts."""
+    """The query parameter that is required with a key restricted to accounts."""
 
     account: str | None = None
 
@@ -120,13 +129,13 @@ class OfAccount(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
 class AdjustmentParams(OfAccount, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The query parameters of a list of adjustments."""
 
-    settled: Annotated[Literal["true", "false"], Meta(description="The settled ones as well.")] = "false"
+    settled: Annotated[Literal["true", "false"], Meta(description="Include settled adjustments.")] = "false"
 
 
 class Settling(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Adjustments, and the credit note or the invoice that has them."""
+    """The adjustments to settle, and the credit note or invoice that contains them."""
 
-    ids: Annotated[list[str] | None, Meta(description="null: all open ones.")]
+    ids: Annotated[list[str] | None, Meta(description="null: all open adjustments.")]
     account: str | None = None
     credit_note: str | None = None
     invoice: str | None = None
@@ -167,11 +176,11 @@ async def apply(context: ApiContext, call: Call) -> Answer:
     terms, corrections = await _terms(context, call.path["code"], new), context.client.corrections
     if new.previewed not in {None, _period_of(terms)}:
         raise InvalidRequestError(
-            "the period has moved on since the preview: preview again, or name it by from and to"
+            "the period has changed since the preview: preview again, or name it by from and to"
         )
     if new.until is not None:
         if not new.until.keys() <= set(await context.client._partitions(None, _TIMEOUT)):
-            raise InvalidRequestError("`until` is that of the same choice's preview")
+            raise InvalidRequestError("`until` must come from a preview of the same selection")
         terms = msgspec.structs.replace(terms, until=new.until)
     elif not await corrections._find(terms.metric_code, terms.choice.account_id, new.name, _TIMEOUT):
         terms = (
@@ -292,7 +301,7 @@ ROUTES = [
         _BY_DOCUMENT,
         body=EventChoice,
         repeats=Repeats.HARMLESS,
-        description="Says which events would be covered, and which totals would change. Nothing changes.",
+        description="Returns the events that the correction would cover and the totals that would change. Changes nothing.",
     ),
     Route(
         "POST",
@@ -303,7 +312,8 @@ ROUTES = [
         _BY_DOCUMENT._replace(accounts=_corrected_accounts),
         body=NewCorrection,
         finishes=True,
-        description="Voids or amends the chosen events. This is an operation: it goes on after a timeout, and the same request again waits for it.",
+        description="Voids or amends the selected events. This is an operation: it continues after a timeout, and a retry waits for "
+        "it to finish.",
     ),
     Route(
         "GET",
@@ -323,7 +333,7 @@ ROUTES = [
         _LISTING._replace(rights=(Right.MANAGE,)),
         params=OfAccount,
         finishes=True,
-        description="Its events count again, unless other corrections cover them.",
+        description="The correction's events count again, unless other corrections cover them.",
     ),
     Route(
         "GET",
@@ -333,7 +343,7 @@ ROUTES = [
         {200: AdjustmentsOut},
         _LISTING,
         params=AdjustmentParams,
-        description="The changes of closed lines that no closed bill, credit note or invoice has yet.",
+        description="Returns the changes to closed lines that aren't on a closed bill, credit note or invoice yet.",
     ),
     Route(
         "POST",
@@ -344,6 +354,6 @@ ROUTES = [
         _BY_DOCUMENT,
         body=Settling,
         finishes=True,
-        description="An adjustment is settled once: another credit note or invoice is refused.",
+        description="An adjustment is settled only once: settling it with another credit note or invoice is refused.",
     ),
 ]

@@ -20,16 +20,18 @@ from tallymark_protocol.rules.access import Right
 
 
 class EntitlementDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """What an account may use of a feature now. `left` null: as much as it likes."""
+    """What an account may use of a feature now. `left` is null if usage is unlimited."""
 
     account: str
     feature: str
     allowed: bool
     left: str | None
     used: str
-    held: Annotated[str, Meta(description="By reservations; it is not left.")]
-    overage: Annotated[str, Meta(description="Usage for which no grant had anything left.")]
-    resets_at: Annotated[str | None, Meta(description="When some amount is there anew; null: never.")]
+    held: Annotated[str, Meta(description="The amount held by reservations, which `left` excludes.")]
+    overage: Annotated[str, Meta(description="Usage that no grant covered.")]
+    resets_at: Annotated[
+        str | None, Meta(description="When an allowance next resets or starts; null: never.")
+    ]
     as_of: str
     limit: Limit
     max_overage: str | None
@@ -38,7 +40,7 @@ class EntitlementDocument(msgspec.Struct, frozen=True, kw_only=True):
 class OwnEntitlementParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The query parameters of `/v1/entitlements`."""
 
-    account: Annotated[str | None, Meta(description="A customer token needn't name its account.")] = None
+    account: Annotated[str | None, Meta(description="Optional with a customer token.")] = None
     feature: str
 
 
@@ -82,7 +84,7 @@ ROUTES = [
     Route(
         "GET",
         "/v1/entitlements",
-        "Read what an account may use",
+        "Read an account's entitlement",
         get_entitlement,
         {200: EntitlementDocument},
         CUSTOMERS_READING,

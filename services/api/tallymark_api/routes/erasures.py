@@ -1,4 +1,4 @@
-"""`/v1/erasures`: erasing accounts, and seeing what is left of them."""
+"""`/v1/erasures`: erases accounts, and reports which of their data remains."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from tallymark_protocol.periods.instants import rfc3339
 class NewErasure(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """An account to erase."""
 
-    account: Annotated[str | int, Meta(description="Its name or its number.")]
+    account: Annotated[str | int, Meta(description="The account's name or number.")]
 
 
 class Erasure(msgspec.Struct, frozen=True):
     """The erasure of an account."""
 
-    account_id: Annotated[str, Meta(description="The number under which the account's totals stay.")]
+    account_id: Annotated[str, Meta(description="The number under which the account's totals are kept.")]
     requested_at: str
-    finished_at: Annotated[str | None, Meta(description="When a request found that nothing is left.")]
-    left: Annotated[list[str], Meta(description="Where something is left; empty in a list of erasures.")]
+    finished_at: Annotated[str | None, Meta(description="When a request found that no data remains.")]
+    left: Annotated[list[str], Meta(description="Where data remains; empty in a list of erasures.")]
 
 
 class Erasures(msgspec.Struct, frozen=True):
@@ -71,15 +71,15 @@ ROUTES = [
         body=NewErasure,
         repeats=Repeats.HARMLESS,  # a second erasure changes nothing, and a kept answer would be out of date
         description=(
-            "The account loses its name, and its events their ids and properties, for good. Its totals stay under its number. "
-            "202: the cluster is clearing its files. 200: nothing is left."
+            "Permanently removes the account's name, and the ids and properties of its events. Its totals are kept under its "
+            "number. 202: the cluster is still clearing its files. 200: no data remains."
         ),
     ),
     Route("GET", "/v1/erasures", "List erasures", list_erasures, {200: Erasures}, MANAGING),
     Route(
         "GET",
         "/v1/erasures/{account}",
-        "Read what is left of an erased account",
+        "Read the status of an erasure",
         get_erasure,
         {200: Erasure},
         MANAGING,

@@ -1,4 +1,4 @@
-"""`GET /v1/events` and `GET /v1/alerts`: what was stored, and which totals have reached thresholds, page by page."""
+"""`GET /v1/events`: lists an account's stored events, page by page. Also has helpers that other list routes share."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.access import Right
 
-CURSOR = Meta(description="Of the page before.")
+CURSOR = Meta(description="The cursor from the previous page.")
 
 
 class EventParams(PeriodParams, frozen=True, kw_only=True):
@@ -127,6 +127,7 @@ ROUTES = [
         _FINDING,
         params=EventParams,
         is_short=is_short_page,
-        description="The events timed in the period, by default all, in the order of storing. To go on, pass the page's `cursor`, and the other parameters again.",
+        description="Returns the events whose time lies in the period (default: all time), in the order they were stored. For the "
+        "next page, pass the page's `cursor` with the same other parameters.",
     ),
 ]

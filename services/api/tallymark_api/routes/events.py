@@ -1,8 +1,8 @@
-"""`POST /v1/events`: what became of a request's events, so that a naive client draws the right conclusion.
+"""`POST /v1/events`: ingests events. The status is chosen so that even a naive client draws the right conclusion.
 
 200   every event is in the log, from this request or an earlier one
 422   the listed events are refused, and all others are in the log
-429, 503   something is open: repeat the whole request. Events with ids, or an `Idempotency-Key`, then count once
+429, 503   the outcome is unknown: retry the whole request. Events with ids, or with an `Idempotency-Key`, count once
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ async def store_events(
 async def _read(context: ApiContext, call: Call, content_type: str, key: str) -> Reading:
     """Return a request's events as the SDK takes them, and what storing them needs.
 
-    A long body is read in pieces. The decoded documents end with each: kept until the answer, those of all requests under way would
+    A long body is read in pieces. The decoded documents end with each: kept until the answer, those of all requests in flight would
     fill the processor's caches, and each event would take half as long again.
     """
     reader = Reader(context, call, key)
@@ -275,7 +275,7 @@ def _answer(stored: int, duplicates: int, refused: list[RefusedEvent], counted: 
     if not refused:
         if not counted:
             return Answer(200, Stored(stored, duplicates))
-        note = f"{counted} counts events, each as one, whatever its value: a metric with the aggregation sum adds values up"
+        note = f"{counted} counts events and ignores their values: to add values up, use a metric with the aggregation sum"
         return Answer(200, Stored(stored, duplicates, note))
     refused.sort(key=lambda item: item.index)
     raise ProblemError(
@@ -303,9 +303,9 @@ def _open(error: IngestError, *, repeats_safely: bool, is_begun: bool) -> Proble
     if status not in {429, 503}:
         return found
     advice = (
-        "repeat the whole request: no event counts twice"
+        "retry the whole request: no event counts twice"
         if repeats_safely
-        else "some events may be stored: only events with an id, or a request with an Idempotency-Key, can be repeated safely"
+        else "some events may be stored: only events with an id, or a request with an Idempotency-Key, can be retried safely"
     )
     return Problem(title=TITLES[status], status=status, code=found.code, detail=f"{found.detail}; {advice}")
 
@@ -330,10 +330,11 @@ _STORING: Final = Route(
     finishes=True,
     repeats=Repeats.BY_IDS,
     description=(
-        "One event, an array, or one event a line (`application/x-ndjson`). 200: every event is in the log. 422: the "
-        "listed events are refused, each for the `metric` that it names, and all others are in the log. 429 and 503: repeat "
-        "the whole request; events with ids, or any with an `Idempotency-Key` header, then count once. CloudEvents 1.0 are "
-        "taken as well, in all three modes; the metrics' `source` says what counts."
+        "The body is one event, an array, or one event per line (`application/x-ndjson`). 200: every event is in the "
+        "log. 422: the listed events are refused, each for the `metric` that it names, and all others are in the log. "
+        "429 and 503: retry the whole request; events count once if they have ids or the request has an "
+        "`Idempotency-Key` header. CloudEvents 1.0 are also accepted, in all three modes; each metric's `source` selects "
+        "the events that it counts."
     ),
 )
 ROUTES = [
@@ -345,6 +346,6 @@ ROUTES = [
         handler=store_cloud_events,
         body=list[CloudEvent],
         media=BATCH,
-        description="Another name of `POST /v1/events`. `subject` is the account, and the metrics' `source` says what counts.",
+        description="An alias of `POST /v1/events`. `subject` is the account, and each metric's `source` selects the events that it counts.",
     ),
 ]

@@ -1,4 +1,4 @@
-"""`GET /v1/export`: every account's totals of a period as a CSV file, for invoices."""
+"""`GET /v1/export`: exports every account's totals for a period as CSV, for invoicing."""
 
 from __future__ import annotations
 
@@ -29,16 +29,18 @@ class ExportParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     period: Annotated[
         str,
         Meta(
-            description="As for `/v1/usage`, such as 2026-11; it stands for an account's own months that end in it."
+            description="As for `/v1/usage`, such as 2026-11. It selects each account's billing months that end in the period."
         ),
     ]
     metric: Annotated[str | None, Meta(description="Default: all metrics.")] = None
     feature: Annotated[
         str | None,
-        Meta(description="In place of metrics: how much of a feature was used, included and over."),
+        Meta(
+            description="Export this feature instead of metrics: the amounts used and included, and the overage."
+        ),
     ] = None
     hard_limit: Annotated[
-        bool, Meta(description="With a feature: a column for the overage that came under a hard limit.")
+        bool, Meta(description="With `feature`: add a column for overage incurred under a hard limit.")
     ] = False
 
 
@@ -50,12 +52,12 @@ async def export(context: ApiContext, call: Call) -> Answer:
     columns: Sequence[str] = exports.METRIC_COLUMNS
     if params.feature is not None:
         if params.metric is not None:
-            raise InvalidRequestError("a feature has other columns than a metric: ask for two files")
+            raise InvalidRequestError("features and metrics have different columns: ask for two files")
         columns = [*exports.FEATURE_COLUMNS, *[exports.HARD_COLUMN] * params.hard_limit]
         codes = [grants_metric(params.feature)]
         sources = [partial(rows.of_features, [params.feature])]
     elif params.hard_limit:
-        raise InvalidRequestError("hard_limit goes with a feature")
+        raise InvalidRequestError("hard_limit needs a feature")
     else:
         schemas = (
             await exports.countable(client)
@@ -94,12 +96,13 @@ ROUTES = [
     Route(
         "GET",
         "/v1/export",
-        "Export every account's totals of a period",
+        "Export every account's totals for a period",
         export,
         {200: bytes},
         Permit((Right.READ,), metrics=_metrics),
         params=ExportParams,
         answer_media="text/csv",
-        description="The CSV file of `tallymark bills export`: a row for each line of the period's bills, and for each adjustment on a closed bill.",
+        description="Returns the same CSV file as `tallymark bills export`: one row for each line of the period's bills, and one for "
+        "each adjustment on a closed bill.",
     )
 ]

@@ -1,4 +1,4 @@
-"""`/v1/billing`, `/v1/feature-usage` and `/v1/refusals`: an account's own months, what it has used in them, and why it was refused."""
+"""`/v1/feature-usage` and `/v1/refusals`: an account's usage of a feature per billing month, and its latest refusals."""
 
 from __future__ import annotations
 
@@ -20,29 +20,29 @@ from tallymark_protocol.periods.instants import rfc3339, to_ns
 
 
 class MonthsParams(RangeParams, frozen=True, kw_only=True):
-    """The query parameters of `/v1/feature-usage`. The period stands for the account's months that end in it."""
+    """The query parameters of `/v1/feature-usage`. The period selects the account's billing months that end in it."""
 
     account: str
     feature: str
 
 
 class MonthDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """What an account has used of a feature in one of its months: `included` and `over` add up to `used`."""
+    """An account's usage of a feature in one billing month. `included` and `over` add up to `used`."""
 
     period: Interval
     used: str
-    included: Annotated[str, Meta(description="What grants have covered.")]
+    included: Annotated[str, Meta(description="The usage that grants covered.")]
     over: str
 
 
 class MonthDocuments(msgspec.Struct, frozen=True):
-    """Months of an account, the oldest first."""
+    """An account's billing months, the oldest first."""
 
     months: list[MonthDocument]
 
 
 class RefusalDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A take or a reservation for which too little was left."""
+    """A take or reservation that was refused because too little was left."""
 
     at: str
     amount: str
@@ -52,11 +52,11 @@ class RefusalDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RefusalDocuments(msgspec.Struct, frozen=True, kw_only=True):
-    """An account's last refusals of a feature, the newest first, and the count of all."""
+    """An account's latest refusals for a feature, the newest first, and their total count."""
 
     feature: str
     count: int
-    since: Annotated[str, Meta(description="Earlier refusals aren't known.")]
+    since: Annotated[str, Meta(description="Refusals before this time aren't known.")]
     last: list[RefusalDocument]
 
 
@@ -108,7 +108,7 @@ ROUTES = [
     Route(
         "GET",
         "/v1/feature-usage",
-        "Read what an account has used of a feature in its months",
+        "Read an account's monthly usage of a feature",
         list_months,
         {200: MonthDocuments},
         CUSTOMERS_READING,
@@ -117,7 +117,7 @@ ROUTES = [
     Route(
         "GET",
         "/v1/refusals",
-        "Read why an account was refused",
+        "List an account's refusals",
         list_refusals,
         {200: RefusalDocuments},
         READING,

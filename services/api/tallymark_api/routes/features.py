@@ -1,4 +1,4 @@
-"""`/v1/features`, `/v1/grants` and `/v1/entitlements`: what customers may use, and what is left of it."""
+"""`/v1/features`: creates, reads, changes and deletes features."""
 
 from __future__ import annotations
 
@@ -17,29 +17,33 @@ from tallymark_protocol.model import Every, Limit
 from tallymark_protocol.rules.access import Right, covers_feature
 
 AMOUNT = Meta(
-    description="In units. Null: as much as the account likes.",
+    description="In units. Null: unlimited.",
     extra_json_schema={"type": ["number", "string", "null"]},
 )
 LIMIT = Meta(
-    description="Once nothing is left, a hard limit (the default) says no, and a soft one goes on as overage."
+    description="When nothing is left, a hard limit (the default) refuses further usage, and a soft limit allows it as overage."
 )
 MAX_OVERAGE = Meta(
-    description="Of a soft limit, in each window, in units. Null: there is none.",
+    description="The maximum overage of a soft limit per window, in units. Null: no maximum.",
     extra_json_schema=AMOUNT.extra_json_schema,
 )
 
 
 class DrawDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A metric whose events use a feature up: each event of a COUNT, or each unit of a SUM, as much as `rate` says."""
+    """A metric that draws on a feature. Each event of a COUNT, or each unit of a SUM, uses `rate` of the feature."""
 
     metric: str
     rate: int = 1
     by: Annotated[str, Meta(description="The dimension on which the rate depends.")] | UnsetType = UNSET
-    rates: Annotated[dict[str, int], Meta(description="By value of that dimension; 0: free.")] | UnsetType = (
-        UNSET
-    )
+    rates: (
+        Annotated[dict[str, int], Meta(description="The rate for each value of that dimension; 0: free.")]
+        | UnsetType
+    ) = UNSET
     otherwise: (
-        Annotated[int, Meta(description="The rate of events with another value, or none.")] | UnsetType
+        Annotated[
+            int, Meta(description="The rate for events with any other value, or without the dimension.")
+        ]
+        | UnsetType
     ) = UNSET
 
 
@@ -47,7 +51,7 @@ D = TypeVar("D", Draw, DrawDocument)
 
 
 class AllowanceDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What an account may use while no grant is in force: in each calendar day, month or year, or (null) once."""
+    """The default allowance of an account without a recurring grant: per calendar day, month or year, or (null) one-time."""
 
     amount: Annotated[Any, AMOUNT]
     every: Every | None = "month"
@@ -56,7 +60,7 @@ class AllowanceDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
 
 
 class FeatureDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """What customers may use."""
+    """A feature: something that accounts may use."""
 
     code: str
     draws: list[DrawDocument] = []
@@ -64,10 +68,16 @@ class FeatureDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, k
     time_zone: str = "UTC"
     description: str = ""
     alert_at_percent: (
-        Annotated[list[int], Meta(description="Of an account's recurring grants.")] | UnsetType
+        Annotated[
+            list[int], Meta(description="Alert thresholds, as percentages of an account's recurring grants.")
+        ]
+        | UnsetType
     ) = UNSET
     alert_below: (
-        Annotated[list[Annotated[Any, AMOUNT]], Meta(description="Amounts that an account has left.")]
+        Annotated[
+            list[Annotated[Any, AMOUNT]],
+            Meta(description="Alert thresholds, as amounts that an account has left."),
+        ]
         | UnsetType
     ) = UNSET
 
@@ -121,7 +131,7 @@ async def update_feature(context: ApiContext, call: Call) -> Answer:
     """Change a feature."""
     feature = await _feature_of(context, call.document)
     if feature.code != call.path["code"]:
-        raise InvalidRequestError("the document's code is another than the path's")
+        raise InvalidRequestError("the code in the body differs from the code in the path")
     changed = await context.client.features.update(feature, timeout=limits.CALL_SECONDS)
     return Answer(200, await _document_of(context, changed))
 
@@ -230,7 +240,7 @@ ROUTES = [
         {201: FeatureDocument, 200: FeatureDocument},
         _DEFINING,
         body=FeatureDocument,
-        description="201: it is new. 200: it exists as this very one.",
+        description="201: the feature was created. 200: an identical feature already exists.",
     ),
     Route(
         "GET",
@@ -248,7 +258,7 @@ ROUTES = [
         {200: FeatureDocument},
         _DEFINING,
         body=FeatureDocument,
-        description="Everything but its code and its time zone, for events from then on.",
+        description="Everything except the code and the time zone can change. Changes apply to later events.",
     ),
     Route(
         "DELETE",

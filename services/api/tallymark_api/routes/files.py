@@ -1,7 +1,7 @@
-"""`/v1/files`: files of usage. This module knows what their senders' keys have to cover, and the loads that events go into.
+"""`/v1/files`: previews and loads usage files. This module determines the rights that an upload needs, and manages its loads.
 
-Another process reads the file, and stores its events: `file_loading`. This process changes metrics and loads itself, so that these changes end
-with the request.
+A worker process reads the file and stores its events (`uploads.usage_files`). The API process changes metrics and loads itself,
+so that these changes stop when the request ends.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ async def read_file(context: ApiContext, call: Call) -> Reading:
     """Read a request's file once."""
     params = call.params
     if params.cloud_source and params.id is None:
-        raise InvalidRequestError("cloud_source makes ids of a column's: name that with id")
+        raise InvalidRequestError("cloud_source needs a column of ids: name the column with id")
     if params.replace == "true" and params.load is None:
-        raise InvalidRequestError("replace is about a load: name it with load")
+        raise InvalidRequestError("replace needs a load: name it with load")
     if params.version and (params.replace == "true" or params.load is None):
         raise InvalidRequestError(
-            "version adds events to a version of a load: name that with load, and leave replace out"
+            "version adds events to a version of a load: name the load with load, and leave replace out"
         )
     covered = call.grants.metrics
     schemas = await context.client.metrics.list(timeout=limits.CALL_SECONDS)
@@ -114,7 +114,7 @@ async def _store(reader: FileReader, order: FileToLoad) -> FileStored:
     try:
         stored: FileStored = await reader.ask(order, seconds=limits.FILE_LOAD_SECONDS)
     except ProblemError as error:
-        detail = f"{error.problem.detail}; a part of the file may be stored, and counts once if the file comes again"
+        detail = f"{error.problem.detail}; a part of the file may be stored, and counts once if you send the file again"
         raise ProblemError(msgspec.structs.replace(error.problem, detail=detail)) from error
     return stored
 
@@ -127,15 +127,16 @@ def _mark(call: Call) -> str:
 
 
 _FILE: Final = (
-    "The body is the file itself: CSV, JSON, an Excel workbook or Parquet, packed or not, at most 16 MiB. Its columns are "
-    "recognised. 400 with the code `unclear`: the file can be read in several ways; give the named `parameter` one of the `choices`."
+    "The body is the file itself: CSV, JSON, an Excel workbook or Parquet, optionally compressed, at most 16 MiB. "
+    "Its columns are detected automatically. 400 with the code `unclear`: the file is ambiguous; set the named "
+    "`parameter` to one of the `choices`."
 )
 _LOADING: Final = Permit(SENDERS, reads=read_file)
 ROUTES = [
     Route(
         "POST",
         "/v1/files",
-        "Load a file of usage",
+        "Load a usage file",
         load_file,
         {200: FileLoaded},
         _LOADING,
@@ -146,14 +147,14 @@ ROUTES = [
         media="application/octet-stream",
         takes_bytes=True,
         description=(
-            f"{_FILE} Metrics that the file needs are created. 200: every event is in the log, and equal events of an earlier load "
-            "count once. 422: the listed rows are refused, by their lines, and all others are in the log."
+            f"{_FILE} Missing metrics are created. 200: every event is in the log, and events that were loaded before count "
+            "once. 422: the rows listed by line number are refused, and all others are in the log."
         ),
     ),
     Route(
         "POST",
         "/v1/files/preview",
-        "Say what loading a file would do",
+        "Preview a usage file",
         preview_file,
         {200: FileLook},
         _LOADING,

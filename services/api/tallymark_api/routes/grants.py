@@ -19,12 +19,12 @@ from tallymark_protocol.rules.access import Right
 
 
 class NewGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """An amount that an account may use: once, or anew in each day, month or year from the start on."""
+    """An amount that an account may use: one-time, or recurring every day, month or year from its start."""
 
     account: Account
     feature: str
     amount: Annotated[Any, AMOUNT]
-    id: Annotated[str, Meta(description="A grant with this id is made once, for ever.")]
+    id: Annotated[str, Meta(description="Only one grant is ever created with this id.")]
     every: Every | None = None
     starts_at: Annotated[str, Meta(description="RFC 3339. Default: now.")] | None = None
     expires_at: Annotated[str, Meta(description="RFC 3339. Default: never.")] | None = None
@@ -33,7 +33,7 @@ class NewGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
 
 
 class ChangedGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """A change of a grant. A term that isn't given stays as it is."""
+    """A change to a grant. Omitted fields keep their values."""
 
     account: Account
     feature: str
@@ -45,7 +45,7 @@ class ChangedGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
 
 class GrantMade(msgspec.Struct, frozen=True):
-    """The grant is in force, or will be."""
+    """A grant that is active, or starts later."""
 
     granted: bool  # by this request; false: an earlier one had made this very grant
 
@@ -139,13 +139,13 @@ ROUTES = [
     Route(
         "POST",
         "/v1/grants",
-        "Grant an account an amount",
+        "Create a grant",
         create_grant,
         {201: GrantMade, 200: GrantMade},
         _CREDITING,
         body=NewGrant,
         finishes=True,
-        description="201: it is new. 200: an earlier request has made this very grant.",
+        description="201: the grant was created. 200: an earlier request created the same grant.",
     ),
     Route(
         "PUT",
@@ -156,6 +156,6 @@ ROUTES = [
         _CREDITING,
         body=ChangedGrant,
         finishes=True,
-        description="What was used in the present window stays granted.",
+        description="Usage so far in the current window stays covered.",
     ),
 ]

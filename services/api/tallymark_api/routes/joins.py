@@ -1,4 +1,4 @@
-"""`/v1/joins`: accounts whose usage counts for another account."""
+"""`/v1/joins`: joins and separates accounts. A joined account's usage is billed to another account."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ class NewJoin(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
     """Two accounts to join."""
 
     account: Account
-    into: Annotated[Account, Meta(description="The account that stays.")]
-    move_credits: Annotated[bool, Meta(description="Move what is left of the account's credits.")] = True
+    into: Annotated[Account, Meta(description="The account that receives the usage.")]
+    move_credits: Annotated[bool, Meta(description="Also move the account's remaining credits.")] = True
 
 
 class Separation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -30,29 +30,29 @@ class Separation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
 
     account: Account
     move_credits: Annotated[
-        bool, Meta(description="Move back what is left of the credits that came with the join.")
+        bool, Meta(description="Move back the remainder of the credits that the join moved.")
     ] = True
 
 
 class JoinOut(msgspec.Struct, frozen=True, kw_only=True):
-    """The last join of an account."""
+    """An account's latest join."""
 
     account: str
     account_id: str
     into: str
     into_id: str
-    is_joined: Annotated[bool, Meta(description="False: the accounts were separated again.")]
+    is_joined: Annotated[bool, Meta(description="False if the accounts were separated again.")]
     changed_at: str
     credits: Annotated[
         dict[str, str] | None,
         Meta(
-            description="By feature the credits that moved. Null: the request was cut off, and has to be repeated."
+            description="The credits moved, per feature. Null: the request was interrupted and must be retried."
         ),
     ]
 
 
 class JoinsOut(msgspec.Struct, frozen=True):
-    """The joins in force, and separations whose credits have yet to move back."""
+    """The active joins, and separations whose credits haven't moved back yet."""
 
     joins: list[JoinOut]
 
@@ -112,13 +112,14 @@ ROUTES = [
     Route(
         "POST",
         "/v1/joins",
-        "Have an account's usage count for another account",
+        "Join an account into another account",
         join,
         {200: JoinOut},
         _JOINING,
         body=NewJoin,
         finishes=True,
-        description="The join concerns all periods that aren't sealed. The key needs the rights `manage`, `read` and `credit`.",
+        description="The account's usage counts for the other account in all periods that aren't sealed. The key needs the rights "
+        "`manage`, `read` and `credit`.",
     ),
     Route(
         "POST",

@@ -1,4 +1,4 @@
-"""`/v1/keys` and `POST /v1/tokens`: who may make which requests."""
+"""`/v1/keys` and `POST /v1/tokens`: manages keys and issues customer tokens."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ class NewKey(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     name: str
     allow: list[RightName]
-    accounts: Annotated[list[str], Meta(description="The only accounts; empty: all.")] = []
-    metrics: Annotated[list[str], Meta(description="The only metrics; empty: all.")] = []
+    accounts: Annotated[list[str], Meta(description="Restrict the key to these accounts; empty: all.")] = []
+    metrics: Annotated[list[str], Meta(description="Restrict the key to these metrics; empty: all.")] = []
     expires_in: Annotated[int, Meta(description="Seconds.", ge=1, le=10**9)] | None = None  # null: never
 
 
 class KeyOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A key. Only the answer to its creation has the `secret`, which callers show as `Authorization: Bearer …`."""
+    """A key. Its `secret` is returned only on creation; callers send it as `Authorization: Bearer …`."""
 
     name: str
     allow: list[str]
@@ -65,7 +65,7 @@ class NewToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TokenOut(msgspec.Struct, frozen=True):
-    """A customer token: it reads the totals of one account, and ends with the key that issued it."""
+    """A customer token. It reads the totals of one account, and is valid only as long as the key that issued it."""
 
     token: str
 
@@ -115,7 +115,7 @@ async def issue_token(context: ApiContext, call: Call) -> Answer:
     account = values.account(wanted.account)
     if not call.key_digest:
         raise NotAllowedError(
-            "a customer token ends with the key that issues it: send a key with the right `read` as `Authorization: Bearer tm_…`"
+            "a customer token must be issued by a key: send a key with the right `read` as `Authorization: Bearer tm_…`"
         )
     token = await context.client.keys.token(
         account, expires_in=wanted.expires_in, timeout=limits.CALL_SECONDS, _issuer=call.key_digest
@@ -137,6 +137,6 @@ ROUTES = [
         is_short=always,
         repeats=Repeats.HARMLESS,
         body=NewToken,
-        description="For programs of the customer, such as a usage page in a browser.",
+        description="For code that runs on the customer's side, such as a usage page in a browser.",
     ),
 ]

@@ -1,4 +1,4 @@
-"""`GET /v1/events/latest` and `GET /v1/alerts/latest`: the newest events and alerts, for people who look."""
+"""`GET /v1/events/latest` and `GET /v1/alerts/latest`: the newest events and alerts, for live views."""
 
 from __future__ import annotations
 
@@ -44,19 +44,21 @@ class Arrival(msgspec.Struct, frozen=True):
 
 
 class Latest(msgspec.Struct, frozen=True):
-    """The events that came last, the newest first."""
+    """The latest events, the newest first."""
 
     events: list[Arrival]
     requests: Annotated[
         list[RefusedRequest],
         Meta(
-            description="Requests and events that this instance has refused in the last 15 minutes, before they reached the log. Empty with `account` or `metric`."
+            description="Requests and events that this instance refused in the last 15 minutes, before they reached the log. Empty if "
+            "`account` or `metric` is given."
         ),
     ]
     telemetry: Annotated[
         list[TelemetryNote],
         Meta(
-            description="OpenTelemetry's points that this instance hasn't counted in the last day, or doubts. Empty with `account` or `metric`."
+            description="OpenTelemetry points of the last day that this instance didn't count, or may have miscounted. Empty if "
+            "`account` or `metric` is given."
         ),
     ]
 
@@ -92,7 +94,7 @@ class LatestAlertParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
 
 
 class LatestAlerts(msgspec.Struct, frozen=True):
-    """The alerts that were raised last, the newest first."""
+    """The latest alerts, the newest first."""
 
     alerts: list[AlertOut]
 
@@ -109,17 +111,17 @@ ROUTES = [
     Route(
         "GET",
         "/v1/events/latest",
-        "Read the events that came last",
+        "Read the latest events",
         latest,
         {200: Latest},
         READING,
         params=LatestParams,
-        description=f"With duplicates and refused events. The list is chosen from the last {LATEST_REACH:,} events of each partition.",
+        description=f"Includes duplicates and refused events. Only the last {LATEST_REACH:,} events of each partition are searched.",
     ),
     Route(
         "GET",
         "/v1/alerts/latest",
-        "Read the alerts that were raised last",
+        "Read the latest alerts",
         latest_alerts,
         {200: LatestAlerts},
         Permit((Right.READ,)),

@@ -33,11 +33,11 @@ class LeastParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
 
 
 class LeastLeft(msgspec.Struct, frozen=True):
-    """Accounts with what they may use, the least left first."""
+    """Accounts with their entitlements, ordered by the amount left, the smallest first."""
 
     rows: list[EntitlementDocument]
-    accounts: Annotated[int, Meta(description="How many there are, beyond `limit` too.")]
-    refused: Annotated[int, Meta(description="How many of them may use nothing now.")]
+    accounts: Annotated[int, Meta(description="The total number of accounts, regardless of `limit`.")]
+    refused: Annotated[int, Meta(description="The number of accounts that would be refused now.")]
 
 
 async def least_left(context: ApiContext, call: Call) -> Answer:
@@ -79,6 +79,6 @@ ROUTES = [
         {200: LeastLeft},
         Permit((Right.READ,), metrics=lambda call: [grants_metric(call.params.feature)]),
         params=LeastParams,
-        description="Of the accounts that have used the feature in their running month or the month before.",
+        description="Considers only accounts that used the feature in their current or previous billing month.",
     )
 ]

@@ -1,4 +1,4 @@
-"""The route that sets a level of a metric over time."""
+"""`/v1/levels`: sets an account's level for a `time_sum` or `time_average` metric."""
 
 from __future__ import annotations
 
@@ -16,21 +16,23 @@ from tallymark_protocol.rules.access import Right
 
 
 class Level(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The amount that an account has from an instant on."""
+    """The amount that an account has, starting at an instant."""
 
     account: Account
     metric: Annotated[str, Meta(description="The code of a `time_sum` or `time_average` metric.")]
     value: Annotated[Any, Meta(description="In units.", extra_json_schema={"type": ["number", "string"]})]
-    time: Annotated[str | None, Meta(description="From when on: RFC 3339. Default: now.")] = None
+    time: Annotated[str | None, Meta(description="When the level takes effect: RFC 3339. Default: now.")] = (
+        None
+    )
     properties: Annotated[
         dict[str, Any], Meta(description="Each combination of dimension values has its own level.")
     ] = {}
 
 
 class LevelSet(msgspec.Struct, frozen=True):
-    """The level is stored."""
+    """The result of setting a level."""
 
-    change: Annotated[str, Meta(description="By how much the amount has changed at that instant, in units.")]
+    change: Annotated[str, Meta(description="The change of the amount at that instant, in units.")]
 
 
 async def set_level(context: ApiContext, call: Call) -> Answer:
@@ -70,6 +72,7 @@ ROUTES = [
         Permit((Right.INGEST,), reads=_needs),
         body=Level,
         finishes=True,
-        description="The amount holds until the next level; other changes count on top. The request can be repeated. The key also needs the right to read.",
+        description="The amount applies until the next level; other changes are added to it. The request is safe to retry. The key "
+        "also needs the right `read`.",
     ),
 ]

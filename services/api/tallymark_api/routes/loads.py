@@ -1,4 +1,4 @@
-"""`/v1/metrics/{code}/loads`: events that count together once they are applied, and can be taken back together."""
+"""`/v1/metrics/{code}/loads`: manages loads, sets of events that are applied and reverted together."""
 
 from __future__ import annotations
 
@@ -21,25 +21,29 @@ class NewLoad(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     name: str
     replace: Annotated[
-        bool, Meta(description="Begin a new version of a load; the applied version counts until then.")
+        bool,
+        Meta(
+            description="Begin a new version of the load. The applied version counts until the new version is applied."
+        ),
     ] = False
 
 
 class VersionToApply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Which version of a load counts from then on."""
+    """The version of a load to apply."""
 
     version: Annotated[
-        str, Meta(description="Its code, as answers name it. Empty: the newest complete version.")
+        str,
+        Meta(description="The version's code, as returned by the API. Empty: the newest complete version."),
     ] = ""
 
 
 class LoadsToApply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The loads that one file has made."""
+    """The loads that one file created."""
 
     name: str
     versions: Annotated[
         dict[str, Annotated[str, Meta(min_length=1)]],
-        Meta(min_length=1, description="By metric the code of a version, as `POST /v1/files` returns them."),
+        Meta(min_length=1, description="The version code for each metric, as returned by `POST /v1/files`."),
     ]
 
 
@@ -50,17 +54,20 @@ class RepeatsParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class VersionOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A version of a load that doesn't count yet."""
+    """A staged version of a load, which doesn't count yet."""
 
     code: str
     created_at: str
     is_complete: Annotated[
-        bool, Meta(description="False: its file is still being stored, or was cut off; it can't be applied.")
+        bool,
+        Meta(
+            description="False if the file is still being stored or was interrupted. An incomplete version can't be applied."
+        ),
     ]
 
 
 class LoadOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A load. Send its events with `code` as their metric; totals of that metric are those of the load alone."""
+    """A load. Send its events with `code` as their metric. Querying that metric returns the totals of this load only."""
 
     name: str
     metric: str
@@ -72,9 +79,9 @@ class LoadOut(msgspec.Struct, frozen=True, kw_only=True):
     created_at: str
     changed_at: str | None
     applied_code: Annotated[
-        str, Meta(description="The code of the events that were applied last; empty: none were.")
+        str, Meta(description="The code of the version that was applied last; empty if none was applied.")
     ] = ""
-    versions: Annotated[list[VersionOut], Meta(description="The staged ones, the oldest first.")] = []
+    versions: Annotated[list[VersionOut], Meta(description="The staged versions, the oldest first.")] = []
 
 
 class LoadsOut(msgspec.Struct, frozen=True):
@@ -84,7 +91,7 @@ class LoadsOut(msgspec.Struct, frozen=True):
 
 
 class RepeatedEvent(msgspec.Struct, frozen=True):
-    """An event that the metric has from elsewhere."""
+    """An event that the metric also received outside the load."""
 
     account: str
     time: str
@@ -92,7 +99,7 @@ class RepeatedEvent(msgspec.Struct, frozen=True):
 
 
 class RepeatsOut(msgspec.Struct, frozen=True):
-    """The events of a load that the metric has from elsewhere."""
+    """The events of a load that the metric also received outside the load."""
 
     events: int
     first: list[RepeatedEvent]  # some of them
@@ -212,8 +219,8 @@ ROUTES = [
         _MANAGING,
         body=NewLoad,
         description=(
-            "Events that are sent with the load's `code` as their metric are stored, and count for the metric once the load is "
-            "applied. The same call again goes on with a load whose events are still staged."
+            "Events sent with the load's `code` as their metric are stored, and count for the metric once the load is "
+            "applied. Repeating the request resumes a load that is still staged."
         ),
     ),
     Route(
@@ -226,8 +233,8 @@ ROUTES = [
         body=VersionToApply,
         may_lack_body=True,
         description=(
-            "Every total has it from then on, in place of its earlier version. 404: a later version took the place of the version that "
-            "the document names."
+            "From then on all totals include the load, which replaces its earlier version. 404: the requested version was "
+            "replaced by a later version."
         ),
     ),
     Route(
@@ -239,7 +246,7 @@ ROUTES = [
         _MANAGING._replace(metrics=lambda call: call.document.versions),
         body=LoadsToApply,
         finishes=True,
-        description="One operation applies them all, and an export has all of them or none.",
+        description="A single operation applies all the loads, so an export includes all of them or none.",
     ),
     Route(
         "GET",
@@ -249,7 +256,7 @@ ROUTES = [
         {200: RepeatsOut},
         _READING,
         params=RepeatsParams,
-        description="These are events whose ids the metric has from elsewhere, as far as they came within 35 days.",
+        description="Returns the load's events whose ids the metric also received outside the load, within 35 days.",
     ),
     Route(
         "POST",
@@ -258,7 +265,7 @@ ROUTES = [
         revert_load,
         {200: LoadOut},
         _MANAGING,
-        description="No total has it from then on, but for those of sealed periods. It can be applied again.",
+        description="Removes the load from all totals except those of sealed periods. The load can be applied again.",
     ),
     Route(
         "DELETE",
@@ -267,6 +274,6 @@ ROUTES = [
         discard_load,
         {204: None},
         _MANAGING,
-        description="Of a load that counts, its staged versions are discarded.",
+        description="If the load is applied, only its staged versions are discarded.",
     ),
 ]

@@ -1,4 +1,4 @@
-"""`/v1/metrics` and `/v1/accounts`: the definitions of what to count, and the names of who is counted."""
+"""`/v1/metrics`: creates, reads, changes and deletes metrics."""
 
 from __future__ import annotations
 
@@ -172,7 +172,7 @@ async def update_metric(context: ApiContext, call: Call) -> Answer:
     """Change a metric."""
     schema = schema_of(call.document)
     if schema.code != call.path["code"]:
-        raise InvalidRequestError("the document's code is another than the path's")
+        raise InvalidRequestError("the code in the body differs from the code in the path")
     covered = call.grants.metrics
     if covered is not None:
         known = await context.client.metrics.get(schema.code, timeout=limits.CALL_SECONDS)
@@ -216,7 +216,7 @@ ROUTES = [
         _DEFINING,
         body=Metric,
         bytes_max=limits.BODY_BYTES_MAX,
-        description="201: it is new. 200: it exists with this very definition.",
+        description="201: the metric was created. 200: an identical metric already exists.",
     ),
     Route(
         "GET",
@@ -236,8 +236,8 @@ ROUTES = [
         body=Metric,
         bytes_max=limits.BODY_BYTES_MAX,
         description=(
-            "Thresholds and dimension values can be added at the end of their lists, and the description, `retain_raw_days` and "
-            "(once) `decimals` set. `decimals` apply to earlier events as well: with 2, a total of 1400 becomes 14."
+            "You can append thresholds and dimension values to their lists, and set the description, `retain_raw_days` and "
+            "(only once) `decimals`. `decimals` also applies to earlier events: with 2, a total of 1400 becomes 14."
         ),
     ),
     Route(

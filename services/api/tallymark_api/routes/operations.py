@@ -26,7 +26,7 @@ class OperationParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, k
     key: Annotated[str | None, Meta(description="Only changes by the key with this name.")] = None
     running: Annotated[Literal["true", "false"], Meta(description="Only unfinished operations.")] = "false"
     limit: Annotated[int, Meta(ge=1, le=AUDIT_PAGE_MAX)] = 100
-    cursor: Annotated[str, Meta(description="`next` of the page before.")] = ""
+    cursor: Annotated[str, Meta(description="The `next` value of the previous page.")] = ""
 
 
 class OperationsOut(msgspec.Struct, frozen=True):
@@ -34,7 +34,8 @@ class OperationsOut(msgspec.Struct, frozen=True):
 
     operations: list[OperationOut]
     next: Annotated[
-        str | None, Meta(description="The next page's cursor. A page before the last may be empty.")
+        str | None,
+        Meta(description="The cursor of the next page. A page may be empty even if more pages follow."),
     ]
 
 
@@ -58,7 +59,7 @@ def _position(cursor: str) -> tuple[int, str] | None:
     try:
         return msgspec.msgpack.decode(cursors.decoded(cursor), type=tuple[int, str]) if cursor else None
     except (ValueError, RecursionError):
-        raise InvalidRequestError(f"{cursor!r:.40} is no cursor") from None
+        raise InvalidRequestError(f"{cursor!r:.40} isn't a valid cursor") from None
 
 
 def _accounts(call: Call) -> list[int | str]:
@@ -69,12 +70,12 @@ ROUTES = [
     Route(
         "GET",
         "/v1/operations",
-        "List operations, and the audit log",
+        "List operations and the audit log",
         list_operations,
         {200: OperationsOut},
         Permit((Right.MANAGE, Right.ADMIN), _accounts, nothing),
         params=OperationParams,
         is_short=always,
-        description="Who has changed what, when and why. A key sees the changes that it covers; those of keys need `admin`.",
+        description="Shows who changed what, when and why. A key sees only changes within its scope; seeing changes to keys needs `admin`.",
     )
 ]

@@ -1,4 +1,4 @@
-"""`/v1/senders`: usage that is reported to Stripe's billing meters, or to any HTTPS address."""
+"""`/v1/senders`: manages senders, which report usage to Stripe's billing meters or to any HTTPS URL."""
 
 from __future__ import annotations
 
@@ -20,29 +20,39 @@ class NewSender(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A sender to create."""
 
     metric: str
-    url: Annotated[str, Meta(description=f"Stripe's is {STRIPE_URL}")]
-    kind: Annotated[SenderKind, Meta(description="What the address takes.")]
+    url: Annotated[str, Meta(description=f"For Stripe: {STRIPE_URL}")]
+    kind: Annotated[SenderKind, Meta(description="The format that the URL accepts.")]
     secret: Annotated[str, Meta(description="Stripe's secret key, or a bearer token.")] = ""
-    event_name: Annotated[str, Meta(description="Of Stripe's meter; empty: the metric's code.")] = ""
-    name: Annotated[str, Meta(description="Another name makes a further sender of the same kind.")] = ""
-    accounts: Annotated[list[str], Meta(description="Only usage of these; empty: of all.")] = []
-    start: Annotated[str | None, Meta(description="Report usage from then on; null: from now on.")] = None
+    event_name: Annotated[
+        str, Meta(description="The event name of the Stripe meter; empty: the metric's code.")
+    ] = ""
+    name: Annotated[
+        str, Meta(description="Use a different name to create another sender of the same kind.")
+    ] = ""
+    accounts: Annotated[
+        list[str], Meta(description="Report only the usage of these accounts; empty: all.")
+    ] = []
+    start: Annotated[str | None, Meta(description="Report usage from this time on; null: from now on.")] = (
+        None
+    )
     report_time: Annotated[
         ReportTime | None,
         Meta(
-            description="Which second of an hour its reports carry: the last one or the first; null: the last."
+            description="Whether a report is timestamped with the first or the last second of its hour; null: the last."
         ),
     ] = None
 
 
 class Resumption(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """How a sender goes on."""
+    """Options for resuming a sender."""
 
-    start: Annotated[str | None, Meta(description="Leave out usage before then; null: as before.")] = None
+    start: Annotated[
+        str | None, Meta(description="Skip usage before this time; null: keep the current start.")
+    ] = None
 
 
 class ReportSettlement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Whether the address has a report."""
+    """Whether the destination received a report."""
 
     identifier: str
     taken: bool
@@ -57,7 +67,7 @@ class BacklogOut(msgspec.Struct, frozen=True):
 
 
 class UnclearOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A report that the address may have or not."""
+    """A report that the destination may or may not have received."""
 
     identifier: str
     account: str
@@ -88,7 +98,7 @@ class SenderOut(msgspec.Struct, frozen=True, kw_only=True):
     too_old: BacklogOut
     unclear: list[UnclearOut]
     unclear_count: int
-    notes: list[str]  # what to know, though reports go on
+    notes: list[str]  # warnings that don't stop the reports
 
 
 class SendersOut(msgspec.Struct, frozen=True):
@@ -98,7 +108,7 @@ class SendersOut(msgspec.Struct, frozen=True):
 
 
 class CustomersOut(msgspec.Struct, frozen=True):
-    """How many accounts have a stored customer."""
+    """The number of accounts that are mapped to a customer."""
 
     count: int
 
@@ -192,7 +202,7 @@ async def pause_sender(context: ApiContext, call: Call) -> Answer:
 
 
 async def resume_sender(context: ApiContext, call: Call) -> Answer:
-    """Have a sender go on."""
+    """Resume a sender."""
     wanted: Resumption = call.document
     found = await context.client.senders.resume(
         call.path["id"], start=wanted.start, timeout=limits.CALL_SECONDS
@@ -226,7 +236,7 @@ ROUTES = [
         {201: SenderOut},
         MANAGING,
         body=NewSender,
-        description="A metric's usage is reported to its URL, hour by hour, each unit once.",
+        description="The sender reports the metric's usage to the URL hour by hour, each unit once.",
     ),
     Route("GET", "/v1/senders/{id}", "Read a sender", get_sender, {200: SenderOut}, MANAGING),
     Route(
@@ -236,7 +246,7 @@ ROUTES = [
         delete_sender,
         {204: None},
         MANAGING,
-        description="Its reports stay on record.",
+        description="The sender's report log is kept.",
     ),
     Route("POST", "/v1/senders/{id}/pause", "Pause a sender", pause_sender, {200: SenderOut}, MANAGING),
     Route(
@@ -256,12 +266,13 @@ ROUTES = [
         {200: SenderOut},
         MANAGING,
         body=ReportSettlement,
-        description="A missing report is made anew, also one that the address had taken: it counts twice if the address has it.",
+        description="A report marked as missing is sent again, even if the destination had accepted it. It counts twice if the "
+        "destination does have it.",
     ),
     Route(
         "PUT",
         "/v1/customers",
-        "Set accounts' customers",
+        "Map accounts to Stripe customers",
         set_customers,
         {200: CustomersOut},
         MANAGING,
@@ -269,6 +280,6 @@ ROUTES = [
         bytes_max=limits.BODY_BYTES_MAX,
         values_max=SENDER_CUSTOMERS_MAX + 1,
         finishes=True,
-        description='Which Stripe customer each account is, for all senders; "" for none any more.',
+        description='Sets each account\'s Stripe customer, for all senders; "" removes the mapping.',
     ),
 ]

@@ -1,4 +1,4 @@
-"""`/v1/take` and `/v1/reservations`: usage that is stored only if the account has enough left for it."""
+"""`/v1/take` and `/v1/reservations`: store usage, or reserve an amount, only if the account has enough left."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tallymark_protocol.periods.instants import to_ns
 from tallymark_protocol.rules.access import Right
 
 _VALUE = Meta(description="In units.", extra_json_schema={"type": ["number", "string"]})
-_LEFT = Annotated[str | None, Meta(description="After this request. Null: as much as the account likes.")]
+_LEFT = Annotated[str | None, Meta(description="The amount left after this request. Null: unlimited.")]
 
 
 class TakingEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -31,7 +31,9 @@ class TakingEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     metric: str
     value: Annotated[Any, _VALUE] = 1
     time: Annotated[str | None, Meta(description="When it happened: RFC 3339. Default: now.")] = None
-    id: Annotated[str | None, Meta(description="A repeated request with it takes nothing again.")] = None
+    id: Annotated[
+        str | None, Meta(description="Makes retries safe: a request with the same id takes nothing more.")
+    ] = None
     properties: dict[str, str] = {}
 
 
@@ -40,15 +42,18 @@ class TakeAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
     allowed: bool
     left: _LEFT
-    resets_at: Annotated[str | None, Meta(description="When some amount is there anew; null: never.")]
-    reason: Annotated[
-        str | None, Meta(description="`limit_reached`, or `no_feature`: the metric draws on none.")
+    resets_at: Annotated[
+        str | None, Meta(description="When an allowance next resets or starts; null: never.")
     ]
-    over: Annotated[str, Meta(description="The account's overage in the present window, after this request.")]
+    reason: Annotated[
+        str | None,
+        Meta(description="`limit_reached`, or `no_feature` if the metric doesn't draw on a feature."),
+    ]
+    over: Annotated[str, Meta(description="The account's overage in the current window, after this request.")]
 
 
 class NewReservation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """An amount that nobody else takes until the reservation is settled, or expires."""
+    """An amount that is held until the reservation is settled or expires."""
 
     account: Account
     feature: str
@@ -66,13 +71,15 @@ class ReservationAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Settlement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """What was used under a reservation, by metric; nothing: the reservation is released."""
+    """The usage under a reservation, per metric. Without usage, the reservation is released."""
 
     account: Account
     feature: str
     id: str
     used: dict[str, Annotated[Any, _VALUE]] = {}
-    properties: Annotated[dict[str, str], Meta(description="Of the events that store the usage.")] = {}
+    properties: Annotated[
+        dict[str, str], Meta(description="The properties of the events that record the usage.")
+    ] = {}
 
 
 async def take(context: ApiContext, call: Call) -> Answer:
@@ -178,7 +185,7 @@ ROUTES = [
         body=TakingEvent,
         finishes=True,
         repeats=Repeats.BY_IDS,
-        description="Of requests at the same time no more are allowed than there is room for.",
+        description="Concurrent requests never take more than the account has left.",
     ),
     Route(
         "POST",
@@ -190,12 +197,12 @@ ROUTES = [
         body=NewReservation,
         finishes=True,
         repeats=Repeats.BY_IDS,
-        description="The reservation ends when it is settled, or by itself after `seconds`.",
+        description="The reservation ends when it is settled, or expires after `seconds`.",
     ),
     Route(
         "POST",
         "/v1/reservations/settle",
-        "Store what was used, and end the reservation",
+        "Settle a reservation",
         settle,
         {204: None},
         Permit(
@@ -206,6 +213,7 @@ ROUTES = [
         body=Settlement,
         finishes=True,
         repeats=Repeats.BY_IDS,
-        description="The usage counts also above the reserved amount, or after a release. A repeated request stores nothing again.",
+        description="Stores the usage and ends the reservation. The usage counts even if it exceeds the reserved amount, or the "
+        "reservation was released. A retry stores nothing more.",
     ),
 ]

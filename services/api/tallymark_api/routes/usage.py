@@ -30,23 +30,23 @@ class UsageParams(PeriodParams, frozen=True, kw_only=True):
 
     metric: str
     account: Annotated[
-        str | None, Meta(description="Without it: all accounts together, and the largest ones.")
+        str | None, Meta(description="If omitted: the total of all accounts, and the largest accounts.")
     ] = None
     group_by: Annotated[
-        str | None, Meta(description="A row for each value of these dimensions, with commas.")
+        str | None, Meta(description="Comma-separated dimensions. Returns a row for each value.")
     ] = None
     by: Annotated[
         Literal["minute", "hour", "day", "month"] | None,
         Meta(description="A row for each minute, hour, day or month."),
     ] = None
     time_zone: Annotated[
-        str | None, Meta(description="Whose clocks cut the rows of `by`. Default: the metric's.")
+        str | None, Meta(description="The time zone of the row boundaries for `by`. Default: the metric's.")
     ] = None
-    limit: Annotated[int, Meta(ge=0, le=limits.PAGE_MAX, description="Of accounts.")] = 100
+    limit: Annotated[int, Meta(ge=0, le=limits.PAGE_MAX, description="The maximum number of accounts.")] = 100
     whole: values.Whole = "false"
     alone: Annotated[
         Literal["true", "false"],
-        Meta(description="Count the events that were sent to the account, whichever accounts are joined."),
+        Meta(description="Count the events that were sent to the account itself, ignoring joins."),
     ] = "false"
 
 
@@ -57,7 +57,7 @@ async def usage(context: ApiContext, call: Call) -> Answer:
     has_open_series = is_open and params.by is not None
     latest = _latest(context.now_ns(), params.by) if has_open_series else None
     if params.time_zone is not None and params.by is None:
-        raise InvalidRequestError("time_zone cuts the rows of a series: give it together with by")
+        raise InvalidRequestError("time_zone sets the row boundaries of a series: give it together with by")
     filters, alone = call.filters or None, params.alone == "true"
     client = context.client
     account = asked_account(call)
@@ -187,8 +187,8 @@ ROUTES = [
         is_short=lambda call: not call.params.by and not call.params.group_by,
         has_filters=True,
         description=(
-            "Exactly the events timed in the period, by default the current billing period. `filter.KEY=VALUE` counts only events with this value of a dimension, and "
-            "may be repeated."
+            "Counts exactly the events whose time lies in the period (default: the current billing period). "
+            "`filter.KEY=VALUE` counts only events with this dimension value, and may be repeated."
         ),
     )
 ]

@@ -1,4 +1,4 @@
-"""Corrections and proofs over HTTP: voided and amended events, what a total is made of, and statements of sealed periods."""
+"""Routes that void or amend single events, explain a total, and return statements of sealed periods."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ from tallymark_protocol.rules.access import Right, covers_feature
 
 
 class EventToVoid(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """An event that was stored, by its id or its place."""
+    """A stored event, identified by its id or its place."""
 
     account: str
     metric: str
     id: str | None = None
-    place: Annotated[str | None, Meta(description="Partition and offset, as `GET /v1/events` has them.")] = (
-        None
-    )
+    place: Annotated[
+        str | None, Meta(description="Partition and offset, as returned by `GET /v1/events`.")
+    ] = None
     reason: str = ""
 
 
 class EventToAmend(EventToVoid, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """An event, and its changes. Fields that are left out stay as they were, and a property that is null goes."""
+    """An event and its changes. Omitted fields keep their values, and a null property is removed."""
 
     value: Any = None
     time: str | None = None
@@ -46,7 +46,7 @@ class VoidedOut(msgspec.Struct, frozen=True, kw_only=True):
 
     event: EventOut
     reason: str
-    is_new: Annotated[bool, Meta(description="False: an earlier request had voided it.")]
+    is_new: Annotated[bool, Meta(description="False if an earlier request already voided the event.")]
     kept_by: Annotated[
         list[str] | msgspec.UnsetType,
         Meta(description="Other metrics that still count their copy of the event."),
@@ -79,19 +79,22 @@ class ExplanationOut(msgspec.Struct, frozen=True, kw_only=True):
     total: str | None
     count: int
     lines: list[LineOut]
-    duplicates: Annotated[int, Meta(description="Events that came again, and count once.")]
+    duplicates: Annotated[int, Meta(description="Duplicate events, which count once.")]
     rejected: Annotated[dict[str, int], Meta(description="Events that were refused, by reason.")]
     refused_since: Annotated[
-        str | None, Meta(description="Refused events up to then aren't known any more; null: all are.")
+        str | None, Meta(description="Refused events up to this time aren't known; null: all are known.")
     ]
     refusals: (
-        Annotated[RefusalDocuments, Meta(description="Of the feature that the metric draws on.")]
+        Annotated[
+            RefusalDocuments,
+            Meta(description="The account's refusals for the feature that the metric draws on."),
+        ]
         | msgspec.UnsetType
     ) = msgspec.UNSET
     closed: (
         Annotated[
             str | None,
-            Meta(description="The total on the closed bill; what has changed since then is in adjustments."),
+            Meta(description="The total on the closed bill. Later changes are adjustments."),
         ]
         | msgspec.UnsetType
     ) = msgspec.UNSET
@@ -166,7 +169,9 @@ def _place(text: str | None) -> tuple[int, int] | None:
         return None
     partition, _, offset = text.partition(":")
     if not (partition.isdecimal() and offset.isdecimal()):
-        raise InvalidRequestError(f"{text!r:.40} is no place, such as 3:17: a partition and an offset")
+        raise InvalidRequestError(
+            f"{text!r:.40} isn't a place: write a partition and an offset, such as 3:17"
+        )
     return int(partition), int(offset)
 
 
@@ -224,7 +229,7 @@ ROUTES = [
         _CORRECTING,
         body=EventToVoid,
         finishes=True,
-        description="No total has the event any more. It is voided once, however often this is requested.",
+        description="Removes the event from all totals. Retries are safe: the event is voided only once.",
     ),
     Route(
         "POST",
@@ -235,7 +240,7 @@ ROUTES = [
         _CORRECTING,
         body=EventToAmend,
         finishes=True,
-        description="Voids the event, and stores another one in its place.",
+        description="Voids the event and stores a corrected event in its place.",
     ),
     Route(
         "GET",
@@ -245,7 +250,7 @@ ROUTES = [
         {200: ExplanationOut},
         _PROVING,
         params=ExplainParams,
-        description="The lines add up to the total, the voided one subtracted.",
+        description="The lines add up to the total, with the line of voided events subtracted.",
     ),
     Route(
         "GET",
@@ -255,6 +260,6 @@ ROUTES = [
         {200: dict[str, Any]},
         _PROVING,
         params=ExplainParams,
-        description="The totals of a sealed period, as text that never changes. Keep it as it is.",
+        description="Returns the totals of a sealed period as text that never changes. Store it unmodified.",
     ),
 ]

@@ -1,4 +1,4 @@
-"""`/v1/webhooks`: endpoints to which alerts are posted."""
+"""`/v1/webhooks`: manages webhooks, the URLs to which alerts are posted, and their dead letters."""
 
 from __future__ import annotations
 
@@ -22,15 +22,17 @@ class NewWebhook(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A webhook to create."""
 
     url: str
-    accounts: Annotated[list[str], Meta(description="Only alerts of these; empty: of all.")] = []
-    metrics: Annotated[list[str], Meta(description="Only alerts of these; empty: of all.")] = []
+    accounts: Annotated[list[str], Meta(description="Only alerts for these accounts; empty: all.")] = []
+    metrics: Annotated[list[str], Meta(description="Only alerts for these metrics; empty: all.")] = []
     description: str = ""
-    secret: Annotated[str | None, Meta(description="whsec_ and base64; null: the server makes one.")] = None
-    from_start: Annotated[bool, Meta(description="Post all alerts from the first one on.")] = False
+    secret: Annotated[
+        str | None, Meta(description="`whsec_` followed by base64; null: the server generates a secret.")
+    ] = None
+    from_start: Annotated[bool, Meta(description="Also post all earlier alerts.")] = False
 
 
 class WebhookOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A webhook. Only the answer to its creation has the `secret`, by which receivers verify alerts."""
+    """A webhook. Its `secret`, which receivers use to verify alerts, is returned only on creation."""
 
     id: str
     url: str
@@ -144,7 +146,7 @@ ROUTES = [
         {201: WebhookOut},
         MANAGING,
         body=NewWebhook,
-        description="Alerts are posted to its URL, signed as Standard Webhooks says, each at least once.",
+        description="Each alert is posted to the URL at least once, signed according to Standard Webhooks.",
     ),
     Route("GET", "/v1/webhooks/{id}", "Read a webhook", get_webhook, {200: WebhookOut}, MANAGING),
     Route("DELETE", "/v1/webhooks/{id}", "Delete a webhook", delete_webhook, {204: None}, MANAGING),
@@ -159,10 +161,10 @@ ROUTES = [
     Route(
         "POST",
         "/v1/webhooks/{id}/redeliver",
-        "Deliver dead letters again",
+        "Redeliver dead letters",
         redeliver,
         {200: WebhookOut},
         MANAGING,
-        description="Also ends a pause.",
+        description="Also resumes a paused webhook.",
     ),
 ]

@@ -1,4 +1,4 @@
-// One account: what it uses, what is left, and which events made a total.
+// The account screen: usage, remaining allowances, and the events behind each total.
 
 import { adjustments, correctionForm, corrections } from "./adjustments.js";
 import { latestAlerts } from "./alerts.js";
@@ -9,7 +9,7 @@ import { explanation, statement } from "./corrections.js";
 import { accountLinks } from "./customers.js";
 import { h, link, moment, table } from "./elements.js";
 import { eventList } from "./events.js";
-import { change, day, difference, number, time } from "./format.js";
+import { change, day, dayInWords, difference, number, time } from "./format.js";
 import { latestEvents } from "./log.js";
 import { act, each, folded, live } from "./parts.js";
 import { grantForm } from "./plans.js";
@@ -33,7 +33,7 @@ async function usage(account, settings) {
   });
   const columns = [["metric", false], [span.name, "mixed"], ...(isPart ? [[whole.name, "mixed", false, true]] : []), [earlier.name, "mixed"], ["difference", "mixed", false, true], ["%", true, true], ["", false, true, true]];
   const found = rows.filter(Boolean);
-  return [table(columns, found, `No usage in ${span.name}, nor before.`, `${account} ${span.name}`),
+  return [table(columns, found, `No usage in ${span.name} or the period before.`, `${account} ${span.name}`),
     !found.length && accountLinks("Similar names: ", (await namesLike(account.slice(0, 3))).filter((one) => one !== account))];
 }
 
@@ -49,7 +49,7 @@ async function curve(account, { draws, time_zone: zone }, metrics) {
 /** Returns the days on which an account's months begin, if it has a billing day. */
 function ownMonths(billing) {
   const isChanged = billing.next_day !== billing.day || billing.next_time_zone !== billing.time_zone;
-  return billing.day && `Its months begin on day ${billing.day}, ${billing.time_zone}${isChanged ? `; after this month on day ${billing.next_day}, ${billing.next_time_zone}` : ""}, so its bills have other totals than these calendar months. `;
+  return billing.day && `Billing months start on day ${billing.day}, ${billing.time_zone}${isChanged ? `; after this month on day ${billing.next_day}, ${billing.next_time_zone}` : ""}, so bills differ from these calendar months. `;
 }
 
 /** Returns what an account has used of some features in its last months, the newest first. */
@@ -61,26 +61,26 @@ async function months(account, features, billing) {
     const zone = billing.time_zone ?? own;
     return found.months.filter((one) => Number(one.used)).reverse().map((one) => [code, days(one.period, zone), one.used, one.included, one.over]);
   });
-  return [table([["feature", false], ["month", false], ["used", true], ["included", true], ["over", true]], rows.flat(), "Nothing was used of a feature in the last year.", `${account} months`)];
+  return [table([["feature", false], ["month", false], ["used", true], ["included", true], ["over", true]], rows.flat(), "No feature was used in the last year.", `${account} months`)];
 }
 
-/** Returns why an account was told no. */
+/** Returns an account's latest refusals. */
 async function refusals(account, features, billing) {
   const found = await each(features, ({ code }) => ask("/v1/refusals", { account, feature: code }));
   const zone = billing.time_zone ?? "UTC";
   const rows = found.flatMap(({ feature, last }) => last.map((one) => [moment(one.at, time(one.at, zone)), feature, one.is_reservation ? "reservation" : "take", one.amount, one.left, one.over]));
   const since = found.map((one) => one.since).sort().at(-1);
-  return [table([["time", false], ["feature", false], ["call", false], ["asked for", true], ["left", true], ["over", true]], rows, `Nothing was refused since ${time(since, zone)}.`),
-    found.filter((one) => one.count).map((one) => h("p", { class: "soft" }, `${one.feature}: ${number(String(one.count))} in all since ${time(one.since, zone)}.`))];
+  return [table([["time", false], ["feature", false], ["call", false], ["requested", true], ["left", true], ["over", true]], rows, `Nothing was refused since ${time(since, zone)}.`),
+    found.filter((one) => one.count).map((one) => h("p", { class: "soft" }, `${one.feature}: ${number(String(one.count))} refused since ${time(one.since, zone)}.`))];
 }
 
 /** Returns a section that makes a link to the customer's own page. Only a key can issue its token. */
 function ownPage(name, features) {
   const made = h("p", { role: "status" });
   const codes = (some) => some.map(({ code }) => code).join(",");
-  return h("section", { class: "wide" }, h("h2", {}, "The customer's own page"),
-    h("p", { class: "soft" }, "A link shows this account's usage, and nothing else, for a day."),
-    act("Make a link", async () => {
+  return h("section", { class: "wide" }, h("h2", {}, "Customer page"),
+    h("p", { class: "soft" }, "The link shows only this account's usage, and is valid for one day."),
+    act("Create a link", async () => {
       const [{ token }, metrics] = await Promise.all([ask("/v1/tokens", {}, { method: "POST", document: { account: name, expires_in: 86_400 } }), allMetrics()]);
       made.replaceChildren(h("a", { href: `/customer#${new URLSearchParams({ token, metrics: codes(metrics), features: codes(features) })}` }, `Usage of ${name}`));
     }), made);
@@ -91,7 +91,7 @@ async function joins(name) {
   const found = (await ask("/v1/joins").catch(() => ({ joins: [] }))).joins.filter((one) => one.is_joined);
   const note = (text, names) => names.length > 0 && h("p", { class: "soft" }, text, names.map((one, place) => [place > 0 && ", ", link(["accounts", one], one)]), ".");
   return [note("Its usage counts for ", found.filter((one) => one.account === name).map((one) => one.into)),
-    note("Its totals have the usage of ", found.filter((one) => one.into === name).map((one) => one.account))];
+    note("Its totals include the usage of ", found.filter((one) => one.into === name).map((one) => one.account))];
 }
 
 /** Returns the section of an account without usage. While no account has the name, it hides the tiles: a default allowance would make one up. */
@@ -112,7 +112,7 @@ export async function account([name], settings) {
     allFeatures().catch(unless([])), ask("/v1/billing", { account: name }).catch(unless({})), joins(name), shownSpan(settings, metrics, name),
   ]);
   const drawn = features.filter((one) => one.draws.length);
-  const timeOf = (feature) => (instant) => time(instant, billing.time_zone ?? feature.time_zone).slice(0, 16);
+  const timeOf = (feature) => (instant) => dayInWords(instant, billing.time_zone ?? feature.time_zone);
   const hasNone = isEmpty && !joined.some(Boolean);
   const tiles = features.length > 0 && h("div", { class: "tiles wide", hidden: hasNone }, features.map((one) => allowance(name, one.code, timeOf(one), () => curve(name, one, metrics))));
   return [name,
@@ -125,7 +125,7 @@ export async function account([name], settings) {
     drawn.length > 0 && live("Refusals", () => refusals(name, drawn, billing), { class: "wide" }),
     live("Alerts", () => latestAlerts({ account: name, limit: LINES }), { class: "wide" }),
     latestEvents("Latest events", { account: name, limit: LINES }),
-    drawn.length > 0 && live("Its months", () => months(name, drawn, billing), { class: "wide" }),
+    drawn.length > 0 && live("Billing months", () => months(name, drawn, billing), { class: "wide" }),
     features.length > 0 && h("section", { class: "wide line" }, h("div", {}, folded("New grant", async () => grantForm(features, name)))),
     key.get() && ownPage(name, features)];
 }
@@ -139,8 +139,8 @@ export async function accountMetric([name, code], settings) {
   const heading = h("h2", {}, `Events of ${span.name}`);
   const events = h("section", { class: "wide" }, heading, eventList(name, code, span));
   return [`${name}, ${code}`,
-    h("h1", {}, link(["accounts", name], name), h("small", {}, link(["metrics", code], code), ` — days of ${metric.time_zone}`,
-      billing.day && [`. The account's months begin on day ${billing.day}, ${billing.time_zone}, so `, link(["bills", name], "its bills"), " may have other totals"])),
+    h("h1", {}, link(["accounts", name], name), h("small", {}, link(["metrics", code], code), ` — days in ${metric.time_zone}`,
+      billing.day && [`. The account's billing months start on day ${billing.day}, ${billing.time_zone}, so `, link(["bills", name], "its bills"), " may have different totals"])),
     spanLinks(span, metric.time_zone, screen),
     totals(metric, name, span, screen),
     breakdowns(metric, name, span, screen),

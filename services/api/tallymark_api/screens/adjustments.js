@@ -1,4 +1,4 @@
-// The corrections of a metric, and the adjustments of its closed lines.
+// A metric's corrections, and the adjustments of its closed bill lines.
 
 import { ask, metricPath } from "./api.js";
 import { h, link, moment, table } from "./elements.js";
@@ -6,7 +6,7 @@ import { day, many, number, time } from "./format.js";
 import { causeOf } from "./lines.js";
 import { asking, changing, folded, live, renewAll, sure } from "./parts.js";
 
-const STATES = { in_force: "in force", reverted: "reverted", incomplete: "incomplete: the call was cut off" };
+const STATES = { in_force: "in force", reverted: "reverted", incomplete: "incomplete: the request was interrupted" };
 
 /** Returns a section that is hidden while `rows` finds none. */
 function listed(title, columns, rows) {
@@ -31,7 +31,7 @@ export function corrections(metric, account) {
     document.activeElement?.blur();
     await renewAll(false);
   };
-  const columns = [["correction", false], ["state", false], ["", false], ["events", true], ["timed from", false], ["reason", false], ["by", false], ["made", false]];
+  const columns = [["correction", false], ["state", false], ["", false], ["events", true], ["events from", false], ["reason", false], ["by", false], ["created", false]];
   return listed("Corrections", columns, async () => (await ask(metricPath(metric.code, "corrections"), of)).corrections.reverse().map((one) => [
     one.name, `${one.kind === "void" ? "voids" : "amends"}, ${STATES[one.state]}`,
     h("span", { class: "row" }, one.state !== "reverted" && (account !== undefined && one.of_all_accounts
@@ -40,17 +40,17 @@ export function corrections(metric, account) {
   ]));
 }
 
-const WAYS = [["repeats", "Take out events that came twice"], ["all", "Take out all events"], ["factor", "Multiply their values by the factor"]];
+const WAYS = [["repeats", "Void duplicate events"], ["all", "Void all events"], ["factor", "Multiply their values by the factor"]];
 
 /** Returns the section that corrects an account's events of a range, after a preview. `onChange` is called once events have changed. */
 export function correctionForm(metric, account, span, onChange) {
   const fields = [["way", "What to do", { options: WAYS }], ["factor", "Factor", { placeholder: "1/1000", size: 8 }], ["name", "Name of the correction", { required: true }], ["reason", "Reason"]];
   const where = Object.fromEntries(Object.entries(span.filters).filter(([, value]) => value).map(([name, value]) => [name.slice("filter.".length), value]));
   const plan = async ({ way, factor, name, reason }) => {
-    if ((way === "factor") !== Boolean(factor)) throw new Error("A factor goes with multiplying the values, and with nothing else.");
+    if ((way === "factor") !== Boolean(factor)) throw new Error("Enter a factor if you multiply the values. Otherwise leave it empty.");
     const choice = { account, from: span.from, to: span.to, where, repeats: way === "repeats", ...(factor && { factor }) };
     const found = await ask(metricPath(metric.code, "corrections/preview"), {}, { method: "POST", document: choice });
-    if (!found.events) throw new Error(`No such event is timed in ${span.name}.`);
+    if (!found.events) throw new Error(`No matching events in ${span.name}.`);
     const changes = found.changes.map((one) => ` ${one.metric} from ${day(one.period.start, metric.time_zone)} on: ${number(one.before ?? "0")} becomes ${number(one.after ?? "0")}${one.is_sealed ? ", by an adjustment on the next bill" : ""}.`);
     return {
       says: `This covers ${many(found.events, "event")}.${changes.join("")}${found.joined ? ` The events of ${found.joined.join(", ")} are corrected on their own screens.` : ""}`,

@@ -1,4 +1,4 @@
-// Totals that have reached thresholds, and accounts that have reached marks of features.
+// The alerts screen: totals and features that reached an alert threshold.
 
 import { ask, metricOf } from "./api.js";
 import { h, link, moment, table } from "./elements.js";
@@ -16,7 +16,7 @@ function cells(alert, zone) {
   return [link(["accounts", alert.account], alert.feature), `${alert.threshold}${left}`, alert.threshold_value, alert.used, period];
 }
 
-/** Returns the zone of an alert's days. A feature's alert is about the account's own month, if it has one. `known` keeps answers. */
+/** Returns the zone of an alert's days. A feature's alert is about the account's billing month, if it has one. `known` keeps answers. */
 async function zoneOf({ account, feature, metric }, known) {
   if (!feature) return (await metricOf(metric)).time_zone;
   const once = (path, parameters) => (known[JSON.stringify([path, parameters])] ??= ask(path, parameters));
@@ -45,10 +45,10 @@ export async function latestAlerts({ account, limit = 200 } = {}) {
     const zone = await zoneOf(alert, known);
     return [moment(alert.triggered_at, time(alert.triggered_at, zone)), ...(account ? [] : [link(["accounts", alert.account], alert.account)]), ...cells(alert, zone)];
   }));
-  return [table([["time", false], ...(account ? [] : [["account", false]]), ["metric", false], ["threshold", false], ["at", true], ["total then", true], ["in", false, false, true]], rows, account ? `No alert in the last ${DAYS} days.` : "No alert yet.", "alerts")];
+  return [table([["time", false], ...(account ? [] : [["account", false]]), ["metric", false], ["threshold", false], ["at", true], ["total then", true], ["in", false, false, true]], rows, account ? `No alerts in the last ${DAYS} days.` : "No alerts yet.", "alerts")];
 }
 
 /** The alerts of all accounts. */
 export async function alerts() {
-  return ["Alerts", h("h1", {}, "Alerts"), live("The newest first", () => latestAlerts(), { class: "wide" })];
+  return ["Alerts", h("h1", {}, "Alerts"), live("Newest first", () => latestAlerts(), { class: "wide" })];
 }

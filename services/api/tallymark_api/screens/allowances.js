@@ -1,4 +1,4 @@
-// What an account may still use of a feature: for support, and for the customer.
+// The tile that shows how much of a feature an account has left, for support staff and for the customer.
 
 import { ask } from "./api.js";
 import { badge, figure, h, meter } from "./elements.js";

@@ -1,4 +1,4 @@
-// Requests to the HTTP API. A key stays in this tab of the browser.
+// The client for the HTTP API. The key is stored only in this browser tab.
 
 const KEY = "tallymark-key";
 const ANSWER_MS = 60_000; // longer than the server lets a request wait for its turn and its answer

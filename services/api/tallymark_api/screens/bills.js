@@ -1,4 +1,4 @@
-// The bills of a month: checking and closing them, and the bill of one account.
+// The bill screens: reviewing and closing a month's bills, and one account's bill.
 
 import { allFeatures, allMetrics, ask, textOf } from "./api.js";
 import { h, link, saveText, table } from "./elements.js";
@@ -31,9 +31,9 @@ async function listed(period) {
   const rows = found.sort((one, other) => one.account.localeCompare(other.account)).map((bill) => [
     link(["bills", bill.account], bill.account, { period }), h("span", {}, stateOf(bill)), amounts(bill).join(", "), bill.adjustments.length]);
   return [
-    table([["account", false], ["state", false], ["lines", false], ["adjustments", true]], rows, "No bill of this month has a line."),
-    cursor && h("p", { class: "soft" }, `These are ${many(found.length, "bill")}; the export has all.`),
-    unanswered.map(([account, reason]) => h("p", { class: "bad" }, `The bill of ${account} can't be made: ${reason}`)),
+    table([["account", false], ["state", false], ["lines", false], ["adjustments", true]], rows, "No bills with usage in this month."),
+    cursor && h("p", { class: "soft" }, `Showing ${many(found.length, "bill")}. The export contains all bills.`),
+    unanswered.map(([account, reason]) => h("p", { class: "bad" }, `The bill of ${account} can't be computed: ${reason}`)),
   ];
 }
 
@@ -54,7 +54,7 @@ function closing(period, account) {
 export async function bills(_, settings) {
   const period = monthOf(settings, later(thisMonth("UTC"), -1));
   return ["Bills",
-    h("h1", {}, "Bills", h("small", {}, `Each account's period that ends in ${nameOf(period)}.`)),
+    h("h1", {}, "Bills", h("small", {}, `Billing periods that end in ${nameOf(period)}.`)),
     monthLinks(["bills"], period),
     live("Accounts", () => listed(period), { class: "wide" }, 5_000),
     invoices(await allMetrics(), spanOf(period)),
@@ -80,10 +80,10 @@ export async function bill([account], settings) {
     if (found.some((one) => one.state === "ended")) closes.hidden = false;
     return found.length ? found.map((one) => [
       h("p", {}, "State: ", stateOf(one)), linesOf(one, zone, named), one.state === "closed" && h("p", { class: "row tools" }, one.usage.map(statement)),
-    ]) : [h("p", { class: "soft" }, "No period of this account ends in this month.")];
+    ]) : [h("p", { class: "soft" }, "No billing period of this account ends in this month.")];
   };
   return [`Bill of ${account}`,
-    h("h1", {}, link(["accounts", account], account), h("small", {}, `Its bill that ends in ${nameOf(period)}. `, link(["bills"], "All bills", { period }))),
+    h("h1", {}, link(["accounts", account], account), h("small", {}, `Bill for the period that ends in ${nameOf(period)}. `, link(["bills"], "All bills", { period }))),
     monthLinks(["bills", account], period),
     live("Bill", shown, { class: "wide" }),
     closes];

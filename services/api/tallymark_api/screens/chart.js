@@ -1,4 +1,4 @@
-// Totals by hour, day or month, as bars. A bar can lead to what it is made of; the same numbers are in a table.
+// Bar charts of totals by hour, day or month. A bar can link to its details, and the same numbers are available as a table.
 
 import { h, svg, table } from "./elements.js";
 import { many, number, rounded } from "./format.js";
@@ -54,7 +54,7 @@ export function chart(bars, label, by, file) {
       lines, drawn),
     marks),
     said,
-    h("details", {}, h("summary", {}, "The same as a table"), table([[by, false], [label, true], ["events", true]].slice(0, label === "events" ? 2 : 3), rows.map((row) => row.slice(0, label === "events" ? 2 : 3)), "No usage.", file)),
+    h("details", {}, h("summary", {}, "Show as a table"), table([[by, false], [label, true], ["events", true]].slice(0, label === "events" ? 2 : 3), rows.map((row) => row.slice(0, label === "events" ? 2 : 3)), "No usage.", file)),
   ];
 }
 

@@ -1,4 +1,4 @@
-// The machines: whether all of them are up, and who has which copies.
+// The cluster screen: which stores are up, and where the replicas are.
 
 import { ask } from "./api.js";
 import { sparkline } from "./chart.js";
@@ -34,12 +34,12 @@ const isSilence = ({ status }) => status === 0 || status >= 500;
 function troubles({ stores, partitions }) {
   return [
     ...stores.filter((store) => !store.is_up).map((store) => `store ${store.id} is down: start it, or run tallymark cluster replace ${store.id}`),
-    ...stores.filter((store) => store.is_full).map((store) => `the disk of store ${store.id} is full: give it room, or add a store`),
-    ...stores.filter((store) => !store.is_full && store.free_bytes !== null && store.free_bytes < LITTLE_ROOM).map((store) => `the disk of store ${store.id} has only ${bytes(store.free_bytes)} left: give it room`),
-    ...stores.filter((store) => store.queued_bytes > LONG_QUEUE).map((store) => `${bytes(store.queued_bytes)} of events wait in store ${store.id}: if the queue stays, add a store`),
+    ...stores.filter((store) => store.is_full).map((store) => `the disk of store ${store.id} is full: free up space, or add a store`),
+    ...stores.filter((store) => !store.is_full && store.free_bytes !== null && store.free_bytes < LITTLE_ROOM).map((store) => `the disk of store ${store.id} has only ${bytes(store.free_bytes)} left: free up space`),
+    ...stores.filter((store) => store.queued_bytes > LONG_QUEUE).map((store) => `${bytes(store.queued_bytes)} of events are queued in store ${store.id}: if the queue doesn't shrink, add a store`),
     ...stores.filter((store) => store.syncMs > SLOW_SYNC_MS).map((store) => `the disk of store ${store.id} takes ${Math.round(store.syncMs)} ms for a write, and each call waits for one`),
-    ...partitions.flatMap((one) => Object.entries(one.behind).filter(([, count]) => count > FAR_BEHIND).map(([id, count]) => `the copy of partition ${one.partition} on store ${id} lacks ${number(count)} events`)),
-    ...partitions.filter((one) => !one.leader).map((one) => `partition ${one.partition} has no leader: a majority of its copies must be up`),
+    ...partitions.flatMap((one) => Object.entries(one.behind).filter(([, count]) => count > FAR_BEHIND).map(([id, count]) => `the replica of partition ${one.partition} on store ${id} is ${number(count)} events behind`)),
+    ...partitions.filter((one) => !one.leader).map((one) => `partition ${one.partition} has no leader: a majority of its replicas must be up`),
     ...partitions.filter((one) => one.error).map((one) => `partition ${one.partition}: ${one.error}`),
   ];
 }
@@ -49,17 +49,17 @@ async function line(section) {
   if (found.rate === null) setTimeout(() => section.renew().catch(() => {}), FIRST_MS); // two readings make a rate
   const wrong = troubles(found);
   return [h("p", { class: "row" },
-    h("span", {}, h("strong", {}, number(found.rate)), " events a second"),
-    wrong.length ? link(["cluster"], wrong.join("; "), {}, { class: "bad" }) : link(["cluster"], `${many(found.stores.length, "store")} up, ${many(found.partitions.length, "partition")} led`))];
+    h("span", {}, h("strong", {}, number(found.rate)), ` ${found.rate === 1 ? "event" : "events"} per second`),
+    wrong.length ? link(["cluster"], wrong.join("; "), {}, { class: "bad" }) : link(["cluster"], `${many(found.stores.length, "store")} up, ${many(found.partitions.length, "partition")} with a leader`))];
 }
 
 /** Each curve has a name, the value of a reading, and perhaps the words for a value. */
 const CURVES = [
-  ["Events a second", ({ rate }) => rate],
-  ["A write of the slowest disk", ({ stores: all }) => Math.max(0, ...all.map((store) => store.syncMs)), (ms) => `${ms.toFixed(1)} ms`],
-  ["This screen's wait", ({ tookMs }) => tookMs, (ms) => `${ms} ms`],
-  ["Waiting in queues", ({ stores: all }) => Number(sum(all.map((store) => store.queued_bytes))), bytes],
-  ["Events that copies lack", ({ partitions: all }) => sum(all.flatMap(({ behind }) => Object.values(behind)))],
+  ["Events per second", ({ rate }) => rate],
+  ["Slowest disk write", ({ stores: all }) => Math.max(0, ...all.map((store) => store.syncMs)), (ms) => `${ms.toFixed(1)} ms`],
+  ["Response time", ({ tookMs }) => tookMs, (ms) => `${ms} ms`],
+  ["Queued data", ({ stores: all }) => Number(sum(all.map((store) => store.queued_bytes))), bytes],
+  ["Replica lag in events", ({ partitions: all }) => sum(all.flatMap(({ behind }) => Object.values(behind)))],
   ["Free on the fullest disk", ({ stores: all }) => all.map((store) => store.free_bytes).filter((count) => count !== null).sort((one, other) => one - other)[0] ?? null, (count) => count && bytes(count)],
 ];
 
@@ -76,8 +76,8 @@ function health() {
     readings.splice(0, readings.length - READINGS);
     const wrong = troubles(readings.at(-1));
     return [
-      h("h2", { class: wrong.length > 0 && "bad" }, wrong.length ? "The cluster needs attention" : "Nothing needs doing"),
-      wrong.length ? h("ul", { class: "notes" }, wrong.map((text) => h("li", {}, text))) : h("p", { class: "soft" }, "All stores are up and have room, and all partitions have a leader."),
+      h("h2", { class: wrong.length > 0 && "bad" }, wrong.length ? "The cluster needs attention" : "The cluster is healthy"),
+      wrong.length ? h("ul", { class: "notes" }, wrong.map((text) => h("li", {}, text))) : h("p", { class: "soft" }, "All stores are up and have free disk space, and all partitions have a leader."),
       h("div", { class: "tiles curves" }, CURVES.map(([name, valueOf, said = number]) =>
         h("div", {}, h("p", { class: "soft" }, name), h("p", { class: "figure" }, said(valueOf(readings.at(-1))) ?? "–"), sparkline(readings.map((one) => ({ total: valueOf(one) })), READINGS / 3)))),
     ];
@@ -87,18 +87,18 @@ function health() {
 async function stores() {
   const found = await ask("/v1/cluster");
   return [
-    table([["store", false], ["address", false, false, true], ["zone", false, false, true], ["state", false], ["copies", true], ["leads", true], ["log", true, true], ["free", true, true]], found.stores.map((store) => [
-      store.id, store.address, store.zone, store.error || (store.is_up ? (store.is_draining ? "being emptied" : "up") : "down"), store.copies, store.leads, bytes(store.log_bytes), store.free_bytes === null ? "–" : bytes(store.free_bytes),
-    ]), "No store."),
+    table([["store", false], ["address", false, false, true], ["zone", false, false, true], ["state", false], ["replicas", true], ["leads", true], ["log", true, true], ["free", true, true]], found.stores.map((store) => [
+      store.id, store.address, store.zone, store.error || (store.is_up ? (store.is_draining ? "draining" : "up") : "down"), store.copies, store.leads, bytes(store.log_bytes), store.free_bytes === null ? "–" : bytes(store.free_bytes),
+    ]), "No stores."),
   ];
 }
 
 async function partitions() {
   const found = await ask("/v1/cluster");
-  return [table([["partition", false], ["leader", false], ["copies", false], ["events", true], ["copies that lack events", false]], found.partitions.map((one) => [
+  return [table([["partition", false], ["leader", false], ["replicas", false], ["events", true], ["replica lag", false]], found.partitions.map((one) => [
     one.partition, one.leader || one.error || "none", one.members.join(", "), one.events,
     Object.entries(one.behind).map(([id, count]) => `${id}: ${number(count)}`).join(", ") || "–",
-  ]), "No partition.")];
+  ]), "No partitions.")];
 }
 
 /** Returns the state in one line. A key that may not know the state sees nothing. */

@@ -1,12 +1,12 @@
-// Loads that count or don't, and what a total is made of.
+// The sections for a metric's loads, the explanation of a total, statements, and correcting single events.
 
 import { ask, isSealing, metricOf, metricPath, textOf } from "./api.js";
 import { h, link, moment, saveText, table } from "./elements.js";
 import { many, number, time } from "./format.js";
 import { act, each, live, renewAll, sure } from "./parts.js";
 
-const KINDS = { events: "events, as they came", voided: "voided events, subtracted", load: "load" };
-const STATES = { staged: "doesn't count yet", incomplete: "incomplete: its file is being stored, or was cut off", applied: "counts", reverted: "reverted" };
+const KINDS = { events: "events as received", voided: "voided events, subtracted", load: "load" };
+const STATES = { staged: "doesn't count yet", incomplete: "incomplete: its file is being stored, or was interrupted", applied: "counts", reverted: "reverted" };
 
 export const loadPath = (code, name) => metricPath(code, `loads/${encodeURIComponent(name)}`);
 
@@ -14,8 +14,8 @@ export const loadPath = (code, name) => metricPath(code, `loads/${encodeURICompo
 export async function repeatsOf(code, name, version) {
   const twice = await ask(`${loadPath(code, name)}/repeats`, { version });
   return [
-    twice.events && `${many(twice.events, "event")} of this load came without the load as well, and would count twice.`,
-    twice.in_loads && `${many(twice.in_loads, "event")} of this load equal events of other loads, and would count beside them.`,
+    twice.events && `${many(twice.events, "event")} of this load also arrived outside the load, and would count twice.`,
+    twice.in_loads && `${many(twice.in_loads, "event")} of this load would count in addition to identical events in other loads.`,
   ].filter(Boolean);
 }
 
@@ -32,7 +32,7 @@ export function loads(metric) {
     const sums = await each(versions, ({ code }) => ask("/v1/usage", { metric: code, period: "all", limit: "0" }));
     const apply = async (load, version) => {
       const found = await repeatsOf(metric.code, load.name, version);
-      if (!found.length || window.confirm(`${found.join(" ")} Apply it all the same?`)) await change(load, "/apply", "POST", { version });
+      if (!found.length || window.confirm(`${found.join(" ")} Apply it anyway?`)) await change(load, "/apply", "POST", { version });
     };
     const change = async (load, action, method = "POST", document = undefined) => {
       await ask(loadPath(metric.code, load.name) + action, {}, { method, document });
@@ -69,7 +69,7 @@ export const explanation = (metric, account, span) => live("What the total is ma
     (line.load ? `${KINDS.load} ${line.load}` : KINDS[line.kind]) + (line.account ? ` of ${line.account}` : ""), line.kind === "voided" && line.total !== "0" ? `-${line.total}` : line.total, line.count,
   ]);
   const refused = [
-    found.duplicates && `${many(found.duplicates, "event")} came again, and count once`,
+    found.duplicates && `${many(found.duplicates, "duplicate event")} ignored`,
     ...Object.entries(found.rejected).map(([reason, count]) => `${many(count, "event")} refused: ${reason.replaceAll("_", " ")}`),
   ].filter(Boolean);
   return [
@@ -85,7 +85,7 @@ const saveStatement = async (metric, account, span) =>
 /** Returns the section with the statement of a billing period, which is sealed a while after its end. */
 export function statement(metric, account, span) {
   return h("section", { class: "wide" }, h("h2", {}, "Statement"),
-    h("p", { class: "soft" }, "Once a billing period is sealed, its total can't change, and a statement says it for ever."),
+    h("p", { class: "soft" }, "Once a billing period is sealed, its total can't change. A statement records that total permanently."),
     act(`Save the statement of ${span.name}`, () => saveStatement(metric.code, account, span), "Statement"));
 }
 
@@ -100,7 +100,7 @@ export function correcting(account, event) {
 /** Returns the fields to change an event's value, or to take the event out of every total. */
 function correction(account, event, metric) {
   const reason = h("input", { name: "reason", size: 16, placeholder: "reason", "aria-label": "Reason" });
-  const value = h("input", { name: "value", size: 10, value: event.value, inputmode: "decimal", "aria-label": "The right value" });
+  const value = h("input", { name: "value", size: 10, value: event.value, inputmode: "decimal", "aria-label": "Corrected value" });
   const send = async (route, said, more = {}) => {
     await ask(`/v1/events/${route}`, {}, { method: "POST", document: { account, metric: event.metric, place: event.place, reason: reason.value, ...more } });
     fields.replaceChildren(said);

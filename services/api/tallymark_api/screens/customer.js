@@ -1,6 +1,6 @@
-// A customer's own page: the usage of one account, for people who have a customer token. Another site may show it in a frame.
+// The customer page: one account's usage, for holders of a customer token. Another site may show it in a frame.
 //
-// Its address says what to show: /customer#token=…&metrics=tokens,storage_gb&features=plan&lang=de&theme=dark. What stands behind # is never sent to a server.
+// The URL says what to show: /customer#token=…&metrics=tokens,storage_gb&features=plan&lang=de&theme=dark. The part after # is never sent to a server.
 
 import { allowance } from "./allowances.js";
 import { ask, key } from "./api.js";
@@ -40,7 +40,7 @@ function usage(metric) {
 
 const ownBefore = ({ period }) => ask("/v1/billing", { at: new Date(Date.parse(period.start) - 1).toISOString() });
 
-/** Returns a metric's usage in a month of the account's own. */
+/** Returns a metric's usage in one of the account's billing months. */
 function ownUsage(metric) {
   return live(metric, async () => {
     const [{ period, time_zone: zone }, earlier] = [own, await ownBefore(own)];
@@ -132,7 +132,7 @@ async function show() {
   try {
     await allLoaded();
   } catch (error) {
-    main.replaceChildren(h("p", { class: "bad", role: "alert" }, "This page has expired. Load it again."));
+    main.replaceChildren(h("p", { class: "bad", role: "alert" }, "This page has expired. Reload it."));
   }
   main.removeAttribute("aria-busy");
   showFreshness();

@@ -1,4 +1,4 @@
-// Who the customers are, and whose usage has changed.
+// The customers screen: all accounts, and whose usage changed.
 
 import { allFeatures, allMetrics, ask, namesLike } from "./api.js";
 import { address, badge, h, link, options, share, table } from "./elements.js";
@@ -30,8 +30,8 @@ export async function compared(metric, span, choice, file = "") {
     link(["accounts", row.account], row.account, span.settings), share(Number(row.total), largest), row.total, row.before, difference(row.total, row.before), change(row.total, row.before),
   ].filter((_, place) => columns[place]));
   const counts = [listed(found.accounts, rows),
-    found.began > 0 && `${number(found.began)} new`, found.stopped > 0 && `${number(found.stopped)} without usage any more`].filter(Boolean);
-  return [table(columns.filter(Boolean), rows, `No ${choice.search ? "such " : ""}account has used ${metric.code} in ${span.name}, nor before.`, file),
+    found.began > 0 && `${number(found.began)} new`, found.stopped > 0 && `${number(found.stopped)} with no more usage`].filter(Boolean);
+  return [table(columns.filter(Boolean), rows, `No ${choice.search ? "such " : ""}account has used ${metric.code} in ${span.name} or the period before.`, file),
     rows.length > 0 && h("p", { class: "row tools soft" }, counts.join(" · "))];
 }
 
@@ -58,11 +58,11 @@ export async function customers(_, settings) {
       search ? namesLike(search) : [],
     ]);
     const shown = new Set([...h("div", {}, found).querySelectorAll("a")].map((one) => one.textContent));
-    return [found, accountLinks("Further names: ", names.filter((name) => !shown.has(name)))];
+    return [found, accountLinks("Other names: ", names.filter((name) => !shown.has(name)))];
   }, { class: "wide" });
   const around = () => spanLinks(span, used.time_zone, ["customers"], choice);
   let [links, timer] = [around()];
-  const chosenAnew = (event) => {
+  const onChoice = (event) => {
     choice[event.target.name] = event.target.value;
     history.replaceState(null, "", address(["customers"], { ...span.settings, ...choice }));
     links.replaceWith((links = around()));
@@ -70,9 +70,9 @@ export async function customers(_, settings) {
     timer = setTimeout(list.refill, TYPING_MS);
   };
   return ["Customers", h("h1", {}, "Customers", h("small", {}, `Usage in ${note}`)), links,
-    h("div", { class: "row wide", role: "search", input: chosenAnew },
+    h("div", { class: "row wide", role: "search", input: onChoice },
       h("input", { name: "search", type: "search", value: choice.search, placeholder: "Part of a name", "aria-label": "Search customers", autocomplete: "off" }),
       h("label", {}, "Metric", h("select", { name: "metric" }, options(metrics.map(({ code }) => code), choice.metric))),
-      h("label", {}, "First", h("select", { name: "order" }, options([...ORDERS, ...features.filter((one) => one.draws.length).map(({ code }) => [LEFT + code, `least left of ${code}`])], choice.order)))),
+      h("label", {}, "Sort by", h("select", { name: "order" }, options([...ORDERS, ...features.filter((one) => one.draws.length).map(({ code }) => [LEFT + code, `least left of ${code}`])], choice.order)))),
     list];
 }

@@ -1,4 +1,4 @@
-// Elements of a page. Text becomes text nodes, so that no name of a customer is ever markup.
+// Builders for page elements. Text always becomes text nodes, so a customer's name is never parsed as markup.
 
 import { decimals, isCut, number } from "./format.js";
 

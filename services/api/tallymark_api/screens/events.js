@@ -1,4 +1,4 @@
-// The stored events of an account.
+// The list of an account's stored events.
 
 import { allMetrics, ask, isInternal, metricOf } from "./api.js";
 import { correcting } from "./corrections.js";
@@ -36,7 +36,7 @@ async function saveAll(account, code, span) {
   const found = [];
   while (!events.isDone) {
     found.push(...await events.next(FILE_PAGE));
-    if (found.length > FILE_EVENTS) throw new Error(`these are over ${number(FILE_EVENTS)} events: choose fewer days`);
+    if (found.length > FILE_EVENTS) throw new Error(`there are over ${number(FILE_EVENTS)} events: choose fewer days`);
   }
   const keys = [...new Set(found.flatMap((event) => Object.keys(event.properties)))];
   const zone = events.zone === "UTC" ? [] : [[`time (${events.zone})`, false]];
@@ -70,7 +70,7 @@ export function eventList(account, code, span) {
       const isFirst = !body.childElementCount;
       for (let pages = 0; pages < PAGES && left.length < SHOWN && !events.isDone; pages++) left.push(...await events.next(PAGE));
       if (isFirst && events.isDone) left.sort((one, other) => (one.time < other.time ? 1 : -1));
-      const order = events.isDone && isFirst ? "The latest event is first." : "In the order of storing: choose fewer days to have them by time.";
+      const order = events.isDone && isFirst ? "The latest event is first." : "Events are in the order they were stored. Choose fewer days to sort them by time.";
       body.append(...left.splice(0, SHOWN).map(line));
       grid.hidden = !body.childElementCount;
       if (isFirst || !body.childElementCount) said.replaceChildren(body.childElementCount ? order : events.isDone ? "No events." : "None so far.");
@@ -96,7 +96,7 @@ export async function events(parts, settings) {
     h("label", {}, "Metric", h("select", { name: "metric" }, h("option", { value: "" }, "all"), metrics.map((one) => h("option", { value: one.code, selected: one.code === code }, one.code)))),
   ];
   return ["Events",
-    h("h1", {}, "Events", h("small", {}, `As they were stored, days of ${zone}. `, link(["log"], "The live log", { account, metric: code }))),
+    h("h1", {}, "Events", h("small", {}, `Stored events, with days in ${zone}. `, link(["log"], "The live log", { account, metric: code }))),
     spanLinks(span, zone, ["events"], { account, metric: code }, fields),
     h("section", { class: "wide" }, h("h2", {}, "Events of ", h("bdi", {}, account), `, ${span.name}`), eventList(account, code, span))];
 }

@@ -1,4 +1,4 @@
-// A file of usage by drag and drop. Its events become a load, so that they can be taken back.
+// The files screen: uploads a usage file by drag and drop. Its events become a load, so they can be reverted.
 
 import { ask, forget, metricOf, metricPath, upload } from "./api.js";
 import { loadPath, repeatsOf } from "./corrections.js";
@@ -12,6 +12,20 @@ const [NAME_CHARACTERS, REASONS, LINES] = [64, 5, 5];
 
 // By parameter that a refused row's reason names: its values, each with the text of its button.
 const REMEDIES = { round: [["true", "Round the values"]], sums: [["leave-out", "They are sums: leave them out"], ["count", "They are usage: count them"]] };
+
+// By the API's reason for skipping rows: the words for one row, and for several rows.
+const SKIPPED = {
+  "rows with the sum of others": ["total row is skipped", "total rows are skipped"],
+  "rows with another sum than the rows above have: the file may lack some": [
+    "total row doesn't match the sum of the rows above it, so the file may be incomplete",
+    "total rows don't match the sum of the rows above them, so the file may be incomplete"],
+  "rows without usage": ["row without usage is skipped", "rows without usage are skipped"],
+  "requests without a user": ["request without a user is skipped", "requests without a user are skipped"],
+  "types that no metric counts": ["event is skipped because no metric counts its type", "events are skipped because no metric counts their types"],
+};
+
+/** Returns a sentence about the rows that are skipped for a reason. */
+const skippedOf = ([reason, count]) => (SKIPPED[reason] ? `${number(count)} ${SKIPPED[reason][count === 1 ? 0 : 1]}.` : `Skipped ${reason}: ${number(count)}.`);
 
 const sealedOf = (look) => look.metrics.flatMap((one) => one.months).reduce((sum, month) => sum + (month.sealed_events ?? 0), 0);
 /** Returns the number of events that can be stored. */
@@ -87,7 +101,8 @@ function preview(look) {
   const rows = look.metrics.flatMap((one) => one.months.map((month) => [`${one.metric}${one.is_new ? " (new)" : ""}`, one.column ?? "each row counts 1", monthName(month), month.total, month.events]));
   return [
     h("p", {}, `${many(look.rows, "row")} of ${many(look.accounts, "account")}${look.preset ? `, an export of ${look.preset}` : ""}.`),
-    h("p", { class: "soft" }, [...columns.map(([meaning, column]) => `${meaning}: ${column}`), ...Object.entries(look.left_out).map(([reason, count]) => `left out: ${number(count)} ${reason}`)].join(" · ")),
+    h("p", { class: "soft" }, columns.map(([meaning, column]) => `${meaning}: ${column}`).join(" · ")),
+    Object.keys(look.left_out).length > 0 && h("p", { class: "soft" }, Object.entries(look.left_out).map(skippedOf).join(" ")),
     table([["metric", false], ["values from", false, false, true], ["month", false], ["sum of values", "mixed"], ["events", true]], rows, "No usage."),
     look.sealed > 0 && h("p", { class: "warn" }, `${many(look.sealed, "row")} can't be stored, because the billing period is sealed: ${linesOf(look.sealed_lines, look.sealed > look.sealed_lines.length)}.`),
     ...look.warnings.map((text) => h("p", { class: "warn" }, `${text[0].toUpperCase()}${text.slice(1)}.`)),
@@ -108,7 +123,7 @@ async function surprises(name, look, stored) {
     const load = await loadOf(code, name);
     if (load?.state === "applied" && load.applied_code !== version) {
       const [old, fresh] = await Promise.all([load.applied_code, version].map((metric) => ask("/v1/usage", { metric, period: "all", limit: "0" })));
-      found.push(`In ${code}, its ${many(fresh.count, "event")} (${number(fresh.total)}) replace the ${many(old.count, "event")} (${number(old.total)}) of the load ${name} for good. Another name keeps both.`);
+      found.push(`In ${code}, this file's ${many(fresh.count, "event")} (${number(fresh.total)}) will permanently replace ${many(old.count, "event")} (${number(old.total)}) in the load ${name}. Use another name to keep both.`);
     }
     found.push(...await repeatsOf(code, name, version));
   }
@@ -162,7 +177,7 @@ class Loading {
       this.show(h("p", { class: parameter ? undefined : "bad", role: "alert" }, error.message),
         h("div", { class: "row" }, choices.map(({ value, meaning }) => h("button", { type: "button", click: () => answer(value) }, parameter === "account" ? meaning : meaning && meaning !== value ? [value.trim(), meaning].filter(Boolean).join(": ") : value))),
         parameter === "account" && this.oneAccount(),
-        parameter && parameter !== "account" && !choices.length && h("form", { class: "row", submit: typed }, h("label", {}, parameter, h("input", { name: "answer", required: true })), h("button", {}, "Go on")));
+        parameter && parameter !== "account" && !choices.length && h("form", { class: "row", submit: typed }, h("label", {}, parameter, h("input", { name: "answer", required: true })), h("button", {}, "Continue")));
     }
   }
 
@@ -184,7 +199,7 @@ class Loading {
         look.accounts === 0 && look.rejections.some(({ detail }) => detail === `${look.account} is empty`) && this.oneAccount(),
         look.rejected > 0 && await refusedRows(this.chosen, look, () => this.look()),
         eventsOf(look) > 0 && h("form", { class: "row tools", submit: store },
-          isDistinct ? h("p", { class: "warn" }, "Distinct values can't be a load, so this file can't be taken back.")
+          isDistinct ? h("p", { class: "warn" }, "Distinct values can't be a load, so this file can't be reverted.")
             : h("label", {}, "Name of the load", h("input", { name: "load", required: true, value: this.chosen.load })),
           h("button", { class: "first" }, `Count ${many(eventsOf(look), "event")}${without ? `, without ${many(without, "row")}` : ""}`)));
     });
@@ -201,7 +216,7 @@ class Loading {
   storeForGood() {
     return this.step(async () => {
       const { stored, duplicates, events = [] } = await this.sendToStore({});
-      this.show(h("p", { role: "status" }, `The file counts: ${many(stored, "event")} stored${duplicates ? `, ${number(duplicates)} there already` : ""}.`),
+      this.show(h("p", { role: "status" }, `The file counts: ${many(stored, "event")} stored${duplicates ? `, ${number(duplicates)} already stored` : ""}.`),
         events.length > 0 && h("p", { class: "bad" }, `Refused: ${reasonsOf(events)}.`));
     });
   }
@@ -212,7 +227,7 @@ class Loading {
       const found = await surprises(this.chosen.load, look, stored);
       if (!found.length) return this.apply(stored.versions);
       return this.show(h("div", { class: "question", role: "alert" }, h("p", {}, "The file is stored, and doesn't count yet."), h("ul", { class: "notes" }, found.map((text) => h("li", {}, text)))),
-        h("p", { class: "row tools" }, h("button", { type: "button", click: () => this.apply(stored.versions) }, "Count it all the same"), h("button", { type: "button", click: () => this.look() }, "Back to the preview")));
+        h("p", { class: "row tools" }, h("button", { type: "button", click: () => this.apply(stored.versions) }, "Count it anyway"), h("button", { type: "button", click: () => this.look() }, "Back to the preview")));
     });
   }
 
@@ -221,11 +236,11 @@ class Loading {
     const revert = async () => {
       for (const code of codes) if ((await loadOf(code, name))?.applied_code !== versions[code]) throw new Error(`another file has replaced the load of ${code}`);
       for (const code of codes) await ask(`${loadPath(code, name)}/revert`, {}, { method: "POST" });
-      this.show(h("p", { role: "status" }, "The file is taken back, and counts for nothing in open billing periods."));
+      this.show(h("p", { role: "status" }, "The load is reverted, and doesn't count in open billing periods."));
     };
     try {
       if (codes.length) await ask("/v1/loads/apply", {}, { method: "POST", document: { name, versions } });
-      this.show(h("p", { class: "row", role: "status" }, `The file counts, as the load ${name} of`, codes.map((code) => link(["metrics", code], code))), h("p", { class: "row tools" }, sure("Take it back", revert)));
+      this.show(h("p", { class: "row", role: "status" }, `The file counts, as the load ${name} of`, codes.map((code) => link(["metrics", code], code))), h("p", { class: "row tools" }, sure("Revert the load", revert)));
     } catch (error) {
       this.show(h("p", { class: "bad", role: "alert" }, `The file may not count yet: ${error.message}`), h("button", { type: "button", click: () => this.apply(versions) }, "Try again"));
     }
@@ -247,8 +262,8 @@ export async function files() {
     if (event.type === "drop") begin(event.dataTransfer.files[0]);
   };
   const zone = h("section", { class: "wide drop", dragover: over(true), dragleave: over(false), drop: over(false) },
-    h("strong", {}, "Drop a file of usage here"),
-    h("span", { class: "soft" }, "CSV, JSON lines, Parquet or a workbook, also compressed. Nothing counts before you have seen the preview."),
+    h("strong", {}, "Drop a usage file here"),
+    h("span", { class: "soft" }, "CSV, JSON lines, Parquet or a workbook, optionally compressed. Nothing counts before you have seen the preview."),
     h("input", { type: "file", "aria-label": "Choose a file", change: (event) => begin(event.target.files[0]) }));
-  return ["Files", h("h1", {}, "Files", h("small", {}, "An export becomes a load, which can be replaced and taken back.")), zone, place];
+  return ["Files", h("h1", {}, "Files", h("small", {}, "An export becomes a load, which can be replaced or reverted.")), zone, place];
 }

@@ -1,4 +1,4 @@
-// Numbers and times as people read them. Totals are texts of any length, and never become floats on their way to the page.
+// Formats numbers and times for display. Totals are decimal strings of any length, and are never converted to floats for display.
 
 /** Returns how many decimals a number has that is given as text. */
 export const decimals = (text) => (/^-?\d+\.(\d+)$/.exec(text ?? "")?.[1] ?? "").length;
@@ -88,6 +88,14 @@ export const day = (instant, zone) => format(zone, DAY).format(new Date(instant)
 /** Returns an instant's day and time in a zone. */
 export const time = (instant, zone) =>
   format(zone, { ...DAY, hour: "2-digit", minute: "2-digit", second: "2-digit" }).format(new Date(instant)).replace(", ", " ");
+
+/** Returns an instant in a zone as in "1 January", with the time unless it is midnight, and with the year if it is a year or more away. */
+export function dayInWords(instant, zone) {
+  const year = Math.abs(Date.parse(instant) - Date.now()) >= 365 * 86_400_000 ? "numeric" : undefined;
+  const date = new Intl.DateTimeFormat("en-GB", { timeZone: zone, day: "numeric", month: "long", year }).format(new Date(instant));
+  const clock = time(instant, zone).slice(11, 16);
+  return clock === "00:00" ? date : `${date} at ${clock}`;
+}
 
 /** Returns the instant at which a day begins in a zone. */
 export function midnight(date, zone) {

@@ -1,4 +1,4 @@
-// When the figures of a screen were read, and a warning while no new ones can be read.
+// Shows when a screen's figures were read, and warns while they can't be refreshed.
 
 import { h } from "./elements.js";
 

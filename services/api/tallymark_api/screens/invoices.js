@@ -1,4 +1,4 @@
-// What invoices are made of, and what has to be looked at before they go out.
+// The section with invoice exports, and what to check before invoices go out.
 
 import { ask, metricPath, textOf } from "./api.js";
 import { h, link, saveText, table } from "./elements.js";
@@ -32,7 +32,7 @@ async function rowOf(metric, span) {
 
 async function senderLines() {
   const { senders = [] } = await known("/v1/senders");
-  const lines = senders.map((one) => h("li", {}, link(["senders", one.id], `The sender of ${one.metric}`), ": ", troublesOf(one) ? h("span", { class: "warn" }, troublesOf(one)) : "at work"));
+  const lines = senders.map((one) => h("li", {}, link(["senders", one.id], `The sender of ${one.metric}`), ": ", troublesOf(one) ? h("span", { class: "warn" }, troublesOf(one)) : "running"));
   return lines.length > 0 && h("ul", { class: "notes" }, lines);
 }
 
@@ -48,6 +48,6 @@ async function exportButtons({ period, name }) {
 export function invoices(metrics, span) {
   return live("Before invoices go out", async () => {
     const [rows, senders, exports] = await Promise.all([each(metrics, (metric) => rowOf(metric, span)), senderLines(), span.period?.length === 7 && exportButtons(span)]);
-    return [table([["metric", false], ["corrections", false], ["waiting", false]], rows, "No metric."), senders, exports];
+    return [table([["metric", false], ["corrections", false], ["waiting", false]], rows, "No metrics."), senders, exports];
   }, { class: "wide" });
 }

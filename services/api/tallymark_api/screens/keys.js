@@ -1,4 +1,4 @@
-// Who may make which requests.
+// The keys screen: lists, creates and revokes keys.
 
 import { ask } from "./api.js";
 import { h, table } from "./elements.js";
@@ -13,23 +13,23 @@ async function list() {
   const { keys, required } = await ask("/v1/keys");
   return [
     h("p", { class: "soft" }, required ? "Every request needs a key." : ["Requests need no key: ", h("code", {}, "tallymark keys require"), " changes that."]),
-    table([["name", false], ["may", false], ["only for", false], ["since", false], ["until", false], ["", false]], keys.map((one) => [
+    table([["name", false], ["rights", false], ["scope", false], ["created", false], ["expires", false], ["", false]], keys.map((one) => [
       one.name, one.allow.join(", "), [...one.accounts, ...one.metrics].join(", ") || "everything", day(one.created_at, "UTC"),
       one.expires_at ? day(one.expires_at, "UTC") : "–",
       sure("Revoke", () => revoke(one.name)),
-    ]), "No key yet."),
+    ]), "No keys yet."),
   ];
 }
 
 const newKey = () => asking([["name", "Name", { required: true }], ["account", "Only for the account", { placeholder: "all accounts" }]], "Create the key", ({ name, account, ...chosen }) => {
   const allow = RIGHTS.filter((right) => chosen[right]);
   return {
-    says: `Whoever has the key ${name} may: ${allow.join(", ") || "nothing"}, for ${account ? `the account ${account}` : "all accounts"}.`,
+    says: `The key ${name} may: ${allow.join(", ") || "nothing"}, for ${account ? `the account ${account}` : "all accounts"}.`,
     work: () => changing("POST", "/v1/keys", { name, allow, accounts: account ? [account] : [] }),
-    done: ({ secret }) => ["Keep this secret, which is shown only now: ", h("code", {}, secret), " "],
+    done: ({ secret }) => ["Copy this secret. It is shown only now: ", h("code", {}, secret), " "],
     undo: () => revoke(name),
   };
-}, h("fieldset", {}, h("legend", {}, "May"), RIGHTS.map((right) => h("label", {}, h("input", { type: "checkbox", name: right, checked: right === "read" }), ` ${right}`))));
+}, h("fieldset", {}, h("legend", {}, "Rights"), RIGHTS.map((right) => h("label", {}, h("input", { type: "checkbox", name: right, checked: right === "read" }), ` ${right}`))));
 
 /** All keys, and a form for a new one. */
 export async function keys() {

@@ -1,4 +1,4 @@
-// The lines of a bill, for finance and for the customer's own page.
+// The tables with a bill's lines, for the bill screen and the customer page.
 
 import { badge, h, table } from "./elements.js";
 import { day, number } from "./format.js";
@@ -10,7 +10,7 @@ const days = ({ start, end }, zone) => `${day(start, zone)} to ${day(Date.parse(
 
 export const stateOf = (bill) => [bill.state === "closed" ? badge("closed") : STATES[bill.state], bill.is_changing && ", being changed"];
 
-export const causeOf = (one) => (one.is_revert ? `end of ${one.correction}` : one.correction || "late, voided or loaded usage");
+export const causeOf = (one) => (one.is_revert ? `revert of ${one.correction}` : one.correction || "late, voided or loaded usage");
 
 function adjustmentRows(one, zone) {
   const row = (name, difference) => [name, days(one.period, zone(one)), difference, causeOf(one)];
@@ -35,8 +35,8 @@ export function linesOf(bill, zone, named) {
   return [
     usage.length > 0 && table([["metric", false], ["period", false], ["total", "mixed"], ["events", true]], usage),
     features.length > 0 && table([["feature", false], ["period", false], ["used", "mixed"], ["included", "mixed"], ["over", "mixed"]], features),
-    hard.map((line) => h("p", { class: "soft warn" }, `${number(line.over_hard_limit)} of the overage of ${line.feature} came under a hard limit.`)),
+    hard.map((line) => h("p", { class: "soft warn" }, `${number(line.over_hard_limit)} of the overage of ${line.feature} was incurred under a hard limit.`)),
     adjustments.length > 0 && table([["adjustment of", false], ["period", false], ["difference", "mixed"], ["cause", false]].slice(0, width), adjustments.map((row) => row.slice(0, width))),
-    usage.length + features.length + adjustments.length === 0 && h("p", { class: "soft" }, "The bill has no line."),
+    usage.length + features.length + adjustments.length === 0 && h("p", { class: "soft" }, "The bill has no lines."),
   ];
 }

@@ -1,4 +1,4 @@
-// The live log: has an event arrived, and why not?
+// The live event log: shows whether an event arrived, and why it was refused.
 
 import { allMetrics, ask, isInternal } from "./api.js";
 import { address, badge, h, link, moment, table } from "./elements.js";
@@ -21,17 +21,17 @@ function eventLine({ event, outcome, detail }, metrics) {
     outcome !== "accepted" && h("p", {}, `Not counted: ${detail}.`),
     h("pre", {}, h("code", {}, JSON.stringify(event, null, 2))),
     h("p", { class: "row tools" }, link(["accounts", event.account], "The account"),
-      zone && link(["events"], "Its events of that day, to correct one", { account: event.account, metric: event.metric, period: day(event.time, zone) })));
+      zone && link(["events"], "View or correct that day's events", { account: event.account, metric: event.metric, period: day(event.time, zone) })));
 }
 
 /** Returns the line of a request, or of one of its events, that never reached the log. */
 const requestLine = ({ at, path, detail, account, metric, id }) => h("details", { class: "arrival", "data-key": [at, account, id, detail].join() },
   h("summary", {}, when(at), badge("refused", "bad"),
     account ? [h("bdi", {}, account), h("span", {}, metric), h("span"), h("span", { class: "soft bad" }, detail)] : h("span", { class: "long bad" }, detail)),
-  h("p", {}, id && ["Its id is ", h("code", {}, id), ". "], `It came by POST ${path}.`));
+  h("p", {}, id && ["Its id is ", h("code", {}, id), ". "], `It was sent to POST ${path}.`));
 
 /** Returns the table of OpenTelemetry's points that haven't counted, or are doubtful. */
-const telemetryTable = (notes) => notes.length > 0 && h("div", { class: "question" }, h("p", {}, h("strong", {}, "Uncounted or doubtful telemetry")),
+const telemetryTable = (notes) => notes.length > 0 && h("div", { class: "question" }, h("p", {}, h("strong", {}, "OpenTelemetry points that weren't counted, or may be miscounted")),
   table([["type", false], ["metric", false], ["points", true], ["usage without an account", "mixed"], ["why", false], ["last", false, false, true]],
     notes.map((one) => [one.type, one.metric ?? "–", one.points, one.usage, one.detail, when(one.last_at)]), ""));
 
@@ -41,7 +41,7 @@ export const latestEvents = (title, choice) => live(title, async () => {
   const listed = events.filter(({ event }) => choice.metric || !isInternal(event.metric));
   const lines = [...listed.map((one) => [one.event.stored_at, eventLine(one, metrics)]), ...requests.map((one) => [one.at, requestLine(one)])];
   lines.sort(([one], [other]) => Date.parse(other) - Date.parse(one));
-  return [telemetryTable(telemetry), lines.length ? lines.map(([, line]) => line) : h("p", { class: "soft" }, "No such event has come lately. New events appear here by themselves.")];
+  return [telemetryTable(telemetry), lines.length ? lines.map(([, line]) => line) : h("p", { class: "soft" }, "No matching events arrived recently. New events appear here automatically.")];
 }, { class: "wide" }, LIVE_MS);
 
 /** The events of all accounts as they come, the refused ones among them. */
@@ -59,9 +59,9 @@ export async function log(_, settings) {
       h("label", {}, "Metric", h("input", { name: "metric", value: choice.metric, list: "codes", autocomplete: "off" })),
       h("datalist", { id: "codes" }, metrics.map(({ code }) => h("option", { value: code }))),
       h("label", {}, "Id", h("input", { name: "id", value: choice.id, autocomplete: "off" })),
-      h("label", {}, h("input", { type: "checkbox", name: "refused", value: "true", checked: choice.refused === "true" }), "Only those that weren't stored"),
+      h("label", {}, h("input", { type: "checkbox", name: "refused", value: "true", checked: choice.refused === "true" }), "Only events that weren't stored"),
       h("button", {}, "Show")),
-    (choice.account || choice.metric) && h("p", { class: "soft" }, "A request that the HTTP API has refused, as for a misspelt metric, is listed ", link(["log"], "without an account and a metric", { refused: "true" }), "."),
+    (choice.account || choice.metric) && h("p", { class: "soft" }, "Requests that the HTTP API refused, for example for a misspelt metric, are listed only ", link(["log"], "without the account and metric filters", { refused: "true" }), "."),
     testEvent(metrics, "Send a test event", true),
     latestEvents("", choice)];
 }

@@ -1,4 +1,4 @@
-// The frame of all screens: the address says which one is shown, and the header leads to the others.
+// The frame around all screens: the URL selects the screen, and the header links to the others.
 
 import { allMetrics, forget, isUnknown, key, namesLike } from "./api.js";
 import { address, h } from "./elements.js";
@@ -87,7 +87,7 @@ function signOut() {
 function signIn(reason) {
   return h("main", { class: "sign-in" }, h("section", {},
     h("h2", {}, "Sign in"),
-    h("p", { class: key.get() ? "bad" : "soft" }, key.get() ? reason : "This cluster asks for a key, such as tallymark keys create makes."),
+    h("p", { class: key.get() ? "bad" : "soft" }, key.get() ? reason : "This cluster requires a key. You can create one with tallymark keys create."),
     h("form", { submit: (event) => {
       event.preventDefault();
       key.set(event.target.elements.key.value.trim());
@@ -108,7 +108,7 @@ async function show() {
   forget();
   allMetrics().catch(() => {}); // the answer comes while the screen's module is loaded, which asks again after a failure
   document.body.replaceChildren(header(parts[0]), main);
-  if (number > 1) main.focus({ preventScroll: true }); // the keyboard goes on in the new screen
+  if (number > 1) main.focus({ preventScroll: true }); // keyboard focus moves to the new screen
   try {
     if (!found) throw new Error("there is no such screen");
     const screen = (await import(`./${found[1]}.js`))[found[2]];

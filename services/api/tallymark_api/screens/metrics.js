@@ -1,4 +1,4 @@
-// One metric over all accounts.
+// The metric screen: one metric across all accounts.
 
 import { adjustments, corrections } from "./adjustments.js";
 import { metricOf } from "./api.js";
@@ -14,7 +14,7 @@ export async function metric([code], settings) {
   const { span } = await shownSpan(settings, [found]);
   const screen = ["metrics", code];
   const thresholds = found.thresholds.filter((one) => !one.retired).map((one) => `${one.code} at ${number(one.value)}`);
-  const facts = [found.description, `${unitOf(found, true)}, days of ${found.time_zone}`, thresholds.length ? `alerts: ${thresholds.join(", ")}` : ""];
+  const facts = [found.description, `${unitOf(found, true)}, days in ${found.time_zone}`, thresholds.length ? `alerts: ${thresholds.join(", ")}` : ""];
   return [code,
     h("h1", {}, code, h("small", {}, facts.filter(Boolean).join(" — "))),
     spanLinks(span, found.time_zone, screen),

@@ -13,7 +13,7 @@ function stateOf({ name, state, error, done, total, waits_for: waitsFor }) {
   if (state === "failed") return [badge("failed", "bad"), ` ${error}`];
   if (state === "done") return "done";
   const text = total ? `${number(done)} of ${number(total)}` : "running";
-  return [total > 0 && h("progress", { max: total, value: String(done), "aria-label": text }), ` ${name}: ${text}`, waitsFor && `; waits: ${waitsFor}`];
+  return [total > 0 && h("progress", { max: total, value: String(done), "aria-label": text }), ` ${name}: ${text}`, waitsFor && `; waiting: ${waitsFor}`];
 }
 
 const rowOf = (one) => [
@@ -40,7 +40,7 @@ export async function operations(_, settings) {
     const cursor = settings.get("cursor");
     const found = await ask("/v1/operations", { ...chosen, ...(cursor && { cursor }) });
     return [
-      table(COLUMNS, found.operations.filter(({ state }) => state !== "running").map(rowOf), found.next ? "No change in this range of time." : "No change yet."),
+      table(COLUMNS, found.operations.filter(({ state }) => state !== "running").map(rowOf), found.next ? "No changes in this time range." : "No changes yet."),
       found.next && h("p", {}, link(["operations"], "Older changes", { ...chosen, cursor: found.next })),
     ];
   }, { class: "wide" });

@@ -1,4 +1,4 @@
-// The month: is it right, and what has risen?
+// The overview screen: a month's totals, anomalies and largest changes.
 
 import { latestAlerts } from "./alerts.js";
 import { allMetrics, ask } from "./api.js";
@@ -27,7 +27,7 @@ function unusual(bars) {
   const gaps = begun.filter((one) => !one.count && !Number(one.total));
   const line = (bar, words) => h("p", { class: "soft warn" }, h("a", { href: bar.href }, bar.name), `: ${words}`);
   if (times >= PEAK) return line(used.at(-1), `${number(Math.round(times))} times a usual day`);
-  return gaps.length > 0 && gaps.length <= (1 - STEADY) * begun.length && line(gaps[0], `no usage${gaps.length > 1 ? `, nor on ${many(gaps.length - 1, "further day")}` : ""}`);
+  return gaps.length > 0 && gaps.length <= (1 - STEADY) * begun.length && line(gaps[0], `no usage${gaps.length > 1 ? ` on this day and ${many(gaps.length - 1, "other day")}` : ""}`);
 }
 
 /** Returns the tile of a metric: its total beside the time before, and its course. */
@@ -50,7 +50,7 @@ function tile(metric, span) {
 const firstSteps = (metrics) => ["Overview",
   h("h1", {}, "Overview", h("small", {}, "No usage has arrived yet. Send an event, or ", link(["files"], "load a file"), ".")),
   testEvent(metrics, "Send the first event"),
-  latestEvents("What has arrived", {}),
+  latestEvents("Latest events", {}),
   clusterLine()];
 
 /** Every metric in a month, the accounts behind its change, and what is still open. */

@@ -1,4 +1,4 @@
-// Sections whose figures stay up to date, and questions that go on without each other.
+// Shared components: self-refreshing sections that load independently, buttons, and forms with confirmation.
 
 import { ask, forget } from "./api.js";
 import { h, options } from "./elements.js";
@@ -12,7 +12,7 @@ const loading = new Set();
 const waiting = []; // the first readings of sections, from the top down
 let busy = 0;
 
-/** Does a piece of work once few others are under way. */
+/** Does a piece of work once few others are in progress. */
 async function inTurn(work) {
   await null; // until the section has its name
   if (busy >= SECTIONS_AT_ONCE) await new Promise((go) => waiting.push(go));
@@ -42,7 +42,7 @@ export async function allLoaded() {
 
 /**
  * Returns a section, which fills once its figures are there. `content` reads them, and is called again while the screen is open.
- * The section has `readAt` of the figures that it shows, `askedAt` of a reading under way, and the `failure` of its last reading.
+ * The section has `readAt` of the figures that it shows, `askedAt` of a request in flight, and the `failure` of its last reading.
  * @param {string} title
  * @param {() => Promise<Array>} content
  * @param {object} attributes of the section
@@ -220,7 +220,7 @@ export function asking(fields, text, plan, ...more) {
     }, text);
     place.replaceChildren(h("div", { class: "question" }, h("p", {}, says, !undo && " This can't be undone."), yes));
     yes.focus();
-  }, more, h("p", { class: "soft" }, "The next step says what would change, and asks."));
+  }, more, h("p", { class: "soft" }, "You will see what changes before you confirm."));
   made.addEventListener("input", () => place.querySelector(".question")?.remove()); // the question was about other values
   made.append(place);
   return made;

@@ -1,4 +1,4 @@
-// Metrics, features and grants: what is counted, and what customers may use.
+// The plans screen: metrics, features and grants.
 
 import { allFeatures, allMetrics, ask, forget } from "./api.js";
 import { h, link, options, table } from "./elements.js";
@@ -10,7 +10,7 @@ const GRANTS = "tallymark.grants."; // begins the code of the metric that has a 
 const LARGEST = 10_000; // accounts that a preview looks at
 const PERIODS = [["calendar", "a calendar month"], ["30-days", "30 days"], ["day", "a day"], ["year", "a year"], ["lifetime", "all time"]];
 const EVERY = [["month", "each month"], ["day", "each day"], ["year", "each year"], ["", "once"]];
-const LIMITS = [["hard", "refuse further usage"], ["soft", "go on as overage"]];
+const LIMITS = [["hard", "refuse further usage"], ["soft", "allow overage"]];
 const AMOUNT = { required: true, inputmode: "decimal", pattern: "\\d+(\\.\\d+)?", title: "A number such as 1000 or 2.5" };
 
 const wordsOf = (choices, value) => choices.find(([one]) => one === (value ?? ""))?.[1] ?? value;
@@ -19,7 +19,7 @@ const pathOf = (kind, code) => `/v1/${kind}/${encodeURIComponent(code)}`;
 /** Deletes a new definition, unless a metric has events that would go with it. */
 async function deleteUnused(path, metric, what) {
   const { count } = await ask("/v1/usage", { metric, period: "all", limit: "0" });
-  if (count) throw new Error(`${many(count, what)} would be lost: only the command deletes it now`);
+  if (count) throw new Error(`${many(count, what)} would be lost: delete it from the command line instead`);
   await changing("DELETE", path);
 }
 
@@ -35,7 +35,7 @@ const newMetric = () => asking([
   ["aggregation", "Aggregation", { options: Object.entries(UNITS).map(([name, text]) => [name, `${name}: ${text}`]) }],
   ["unit", "Unit of time, for time_sum", { options: ["hour", "second", "minute", "day", "calendar_day", "calendar_month"] }],
   ["decimals", "Decimals of values", { type: "number", min: 0, max: 9, placeholder: "none" }],
-  ["dimensions", "Dimensions, with commas", { placeholder: "region, model" }],
+  ["dimensions", "Dimensions, comma-separated", { placeholder: "region, model" }],
   ["period", "A billing period is", { options: PERIODS }],
   ["zone", "Time zone", { required: true, value: "UTC" }],
 ], "Create the metric", async ({ code, aggregation, unit, decimals, dimensions, period, zone }) => {
@@ -44,7 +44,7 @@ const newMetric = () => asking([
   const keys = dimensions.split(",").map((text) => text.trim()).filter(Boolean);
   const metric = { code, aggregation, period, time_zone: zone, dimensions: keys.map((key) => ({ key })), decimals: decimals ? Number(decimals) : null, time_unit: aggregation === "time_sum" ? unit : undefined };
   return {
-    says: `${code} has each account's ${unitOf(metric)} in ${wordsOf(PERIODS, period)} (${zone}), by ${many(keys.length, "dimension")}. Its aggregation, period and zone can't change later.`,
+    says: `${code} tracks each account's ${unitOf(metric)} in ${wordsOf(PERIODS, period)} (${zone}), by ${many(keys.length, "dimension")}. Its aggregation, period and zone can't change later.`,
     work: () => changing("POST", "/v1/metrics", metric),
     undo: () => deleteUnused(pathOf("metrics", code), code, "event"),
   };
@@ -58,7 +58,7 @@ const newThreshold = (codes) => asking([["code", "Metric", { options: codes }], 
       await changing("PUT", pathOf("metrics", code), { ...metric, thresholds: changed(metric.thresholds) });
     };
     return {
-      says: `An alert is raised when an account's ${code} reaches ${number(value)}. In the present billing period ${await reaching(code, "current", Number(value))} have that much already.`,
+      says: `An alert is raised when an account's ${code} reaches ${number(value)}. Already reached in the current billing period: ${await reaching(code, "current", Number(value))}.`,
       work: () => change((known) => [...known, { code: name, value }]),
       undo: () => change((known) => known.map((one) => (one.code === name ? { ...one, retired: true } : one))),
     };
@@ -67,15 +67,15 @@ const newThreshold = (codes) => asking([["code", "Metric", { options: codes }], 
 /** Returns the form that changes a metric's description, and has its billing periods sealed. */
 const changedMetric = (codes) => asking([
   ["code", "Metric", { options: codes }],
-  ["description", "Description", { placeholder: "as it is" }],
-  ["days", "Seal a billing period so many days after its end", { type: "number", min: 0, placeholder: "as it is" }],
+  ["description", "Description", { placeholder: "unchanged" }],
+  ["days", "Grace period in days, after which a billing period is sealed", { type: "number", min: 0, placeholder: "unchanged" }],
 ], "Change the metric", async ({ code, description, days }) => {
   if (!description && !days) throw new Error("fill in a description, or a number of days");
   const path = pathOf("metrics", code);
   const [known, { count, accounts }] = await Promise.all([ask(path), ask("/v1/usage", { metric: code, period: "all", limit: "0" })]);
-  if (days && known.grace_seconds !== null) throw new Error(`the periods of ${code} are sealed ${many(known.grace_seconds / 86_400, "day")} after their end already, and that is set once`);
+  if (days && known.grace_seconds !== null) throw new Error(`the periods of ${code} are sealed ${many(known.grace_seconds / 86_400, "day")} after their end, and that can't be changed`);
   const set = async (fields) => changing("PUT", path, { ...await ask(path), ...fields });
-  const sealing = `Each billing period of ${code}, also a past one, is sealed ${many(days, "day")} after its end: its late events are refused, and its corrections become adjustments. The metric has ${many(count, "event")} of ${many(accounts, "account")}.`;
+  const sealing = `Each billing period of ${code}, including past ones, is sealed ${many(days, "day")} after its end: its late events are refused, and its corrections become adjustments. The metric has ${many(count, "event")} of ${many(accounts, "account")}.`;
   return {
     says: [description && `The description of ${code} becomes “${description}”.`, days && sealing].filter(Boolean).join(" "),
     work: () => set({ ...(description && { description }), ...(days && { grace_seconds: days * 86_400 }) }),
@@ -99,13 +99,13 @@ const fillIn = (features) => ({ target: { value, form } }) => {
 const featureForm = (codes, features) => asking([["code", "Feature: a new one, or one to change", { required: true, placeholder: "included_tokens", list: "features", input: fillIn(features) }], ["metric", "Used up by", { options: codes }], ...allowanceFields],
   "Set the feature", async ({ code, metric, amount, every, limit }) => {
     const known = (await allFeatures()).find((one) => one.code === code);
-    if (known && !known.draws.some((draw) => draw.metric === metric)) throw new Error(`${metric} doesn't use ${code} up: choose one of the feature's metrics`);
+    if (known && !known.draws.some((draw) => draw.metric === metric)) throw new Error(`${metric} doesn't draw on ${code}: choose one of the feature's metrics`);
     const feature = { code, draws: [{ metric }], ...known, default: { amount, every: every || null, limit, max_overage: limit === "soft" ? known?.default?.max_overage : undefined } };
     const setDefault = async (allowance) => changing("PUT", pathOf("features", code), { ...await ask(pathOf("features", code)), default: allowance });
     const [draw, ...others] = feature.draws;
-    const effect = every === "month" && !others.length && !draw.by && ` This month ${await reaching(metric, "month", Number(amount) / (draw.rate ?? 1))} have used that much${known ? "" : "; a new feature counts usage from now on"}.`;
+    const effect = every === "month" && !others.length && !draw.by && ` Already reached this month by ${await reaching(metric, "month", Number(amount) / (draw.rate ?? 1))}${known ? "" : "; a new feature counts usage from now on"}.`;
     return {
-      says: `Each account without a recurring grant gets ${termsOf(feature.default)}${known?.default ? `, in place of ${termsOf(known.default)}` : ""}.${effect || ""}`,
+      says: `Each account without a recurring grant gets ${termsOf(feature.default)}${known?.default ? `, instead of ${termsOf(known.default)}` : ""}.${effect || ""}`,
       work: () => (known ? setDefault(feature.default) : changing("POST", "/v1/features", feature)),
       undo: () => (known ? setDefault(known.default) : deleteUnused(pathOf("features", code), GRANTS + code, "grant")),
     };
@@ -122,7 +122,7 @@ export const grantForm = (features, name) => asking([...(name ? [] : [["account"
     const kept = replaced ? inForce.map((one) => one.left) : [left];
     const then = !kept.includes(null) && sum([...kept, amount]);
     return {
-      says: `${account} gets ${termsOf({ amount, every, limit })}, of ${feature}${replaced ? ", in place of the feature's default" : ""}. It has ${left === null ? "no limit" : `${number(left)} left`} now${then ? `, and up to ${number(then)} then` : ""}.`,
+      says: `${account} gets ${termsOf({ amount, every, limit })}, of ${feature}${replaced ? ", instead of the feature's default" : ""}. It has ${left === null ? "no limit" : `${number(left)} left`} now${then ? `, and up to ${number(then)} afterwards` : ""}.`,
       work: () => changing("POST", "/v1/grants", { ...grant, amount, every: every || null, limit }),
       undo: async () => changing("PUT", "/v1/grants", { ...grant, expires_at: (await ask("/v1/entitlements", { account, feature })).as_of }),
     };
@@ -131,12 +131,12 @@ export const grantForm = (features, name) => asking([...(name ? [] : [["account"
 async function metricList() {
   const rows = (await allMetrics()).map((one) => [link(["metrics", one.code], one.code), [one.aggregation, one.time_unit].filter(Boolean).join(" in "), `${wordsOf(PERIODS, one.period)}, ${one.time_zone}`,
     one.dimensions.map(({ key }) => key).join(", "), one.thresholds.filter((mark) => !mark.retired).map((mark) => `${mark.code} at ${number(mark.value)}`).join(", ")]);
-  return [table([["metric", false], ["aggregation", false], ["billing period", false, false, true], ["dimensions", false, false, true], ["thresholds", false]], rows, "No metric yet. A metric says how events become a total.")];
+  return [table([["metric", false], ["aggregation", false], ["billing period", false, false, true], ["dimensions", false, false, true], ["thresholds", false]], rows, "No metrics yet. A metric says how events become a total.")];
 }
 
 async function featureList() {
   const rows = (await allFeatures()).map((one) => [one.code, one.draws.map(({ metric, rate = 1 }) => (rate === 1 ? metric : `${metric} × ${number(rate)}`)).join(", "), one.default ? termsOf(one.default) : "nothing"]);
-  return [table([["feature", false], ["used up by", false], ["without a recurring grant", false]], rows, "No feature yet. A feature limits what accounts may use.")];
+  return [table([["feature", false], ["used up by", false], ["default allowance", false]], rows, "No features yet. A feature limits what accounts may use.")];
 }
 
 /** Returns some definitions. Without any it raises an error that names the missing kind. */

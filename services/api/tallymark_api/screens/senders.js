@@ -1,4 +1,4 @@
-// Usage that goes on to billing systems, and what of it hasn't got there.
+// The sender screens: usage that is reported to billing systems, and what hasn't been reported yet.
 
 import { ask } from "./api.js";
 import { h, link, moment, table } from "./elements.js";
@@ -9,12 +9,12 @@ import { codesOf, some } from "./plans.js";
 /** The kinds of unreported usage, and what people can do about each. The first kind includes the next two. */
 const BACKLOGS = [
   ["behind", "to be reported", "Nothing: each hour is reported soon after its end."],
-  ["without_customer", "of it without a customer", "Say which customer these accounts are: tallymark senders customers."],
-  ["refused", "of it refused", "Correct the customers of these accounts. Pause and resume tries them again."],
+  ["without_customer", "of it without a customer", "Map these accounts to customers: tallymark senders customers."],
+  ["refused", "of it refused", "Correct the customers of these accounts. Then pause and resume the sender to retry."],
   ["too_old", "too late to be reported", "Invoice it by hand."],
 ];
 
-const state = (sender) => sender.paused || sender.last_error || "at work";
+const state = (sender) => sender.paused || sender.last_error || "running";
 const has = (backlog) => backlog.accounts > 0;
 
 function lacking(sender) {
@@ -30,14 +30,14 @@ export function troublesOf(sender) {
 
 const newSender = (codes) => asking([
   ["metric", "Metric", { options: codes }],
-  ["kind", "The address takes", { options: [["stripe", "Stripe's meter events"], ["cloudevents", "CloudEvents"]] }],
-  ["url", "Address", { required: true, type: "url" }],
+  ["kind", "Format", { options: [["stripe", "Stripe's meter events"], ["cloudevents", "CloudEvents"]] }],
+  ["url", "URL", { required: true, type: "url" }],
   ["secret", "Stripe's secret key, or a bearer token", { type: "password" }],
   ["event_name", "Name of the events", { placeholder: "the metric's code" }],
 ], "Create the sender", async (sender) => {
   const { accounts } = await ask("/v1/usage", { metric: sender.metric, limit: "0" });
   return {
-    says: `From now on the usage of ${sender.metric} is reported to ${sender.url}, hour by hour; ${many(accounts, "account")} have some in this billing period. A report can't be called back.`,
+    says: `From now on the usage of ${sender.metric} is reported to ${sender.url}, hour by hour. This billing period has usage from ${many(accounts, "account")}. A report can't be withdrawn.`,
     work: () => changing("POST", "/v1/senders", sender),
     undo: ({ id }) => changing("DELETE", `/v1/senders/${encodeURIComponent(id)}`),
   };
@@ -49,7 +49,7 @@ export async function senders() {
     const found = await ask("/v1/senders");
     return [table([["metric", false], ["reports to", false], ["state", false], ["not reported", false]], found.senders.map((sender) => [
       link(["senders", sender.id], sender.name ? `${sender.metric}, ${sender.name}` : sender.metric), sender.url, state(sender), lacking(sender),
-    ]), "No sender yet. A sender reports usage to Stripe, or to another address.")];
+    ]), "No senders yet. A sender reports usage to Stripe or to another URL.")];
   };
   const section = live("Usage for billing systems", list, { class: "wide" });
   section.append(folded("New sender", async () => newSender(some(await codesOf(["count", "sum", "time_sum"]), "a count, a sum or a time_sum"))));
@@ -60,7 +60,7 @@ export async function senders() {
 export async function sender([id]) {
   const path = `/v1/senders/${encodeURIComponent(id)}`;
   const { metric, url } = await ask(path);
-  const section = live("What is behind", async () => {
+  const section = live("Unreported usage", async () => {
     const found = await ask(path);
     const change = async (action, document) => {
       await ask(path + action, {}, { method: "POST", document });
@@ -76,7 +76,7 @@ export async function sender([id]) {
       table([["usage", false], ["amount", true], ["accounts", true], ["such as", false], ["what to do", false]], rows, "Everything is reported."),
       found.notes.map((note) => h("p", { class: "soft" }, note)),
       found.unclear_count > 0 && [h("h2", {}, "Unclear reports"),
-        h("p", { class: "soft" }, "The answers to these were lost. Look in the billing system whether it has the identifier."),
+        h("p", { class: "soft" }, "The responses to these reports were lost. Check whether the billing system has each identifier."),
         table([["identifier", false], ["account", false], ["hour (UTC)", false], ["amount", true], ["", false]], found.unclear.map((one) => [
           one.identifier, one.account, moment(one.start, time(one.start, "UTC")), one.amount,
           h("span", { class: "row" }, sure("It is there", () => settle(one, true)), sure("It is missing", () => settle(one, false))),

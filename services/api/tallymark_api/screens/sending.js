@@ -1,4 +1,4 @@
-// A test event for this very server: as a line for a shell or a program, or by a click.
+// Sends a test event to this server: by a click, or as a snippet for a shell or a program.
 
 import { key } from "./api.js";
 import { h, link } from "./elements.js";

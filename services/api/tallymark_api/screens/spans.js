@@ -1,4 +1,4 @@
-// The days that a screen shows: a year, a month, a day, or any range. Dates are those of the metric's zone, and a range excludes its end.
+// The date range that a screen shows: a year, a month, a day, or any range. Dates are in the metric's zone, and a range excludes its end.
 
 import { address, h, link } from "./elements.js";
 import { dateIn, day } from "./format.js";
@@ -100,7 +100,7 @@ export function spanLinks(span, zone, parts, more = {}, fields = []) {
       [...new Set(around)].map((one) => [link(parts, nameOf(one), to({ period: one })), h("span", { class: "soft", "aria-hidden": "true" }, "›")]),
       h("strong", {}, span.name),
       isPast && link(parts, "→", to({ period: later(period, 1) }), { "aria-label": `After ${span.name}` }),
-      Object.entries(span.filters).map(([name, value]) => link(parts, `${name.slice(7)}: ${value} ×`, { ...more, ...span.settings, [name]: "" }, { class: "chip", title: "Without this filter" }))),
+      Object.entries(span.filters).map(([name, value]) => link(parts, `${name.slice(7)}: ${value} ×`, { ...more, ...span.settings, [name]: "" }, { class: "chip", title: "Remove this filter" }))),
     h("form", { class: "row", submit: (event) => {
       event.preventDefault();
       const { from, last, ...others } = Object.fromEntries(new FormData(event.target));

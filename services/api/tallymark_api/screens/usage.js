@@ -1,4 +1,4 @@
-// The usage of a metric over some days: the total, its course, and what it is made of. One account's, or that of all accounts.
+// Sections for a metric's usage in a date range: the total, its chart and its breakdowns, for one account or for all.
 
 import { ask } from "./api.js";
 import { chart } from "./chart.js";
@@ -61,9 +61,9 @@ export const isByMonth = (metric) => metric.period === "calendar" && metric.bill
 /** Returns the section with the running total of the billing period, which is no month of the calendar. */
 const billing = (metric, account, parts) => live("Billing period", async () => {
   const found = await ask("/v1/usage", { metric: metric.code, account, limit: account ? undefined : "0" });
-  if (metric.period === "lifetime") return [h("p", {}, h("strong", {}, number(found.total)), " ever: the metric has one billing period.")];
+  if (metric.period === "lifetime") return [h("p", {}, h("strong", {}, number(found.total)), " in total: the metric has a single billing period.")];
   const [from, to] = [found.period.start, found.period.end].map((instant) => day(instant, metric.time_zone));
-  return [h("p", {}, h("strong", {}, number(found.total)), " from ", link(parts, `${from} to ${daysLater(to, -1)}`, { from, to }), `, the present billing period (${metric.period}).`)];
+  return [h("p", {}, h("strong", {}, number(found.total)), " from ", link(parts, `${from} to ${daysLater(to, -1)}`, { from, to }), `, the current billing period (${metric.period}).`)];
 }, { class: "wide" });
 
 /** Returns the sections with the total and its course. */

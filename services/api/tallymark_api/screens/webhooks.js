@@ -1,29 +1,29 @@
-// The receivers of alerts, and the alerts that didn't arrive.
+// The webhook screens: the receivers of alerts, and their dead letters.
 
 import { ask } from "./api.js";
 import { h, link, moment, table } from "./elements.js";
 import { number, time } from "./format.js";
 import { act, asking, changing, folded, live, sure } from "./parts.js";
 
-const state = (hook) => (hook.paused ? `paused: ${hook.paused}` : hook.pending ? `${number(hook.pending)} to be tried again` : "up to date");
+const state = (hook) => (hook.paused ? `paused: ${hook.paused}` : hook.pending ? `${number(hook.pending)} to be retried` : "up to date");
 
 async function list() {
   const { webhooks } = await ask("/v1/webhooks");
-  return [table([["address", false], ["for", false], ["state", false], ["dead letters", true]], webhooks.map((hook) => [
+  return [table([["URL", false], ["for", false], ["state", false], ["dead letters", true]], webhooks.map((hook) => [
     link(["webhooks", hook.id], hook.url), [...hook.accounts, ...hook.metrics].join(", ") || "all alerts", state(hook), hook.dead,
-  ]), "No webhook yet.")];
+  ]), "No webhooks yet.")];
 }
 
 const pathOf = (id) => `/v1/webhooks/${encodeURIComponent(id)}`;
 
 const newWebhook = () => asking([
-  ["url", "Address", { type: "url", required: true, placeholder: "https://" }],
+  ["url", "URL", { type: "url", required: true, placeholder: "https://" }],
   ["metric", "Only for the metric", { placeholder: "all metrics" }],
   ["account", "Only for the account", { placeholder: "all accounts" }],
 ], "Create the webhook", ({ url, metric, account }) => ({
   says: `From now on each alert of ${metric || "any metric"} and ${account || "any account"} is posted to ${url}.`,
   work: () => changing("POST", "/v1/webhooks", { url, metrics: metric ? [metric] : [], accounts: account ? [account] : [] }),
-  done: ({ secret }) => ["The receiver verifies alerts by this secret, which is shown only now: ", h("code", {}, secret), " "],
+  done: ({ secret }) => ["The receiver verifies alerts with this secret. It is shown only now: ", h("code", {}, secret), " "],
   undo: ({ id }) => changing("DELETE", pathOf(id)),
 }));
 
@@ -40,14 +40,14 @@ export async function webhook([id]) {
   const hook = await ask(path);
   const letters = async () => {
     const found = await ask(`${path}/dead-letters`);
-    return [table([["alert", false], ["account", false], ["metric", false], ["tries", true], ["last error", false]], found.dead_letters.map(({ alert, attempts, error }) => [
+    return [table([["alert", false], ["account", false], ["metric", false], ["attempts", true], ["last error", false]], found.dead_letters.map(({ alert, attempts, error }) => [
       moment(alert.triggered_at, time(alert.triggered_at, "UTC")), link(["accounts", alert.account], alert.account), alert.metric, attempts, error,
-    ]), "Every alert has arrived, or will be tried again.")];
+    ]), "Every alert was delivered or will be retried.")];
   };
   return [hook.url,
     h("h1", {}, hook.url, h("small", {}, [state(hook), hook.last_error].filter(Boolean).join(" — "))),
     h("div", { class: "row wide" },
-      act("Try dead letters again", () => ask(`${path}/redeliver`, {}, { method: "POST" })),
+      act("Retry dead letters", () => ask(`${path}/redeliver`, {}, { method: "POST" })),
       sure("Delete this webhook", async () => {
         await ask(path, {}, { method: "DELETE" });
         location.hash = "#/webhooks";

@@ -1,1 +1,1 @@
-"""What happens to a request before its handler runs: origin and permission checks, validation, and idempotency keys."""
+"""Request processing before the handler runs: origin and permission checks, validation, and idempotency keys."""

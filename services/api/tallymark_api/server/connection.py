@@ -1,4 +1,4 @@
-"""One HTTP connection: aiohttp's, with this API's errors and the time since the connection's last request."""
+"""Extends aiohttp's HTTP connection with this API's error format, and tracks how long the connection has been idle."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ class HttpConnection(web.RequestHandler):
 
     Attributes:
         quiet_since: when the connection was made, or its last request answered, on the loop's clock; infinity while a request
-            is under way.
-        unfinished: the task of the request under way. It ends with the connection. None while there is none, or while the request does
+            is in progress.
+        unfinished: the task of the request in progress. It ends with the connection. None while there is none, or while the request does
             something of which a half must not be left, or that its client wants done without an answer.
     """
 
@@ -66,7 +66,7 @@ class HttpConnection(web.RequestHandler):
         """Aiohttp: answer bytes that are no request. They are the client's fault, and don't fill this server's log."""
         del request, status, message
         cause = str(exc).strip().partition("\n")[0]
-        found = problem(400, "malformed", f"this is no HTTP request: {cause:.200}").problem
+        found = problem(400, "malformed", f"this isn't a valid HTTP request: {cause:.200}").problem
         answer = web.Response(
             status=400, body=msgspec.json.encode(found) + b"\n", content_type="application/problem+json"
         )

@@ -1,6 +1,6 @@
-"""The way of a request from its headers to the function that answers it: every rule of its route holds on it.
+"""Takes a request from its headers to its handler, and enforces every rule of its route.
 
-A request is refused as early as its excess shows: by its headers, before its body is read.
+A request over a limit is refused as early as possible: from its headers, before the body is read.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Executor:
 
     Args:
         connected: returns what the functions that answer work with, as soon as there is a gateway.
-        counters: of bytes that are under way.
+        counters: of bytes in flight.
         guard: knows the callers.
         metrics: the metrics, for errors.
         kept: the answers to earlier requests.
@@ -221,7 +221,7 @@ class Executor:
             advice = (
                 error.message
                 if credential.strip()
-                else "this cluster asks for a key: send one as `Authorization: Bearer tm_…`"
+                else "this cluster requires a key: send it as `Authorization: Bearer tm_…`"
             )
             raise problem(401, "not_allowed", advice) from None
 
@@ -229,7 +229,7 @@ class Executor:
         if max(announced, length) > bytes_max:
             raise problem(413, "too_large", f"the body has over {bytes_max} bytes: send less at once")
         if self._counters.pending_bytes + announced > limits.PENDING_BYTES_MAX:
-            raise problem(429, "overloaded", "too many bytes are under way")
+            raise problem(429, "overloaded", "too many request bytes are in flight")
 
 
 def _identity(request: web.BaseRequest, call: Call) -> bytes:

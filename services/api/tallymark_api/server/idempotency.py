@@ -1,10 +1,11 @@
-"""Answers that are kept for repeated requests: of requests with an `Idempotency-Key` whose effect doesn't follow from their content.
+"""Stores responses so that retries with the same `Idempotency-Key` get them again, for requests that aren't idempotent by content.
 
-The coordinator has them for a day, in a fixed number of slots. Each is encrypted with what only the request's sender knows: the key,
-the credential and the content. So a secret that an answer has is no other caller's, nor of whoever reads the coordinator's disk.
+The coordinator keeps the responses for a day, in a fixed number of slots. Each response is encrypted with what only the caller
+knows: the idempotency key, the credential and the request's content. A secret in a response is therefore hidden from other
+callers, and from anyone who reads the coordinator's disk.
 
-Before a request is executed, its slot gets a seed: random bytes from which it makes its ids and secrets. If it is cut off, a repeat
-has the same seed, and finds what there is already.
+Before a request is executed, a seed is stored in its slot: random bytes from which the request derives its ids and secrets. If
+the request is interrupted, a retry gets the same seed and finds what the first attempt created.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ Execute = Callable[[bytes, bool], Awaitable[Answer]]
 
 
 class _StoredResponse(msgspec.Struct, frozen=True, array_like=True):
-    """A request, for whoever can't decrypt it."""
+    """A request's entry in a slot, as it appears without decryption."""
 
     digest: bytes
     begun_ns: int
@@ -91,7 +92,7 @@ class _Request:
 
 
 class KeptAnswers:
-    """Executes requests that may be repeats."""
+    """Executes requests that may be retries."""
 
     def __init__(self, coordinator: Coordinator, clock: Clock) -> None:
         self._coordinator = coordinator
@@ -147,7 +148,7 @@ class KeptAnswers:
         try:
             await self._change(request, lambda _: kept)
         except TallymarkError as error:
-            _log.warning("an answer could not be kept: %s", error.message)
+            _log.warning("a response could not be stored for retries: %s", error.message)
 
     async def _change(
         self, request: _Request, change: Callable[[_Kept | None], _Kept | None]
@@ -166,7 +167,7 @@ class KeptAnswers:
             condition = as_read(request.slot, item)
             if (await self._coordinator.txn([condition], [Put(request.slot, value)])).succeeded:
                 return None if after is None else (after, before is not None)
-        raise UnavailableError("too many requests with an Idempotency-Key are under way")
+        raise UnavailableError("too many requests with an Idempotency-Key are in progress")
 
 
 def _slot_of(item: KeyValue | None) -> _Slot:
@@ -175,7 +176,7 @@ def _slot_of(item: KeyValue | None) -> _Slot:
     try:
         return decode_value(_Slot, item)
     except RemoteProtocolError as error:
-        _log.error("kept answers are ignored: %s", error.message)
+        _log.error("stored responses are ignored: %s", error.message)
         return _Slot([])
 
 

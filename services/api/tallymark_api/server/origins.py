@@ -1,4 +1,4 @@
-"""Which pages in browsers may make requests: the server's own, and those of named sites that read with a customer token."""
+"""Checks `Host` and `Origin`. Browser requests must come from the server's pages, or from allowed sites with a customer token."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Origins(NamedTuple):
         host = request.headers.get("Host", "")
         name = _name_to_check(host)
         if name is not None and name not in self.hosts:
-            text = f"this server has no name {name!r:.100}: allow the name by the setting api_hosts"
+            text = f"this server has no name {name!r:.100}: allow the name with the setting api_hosts"
             raise problem(403, "foreign_host", text)
         origin = request.headers.get("Origin")
         if origin is not None and origin in self.sites:

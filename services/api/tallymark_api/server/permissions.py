@@ -1,8 +1,7 @@
-"""What the caller of a request may do. The role checks its callers itself, because the cluster knows it as a node.
+"""Authorises requests. The API checks its callers itself, because the cluster trusts the API as a node.
 
-The service asks `check_rights` before it reads a body, and `check` before a route's function runs; `delegation` checks
-what that function does. Errors of the cluster pass
-`without_others` on their way to the caller.
+The service calls `check_rights` before it reads a body, and `check` before a handler runs; `tallymark.connections.delegation`
+checks the calls that the handler makes. Errors from the cluster pass through `without_others` before they reach the caller.
 """
 
 from __future__ import annotations

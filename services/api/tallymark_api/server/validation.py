@@ -1,4 +1,4 @@
-"""A request against its route: the path, the query parameters, and the document in the body. Pure."""
+"""Validates a request's path, query parameters and body against its route. Pure."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class CheckedRoute:
             raise problem(
                 400,
                 "invalid_argument",
-                f"the query parameters are wrong: {reason_of(error, self.route.params)}",
+                f"the query parameters are invalid: {reason_of(error, self.route.params)}",
             ) from None
 
     def document(self, body: bytes, headers: Mapping[str, str]) -> Any:
@@ -72,7 +72,7 @@ class CheckedRoute:
             return self._decoder.decode(body)
         except msgspec.ValidationError as error:
             reason = reason_of(error, self.route.body)
-            raise problem(400, "invalid_argument", f"the document is wrong: {reason}") from None
+            raise problem(400, "invalid_argument", f"the body is invalid: {reason}") from None
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise problem(400, "malformed", f"the body is not JSON: {error!s:.300}") from None
 

@@ -1,4 +1,4 @@
-"""Why a document doesn't have the form that a route asks for."""
+"""Words the error for a document that doesn't match its route's schema."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A request's file of CloudEvents, shown or loaded."""
+"""Previews or loads an uploaded file of CloudEvents."""
 
 from __future__ import annotations
 

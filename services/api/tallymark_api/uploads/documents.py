@@ -1,4 +1,4 @@
-"""The query parameters of `/v1/files`, and the documents of its answers."""
+"""The query parameters and response types of `/v1/files`."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ from msgspec import Meta
 
 
 class FileParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """How to read the file. A parameter that isn't given is found out."""
+    """How to read the file. Omitted parameters are detected."""
 
-    name: Annotated[str, Meta(description="The file's name, for a metric that it creates.")] = "usage"
+    name: Annotated[
+        str, Meta(description="The file's name, used to name a metric that the file creates.")
+    ] = "usage"
     metric: Annotated[str | None, Meta(description="The metric of all rows.")] = None
     metric_column: Annotated[str | None, Meta(description="The column that names each row's metric.")] = None
     account: Annotated[
@@ -31,9 +33,9 @@ class FileParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     id: Annotated[str | None, Meta(description="The column of event ids.")] = None
     operation: Annotated[str | None, Meta(description="The column of operations: add or remove.")] = None
     properties: Annotated[str | None, Meta(description="Columns of properties: region,plan=tier.")] = None
-    zone: Annotated[str | None, Meta(description="The zone of times without one. Default: the metric's.")] = (
-        None
-    )
+    zone: Annotated[
+        str | None, Meta(description="The time zone of times that have none. Default: the metric's.")
+    ] = None
     date_order: Annotated[
         Literal["dmy", "mdy"] | None, Meta(description="Whether 12/01/2026 is in January or December.")
     ] = None
@@ -50,34 +52,36 @@ class FileParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sums: Annotated[
         Literal["leave-out", "count"] | None,
         Meta(
-            description="What rows are whose account is called Total: sums of others, or usage. Default: by their values."
+            description="Whether rows whose account is called Total are sums of other rows, or usage. Default: detected from their values."
         ),
     ] = None
     source: Annotated[
         str,
-        Meta(description="A name for the file, so that its events differ from equal ones of other files."),
+        Meta(
+            description="A name for the file, which distinguishes its events from identical events in other files."
+        ),
     ] = ""
     cloud_source: Annotated[
         str,
         Meta(
-            description="With `id`: the `source` under which programs have sent these events as CloudEvents, too, so that they count "
-            "once; `lago` for Lago's client."
+            description="With `id`: the `source` under which programs also sent these events as CloudEvents, so that they count once; "
+            "`lago` for Lago's client."
         ),
     ] = ""
     load: Annotated[
         str | None,
-        Meta(description="Keep the events apart as a load of this name, which counts once it is applied."),
+        Meta(description="Stage the events as a load with this name, which counts once it is applied."),
     ] = None
     replace: Annotated[
         Literal["true", "false"],
         Meta(
-            description="With `load`: in place of what the load had. The new version can be applied once the file is stored to its end."
+            description="With `load`: replace the load's content. The new version can be applied once the whole file is stored."
         ),
     ] = "false"
     version: Annotated[
         str,
         Meta(
-            description="With `load`: add the events to this version, such as corrected rows to that of the file that had them."
+            description="With `load`: add the events to this version, for example to add corrected rows to the version of their original file."
         ),
     ] = ""
     encoding: Annotated[str | None, Meta(description="The encoding of text, such as cp1252.")] = None
@@ -87,7 +91,7 @@ class FileParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class FileMonth(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A metric's events of a month."""
+    """A metric's events in one month."""
 
     month: str  # in the metric's zone, such as 2026-11; "" without times
     events: int
@@ -113,7 +117,7 @@ class FileRow(msgspec.Struct, frozen=True):
 
 
 class FileLook(msgspec.Struct, frozen=True):
-    """What loading a file would do."""
+    """A preview of what loading a file would do."""
 
     preset: str | None  # the name of a known export
     account: str | None  # columns, by their meaning
@@ -130,17 +134,17 @@ class FileLook(msgspec.Struct, frozen=True):
     sealed: Annotated[
         int,
         Meta(
-            description="Rows in sealed billing periods. A load refuses them, unless they are stored already."
+            description="Rows in sealed billing periods. Loading refuses them, unless they are already stored."
         ),
     ] = 0
-    sealed_lines: Annotated[list[int], Meta(description="The lines of the first of these rows.")] = []
+    sealed_lines: Annotated[list[int], Meta(description="The line numbers of the first sealed rows.")] = []
     warnings: Annotated[
-        list[str], Meta(description="About names of accounts that can be taken for other names.")
+        list[str], Meta(description="Warnings about account names that look like other names.")
     ] = []
 
 
 class FileInLoad(msgspec.Struct, frozen=True):
-    """Events of a file that a load has already."""
+    """Events of a file that are already in a load."""
 
     metric: str
     load: str
@@ -148,7 +152,7 @@ class FileInLoad(msgspec.Struct, frozen=True):
 
 
 class FileLoaded(msgspec.Struct, frozen=True):
-    """Every event of the file is in the log."""
+    """The result of loading a file: every event is in the log."""
 
     rows: int
     stored: int  # events, by this request
@@ -158,44 +162,40 @@ class FileLoaded(msgspec.Struct, frozen=True):
     without: Annotated[
         list[str],
         Meta(
-            description="Dimensions by which some duplicates differ: an earlier file had a column more or less."
+            description="Dimensions in which some duplicates differ, because an earlier file had one column more or fewer."
         ),
     ] = []
     resembling: Annotated[
         int,
         Meta(
-            description="Stored events that may be there already, with other properties or ids. Load exports that change into a `load`."
+            description="Newly stored events that may already exist with other properties or ids. Use a `load` for exports that change."
         ),
     ] = 0
-    in_loads: Annotated[
-        list[FileInLoad], Meta(description="Of the duplicates, those that count in loads.")
-    ] = []
+    in_loads: Annotated[list[FileInLoad], Meta(description="The duplicates that count in loads.")] = []
     unfit_sums: Annotated[
         int,
         Meta(
-            description="Of the left out rows, those that state another sum than the rows above them have: the file may lack some."
+            description="Skipped total rows that don't match the sum of the rows above them. The file may be incomplete."
         ),
     ] = 0
     versions: Annotated[
         dict[str, str],
-        Meta(description="With `load`: by metric the version that has the events, to apply it."),
+        Meta(description="With `load`: for each metric, the version to apply."),
     ] = {}
     differing: Annotated[
         int,
         Meta(
-            description="Of the duplicates, those that the file has with another value, time or property: they count as they are stored."
+            description="Duplicates that have a different value, time or property in the file. The stored events count unchanged."
         ),
     ] = 0
-    created: Annotated[
-        list[str], Meta(description="Metrics that the file needed, and that nobody had created.")
-    ] = []
+    created: Annotated[list[str], Meta(description="Metrics that were created for the file.")] = []
     warnings: Annotated[
-        list[str], Meta(description="About names of accounts that can be taken for other names.")
+        list[str], Meta(description="Warnings about account names that look like other names.")
     ] = []
     other_loads: Annotated[
         list[str],
         Meta(
-            description="With `replace`: further metrics with a load of this name, for which the file has no rows. Revert those loads if "
-            "the former file had some."
+            description="With `replace`: other metrics that have a load with this name, but no rows in the file. Revert those loads if "
+            "they came from the file that is replaced."
         ),
     ] = []

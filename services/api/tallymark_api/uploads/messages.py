@@ -1,4 +1,4 @@
-"""What the server and a process that reads a file for it tell each other: messages in MessagePack, each behind its length."""
+"""The messages between the server and a file worker process: MessagePack, each with a length prefix."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class FileRead(msgspec.Struct, frozen=True, tag=True):
 
 
 class Way(msgspec.Struct, frozen=True):
-    """How a process reaches the cluster, as a node of it."""
+    """How a worker process connects to the cluster as a node."""
 
     addresses: list[str]  # of gateways
     inside: dict[str, str]  # where nodes reach other nodes that applications reach elsewhere

@@ -1,6 +1,6 @@
-"""A request's file of usage, recognised, shown or loaded as by the command `tallymark ingest`.
+"""Recognises, previews or loads an uploaded usage file, as the command `tallymark ingest` does.
 
-`serve` runs in a process of its own, which `file_reader` makes.
+`serve` runs in a separate process, which `worker` forks.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ from tallymark_protocol.periods.instants import to_ns
 from tallymark_runtime.network.tls import CertificateFiles, node_context
 from tallymark_runtime.system.clock import RealClock
 
-# Other callers' events wait behind a file's events in the gateway and the store, so a file has one small request under way.
+# Other callers' events wait behind a file's events in the gateway and the store, so a file has one small request in flight.
 _IN_FLIGHT: Final = 1
 _REQUEST_EVENTS: Final = 10_000
 _OPTION: Final = re.compile(r"--([a-z]+(?:-[a-z]+)*)")
@@ -157,7 +157,9 @@ def _found(read: _Read | CloudFile, wanted: FileToRead) -> FileRead:
     """Return what a file has. Raises InvalidRequestError where a key that is bound to accounts can't be compared with its accounts."""
     accounts = [*read.look.accounts] if wanted.names_accounts else None
     if accounts is not None and len(accounts) >= ACCOUNTS_MAX:
-        raise InvalidRequestError("the file has too many accounts for a key that is bound to some")
+        raise InvalidRequestError(
+            "the file has too many accounts for a key that is bound to specific accounts"
+        )
     if isinstance(read, CloudFile):
         if wanted.params.load is not None:
             # A key that doesn't cover one of the metrics is refused for that, and learns nothing of the metric.

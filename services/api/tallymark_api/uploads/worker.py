@@ -1,10 +1,12 @@
-"""The program that reads files for the HTTP API: `python -m tallymark_api.uploads.worker DESCRIPTOR`.
+"""The worker program that reads files for the HTTP API: `python -m tallymark_api.uploads.worker DESCRIPTOR`.
 
-A file can make whoever reads it take all memory, or go on for minutes without a pause. So each file has a process of its own, with limits
-that the system holds. Loading the libraries takes longer than most files: this program does it once, and then forks for each file.
+Reading a file can exhaust memory, or run for minutes without yielding. Each file therefore gets its own process, with limits that
+the operating system enforces. Importing the libraries takes longer than reading most files, so this program imports them once and
+forks for each file.
 
-The descriptor is that of a socket. With each byte, which has the number of a file's places, come two descriptors: that of a socket for the
-messages about the file, and the reading end of a pipe. When the server closes the other end, or ends itself, the system ends the process, whatever it does.
+DESCRIPTOR is a socket. For each file the server sends one byte, the number of pool slots that the file takes, with two
+descriptors: a socket for the messages about the file, and the read end of a pipe. When the server closes the other end of the
+pipe, or exits, the operating system kills the process, whatever it is doing.
 """
 
 from __future__ import annotations

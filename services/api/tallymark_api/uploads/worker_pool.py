@@ -1,6 +1,6 @@
-"""The processes that read files: a bounded place of their own, so that no file holds up the server.
+"""A bounded pool of processes that read files, so that no file blocks the server.
 
-`file_reader` is the program. A process ends with the request that it works for, also where it wouldn't notice by itself.
+The processes run the program `worker`. A process is killed when its request ends, even if it is too busy to notice.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class FileReader:
                 await self._writer.drain()
                 (size,) = LENGTH.unpack(await self._reader.readexactly(LENGTH.size))
                 if size > limits.FILE_ANSWER_BYTES_MAX:
-                    raise _beyond("gives too long an answer")
+                    raise _beyond("produces too large a response")
                 answer = decoded(await self._reader.readexactly(size))
         except TimeoutError:
             raise _beyond(f"takes over {seconds:.0f} s") from None
@@ -78,7 +78,7 @@ class FileReaders:
     def __init__(self) -> None:
         self._places = asyncio.Semaphore(limits.FILE_PLACES)
         self._turn = asyncio.Lock()  # held by the request that waits for its places
-        self._waiting = 0  # requests that wait for room
+        self._waiting = 0  # requests that wait for a free slot
         self._program: subprocess.Popen[bytes] | None = None  # forks for each file
         self._control: socket.socket | None = None
 
@@ -90,7 +90,7 @@ class FileReaders:
             BackpressureError: others have too many files read.
         """
         if self._waiting >= limits.FILES_WAITING_MAX:
-            raise BackpressureError("too many files wait to be read")
+            raise BackpressureError("too many files are waiting to be read")
         is_large = len(file) > limits.WORKBOOK_BYTES and file.startswith(_WORKBOOKS)
         places = limits.FILE_PLACES if is_large else 1
         taken = 0
@@ -133,7 +133,7 @@ class FileReaders:
                     self._end()
             else:
                 raise UnavailableError(
-                    "the program that reads files doesn't start: the server's log says why"
+                    "the worker that reads files failed to start: the server's log says why"
                 )
         finally:
             theirs.close()
@@ -165,5 +165,5 @@ class FileReaders:
             self._program = None
 
     def close(self) -> None:
-        """End all processes. Call it once, when no request is under way."""
+        """End all processes. Call it once, when no request is in progress."""
         self._end()

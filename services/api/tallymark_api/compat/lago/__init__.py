@@ -1,1 +1,1 @@
-"""The HTTP API of Lago, for programs that were written for it: events, billable metrics, and the current usage."""
+"""Lago-compatible routes: events, billable metrics and current usage."""

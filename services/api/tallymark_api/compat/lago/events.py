@@ -1,6 +1,7 @@
-"""Lago's events: one, or up to a hundred at once.
+"""Lago-compatible ingestion: a single event, or a batch of up to 100.
 
-A subscription is an account, and `transaction_id` the id of the event. A billable metric names the property that has its value.
+A subscription maps to an account, and `transaction_id` to the event id. The billable metric names the property that holds the
+value.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _encoder: Final = msgspec.json.Encoder(decimal_format="number")
 
 
 class LagoEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """An event. Lago passes over fields that it doesn't know, too."""
+    """An event. Unknown fields are ignored, as in Lago."""
 
     transaction_id: str
     external_subscription_id: str
@@ -40,14 +41,14 @@ class LagoEvent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LagoRequest(NamedTuple):
-    """The events of a request: as `store_events` takes them, and as Lago answers."""
+    """The events of a request, in the form that `store_events` takes and in the form of Lago's response."""
 
     events: Any
     stored: list[LagoStored]
 
 
 class LagoStored(msgspec.Struct, frozen=True, kw_only=True):
-    """An event that is stored."""
+    """A stored event."""
 
     transaction_id: str
     external_subscription_id: str
@@ -115,7 +116,7 @@ async def _read(context: ApiContext, call: Call, given: list[Any]) -> Reading:
     try:
         events = msgspec.convert(given, list[LagoEvent])
     except msgspec.ValidationError as error:
-        raise InvalidRequestError(f"an event is wrong: {error!s:.300}") from None
+        raise InvalidRequestError(f"an event is invalid: {error!s:.300}") from None
     if any(event.precise_total_amount_cents is not None for event in events):
         raise InvalidRequestError(
             "precise_total_amount_cents would be lost, as there are no prices here: send the amount as a property, and sum it with "

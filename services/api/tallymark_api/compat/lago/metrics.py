@@ -1,7 +1,7 @@
-"""Lago's billable metrics.
+"""Lago-compatible routes for billable metrics.
 
-What Lago's manual lists for them is done here as Lago does it, or refused with what to do instead: a setting that was passed over would
-change totals.
+Each setting in Lago's manual either works as in Lago, or is refused with advice on what to do instead. Silently ignoring a
+setting would change totals.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ _AGGREGATIONS: Final = {_name_of(kind): kind for kind in AggType if _name_of(kin
 
 
 class LagoFilter(msgspec.Struct, frozen=True):
-    """A property by which usage is told apart."""
+    """A property that usage can be filtered by."""
 
     key: str
     values: list[str] = []
@@ -132,7 +132,9 @@ def _path(what: str, name: str | None) -> str:
     if not name:
         raise InvalidRequestError(f"{what} must name a property of the events")
     if "." in name:
-        raise InvalidRequestError(f"{what} {name!r:.60} has a dot: send the property under a name without")
+        raise InvalidRequestError(
+            f"{what} {name!r:.60} has a dot: send the property under a name without dots"
+        )
     return f"$.{name}"
 
 
@@ -157,7 +159,7 @@ def _wanted(call: Call) -> LagoMetric:
     try:
         return msgspec.convert(call.document.get("billable_metric"), LagoMetric)
     except msgspec.ValidationError as error:
-        raise InvalidRequestError(f"the billable_metric is wrong: {error!s:.300}") from None
+        raise InvalidRequestError(f"the billable_metric is invalid: {error!s:.300}") from None
 
 
 async def create(context: ApiContext, call: Call) -> Answer:
@@ -169,8 +171,8 @@ async def create(context: ApiContext, call: Call) -> Answer:
     if lacks_events:
         # Lago would count them.
         raise InvalidRequestError(
-            f"another metric has events with the code {schema.code!r} already, and this one would lack them: create it by "
-            "POST /v1/metrics, with a `source`, to count those from now on"
+            f"another metric already has events with the code {schema.code!r}, and this metric would lack them: to count only "
+            "new events, create it with POST /v1/metrics and a `source`"
         )
     schema, _ = await created(context, call, schema)
     return Answer(200, {"billable_metric": document_of(schema)})
@@ -195,7 +197,7 @@ async def listed(context: ApiContext, call: Call) -> Answer:
     try:
         paging = msgspec.convert(dict(call.params), _Paging, strict=False)
     except msgspec.ValidationError as error:
-        raise InvalidRequestError(f"the query parameters are wrong: {error!s:.200}") from None
+        raise InvalidRequestError(f"the query parameters are invalid: {error!s:.200}") from None
     found = [document_of(schema) for schema in await covered(context, call)]
     size = max(1, len(found) if paging.per_page is None else paging.per_page)
     page, pages = max(1, paging.page), max(1, -(-len(found) // size))

@@ -1,4 +1,4 @@
-"""The units of a subscription's current usage, as Lago answers. Tallymark has no prices, so all amounts are 0.
+"""Lago-compatible route for a subscription's current usage. It reports units only: Tallymark has no prices, so all amounts are 0.
 
 Each metric has one charge, whose id and code are the metric's code.
 """
@@ -40,7 +40,7 @@ _CODES: Final = frozenset(
 
 
 class Question(msgspec.Struct, frozen=True, kw_only=True):
-    """What is asked of a subscription's usage."""
+    """A query of a subscription's usage."""
 
     subscription: str
     codes: list[str]  # of the only metrics; empty: all
@@ -103,7 +103,7 @@ def _chosen(schemas: list[MetricSchema], asked: Question) -> list[MetricSchema]:
     chosen = [schema for schema in chosen if keys <= {item.key for item in schema.filters}]
     if not chosen:
         raise NotFoundError(
-            f"no such metric tells its usage apart by {', '.join(keys):.80}: create it with these filters"
+            f"no matching metric can filter its usage by {', '.join(keys):.80}: create it with these filters"
         )
     return chosen
 
@@ -115,7 +115,7 @@ async def current_usage(context: ApiContext, call: Call) -> Answer:
     schemas = _chosen(await covered(context, call), asked)
     if asked.is_full and any(schema.agg_type is AggType.TIME_AVERAGE for schema in schemas):
         raise InvalidRequestError(
-            "a weighted sum is one of a billing period: leave full_usage out, or name another metric as billable_metric_code"
+            "a weighted sum covers a single billing period: leave full_usage out, or name another metric as billable_metric_code"
         )
     period = ALL_TIME if asked.is_full else current_billing_period()
     slots = asyncio.Semaphore(_ASKED_AT_ONCE)

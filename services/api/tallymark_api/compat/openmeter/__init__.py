@@ -1,1 +1,1 @@
-"""The HTTP API of OpenMeter, for programs that were written for it."""
+"""OpenMeter-compatible routes: events, meters, queries and subjects."""

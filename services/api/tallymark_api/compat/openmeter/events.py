@@ -1,4 +1,4 @@
-"""`POST /api/v1/events`: CloudEvents, as OpenMeter's clients send them. Lago's clients send theirs to the same address."""
+"""`POST /api/v1/events`: ingests CloudEvents from OpenMeter's clients. Lago's clients post their events to the same path."""
 
 from __future__ import annotations
 

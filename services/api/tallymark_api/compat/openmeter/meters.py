@@ -1,7 +1,7 @@
-"""`/api/v1/meters`: metrics that count CloudEvents, as OpenMeter describes them.
+"""`/api/v1/meters`: exposes metrics that count CloudEvents as OpenMeter meters.
 
-What OpenMeter's manual lists for meters is done here as OpenMeter does it, or refused with what to do instead: a setting that was passed
-over would change totals. Only `metadata` is text for people that isn't kept.
+Each meter setting in OpenMeter's manual either works as in OpenMeter, or is refused with advice on what to do instead. Silently
+ignoring a setting would change totals. The only exception is `metadata`, which is descriptive text and isn't stored.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class NewMeter(msgspec.Struct, frozen=True, rename="camel", kw_only=True, forbid
 
 
 class MeterChange(msgspec.Struct, frozen=True, rename="camel", kw_only=True, forbid_unknown_fields=True):
-    """What may change of a meter."""
+    """The fields of a meter that can be changed."""
 
     group_by: dict[str, str] | None = None
     description: str | None = None
@@ -128,7 +128,7 @@ def schema_of(meter: NewMeter) -> MetricSchema:
         raise InvalidRequestError("each meter is grouped by `subject` already: give this group another name")
     if any("*" in path for path in (meter.value_property or "", *groups.values())):
         raise InvalidRequestError(
-            "a path leads to one value: write $ and keys of the event's data, such as $.usage.tokens, without *"
+            "a path must select a single value: write $ and keys of the event's data, such as $.usage.tokens, without *"
         )
     aggregation = aggregation_of(kind)
     return MetricSchema(
@@ -196,7 +196,7 @@ async def listed(context: ApiContext, call: Call) -> Answer:
         listing = msgspec.convert(dict(call.params), _Listing, strict=False)
     except msgspec.ValidationError as error:
         raise InvalidRequestError(
-            f"meters are listed by their slugs, and no deleted ones: leave the parameter out ({error!s:.200})"
+            f"meters are always ordered by slug, and deleted meters aren't listed: leave the parameter out ({error!s:.200})"
         ) from None
     covered = call.grants.metrics
     found = await context.client.metrics.list(timeout=limits.CALL_SECONDS)
@@ -225,7 +225,7 @@ async def change(context: ApiContext, call: Call) -> Answer:
     code = call.path["meter"]
     _, meter = await found_meter(context, code)
     if wanted.group_by is not None and wanted.group_by != meter.group_by:
-        raise InvalidRequestError("the groups of a meter stay as they are: create another meter")
+        raise InvalidRequestError("the groups of a meter can't be changed: create another meter")
     text = wanted.description or wanted.name
 
     def described(schema: MetricSchema) -> MetricSchema:

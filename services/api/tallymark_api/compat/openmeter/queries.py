@@ -1,6 +1,6 @@
-"""`/api/v1/meters/{meter}/query`: usage by window, subject and group, as OpenMeter answers.
+"""`/api/v1/meters/{meter}/query`: returns usage by window, subject and group in OpenMeter's format.
 
-A parameter that can't be answered is refused: passed over, it would give the usage of others as well.
+An unsupported parameter is refused. If it were ignored, the response would include usage that the caller meant to filter out.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ _TEXT: Final = re.compile(r"""'((?:[^'\\]|\\.)*)'|"(?:[^"\\]|\\.)*\"""")  # as P
 
 
 class Condition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Which values of a group count: one of these two says so."""
+    """A filter on a group's values. Give one of the two fields."""
 
     one: str | None = msgspec.field(name="$eq", default=None)
     some: list[str] | None = msgspec.field(name="$in", default=None)
 
 
 class Question(msgspec.Struct, frozen=True, rename="camel", kw_only=True, forbid_unknown_fields=True):
-    """What is asked of a meter."""
+    """A query of a meter."""
 
     start: str | None = msgspec.field(name="from", default=None)
     end: str | None = msgspec.field(name="to", default=None)
@@ -67,7 +67,7 @@ class Row(msgspec.Struct, frozen=True, rename="camel", kw_only=True):
 
 
 class Result(msgspec.Struct, frozen=True, rename="camel", kw_only=True, omit_defaults=True):
-    """The answer to a question."""
+    """The result of a query."""
 
     data: list[Row]
     start: str | None = msgspec.field(name="from", default=None)
@@ -116,7 +116,8 @@ def _converted(document: Any) -> Question:
         found = msgspec.convert(document, Question)
     except msgspec.ValidationError as error:
         raise InvalidRequestError(
-            f"the question is wrong: {error!s:.300}. Filters are the `subject`, `filterGroupBy`, and advanced ones with $eq or $in"
+            f"the query is invalid: {error!s:.300}. The supported filters are `subject`, `filterGroupBy`, and advanced "
+            "filters with $eq or $in"
         ) from None
     if found.window_size is not None and found.window_size not in _WINDOWS:
         raise InvalidRequestError(f"windowSize {found.window_size!r:.40} is none of {', '.join(_WINDOWS)}")
@@ -142,7 +143,7 @@ def _filters(asked: Question) -> dict[str, list[str]]:
 
 
 class _Asking:
-    """Asks the questions that a meter's question is made of."""
+    """Runs the Tallymark queries that make up a meter query."""
 
     def __init__(self, context: ApiContext, schema: MetricSchema, asked: Question, period: Period) -> None:
         self._client = context.client
@@ -211,7 +212,7 @@ class _Asking:
 
     def _check_count(self) -> None:
         if self._count > QUERY_ROWS_MAX:
-            raise InvalidRequestError(f"the answer would have more than {QUERY_ROWS_MAX} rows")
+            raise InvalidRequestError(f"the response would have more than {QUERY_ROWS_MAX} rows")
 
     def _value(self, totals: Totals, subject: str | None) -> Decimal:
         """Return the one number of a row. All subjects together count as one subject."""

@@ -1,6 +1,6 @@
-"""`/api/v1/subjects`: accounts, as OpenMeter describes them.
+"""`/api/v1/subjects`: exposes accounts as OpenMeter subjects.
 
-An account needs no creation. Of a subject's texts for people, its display name and its metadata, none is kept.
+Accounts don't have to be created. A subject's display name and metadata aren't stored.
 """
 
 from __future__ import annotations

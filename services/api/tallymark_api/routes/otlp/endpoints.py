@@ -1,4 +1,4 @@
-"""`POST /otlp/v1/metrics` and `/otlp/v1/traces`: each point counts for the metrics whose source names it."""
+"""`POST /otlp/v1/metrics` and `/otlp/v1/traces`: receive exports. Each point counts for the metrics whose source matches it."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ ROUTES: Final = [
     Route(
         "POST",
         path,
-        "Store the usage in an export of OpenTelemetry",
+        "Store the usage in an OpenTelemetry export",
         partial(_store, signal),
         {200: bytes},
         Permit(SENDERS, reads=partial(_read, signal)),

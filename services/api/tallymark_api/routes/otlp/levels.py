@@ -1,4 +1,4 @@
-"""The readings of gauges for metrics over time. A reading is a level, and not a change."""
+"""Stores gauge readings for `time_sum` and `time_average` metrics. A reading is an absolute level, not a change."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tallymark_runtime.auth.delegation import with_right_to_read
 
 _AT_ONCE: Final = 8  # amounts whose levels are being set
 _AMBIGUOUS: Final = (
-    "readings of one account differ in attributes that are no dimensions, so each would replace the other's level: "
+    "readings of one account differ in attributes that aren't dimensions, so each would replace the other's level: "
     "declare those attributes as dimensions, or report one reading for the account"
 )
 
@@ -101,7 +101,7 @@ class Levels:
         except* TallymarkError as errors:
             raise errors.exceptions[0] from None
         except* TimeoutError:
-            raise UnavailableError("the levels could not be set in time: repeat the export") from None
+            raise UnavailableError("the levels could not be set in time: retry the export") from None
         return refused
 
 

@@ -1,4 +1,4 @@
-"""The usage in an export: the events and levels that its points make for the metrics whose source names them."""
+"""Converts the points of an OTLP export into events and levels for the metrics whose source matches them."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ _REPEATS_CHILDREN: Final = (
     "these spans don't count, because they repeat the usage of their children: if two instrumentations report the same calls, "
     "choose one with the source's `where` and $.otel.scope.name"
 )
-_NO_TOKENS: Final = "these calls of models report no tokens: they have failed, or are streams, which need stream_options with include_usage"
+_NO_TOKENS: Final = "these model calls report no tokens: they failed, or are streams, which need stream_options with include_usage"
 _NO_INTERVAL: Final = (
     "these points count, but cover no time. An observable counter reports its whole value like this after each start of its process: "
     "let its callback subtract the value at the start, or report a gauge to a metric with the aggregation latest"
 )
 _NO_INSTANCE: Final = (
-    "points that equal earlier ones were taken for repeats, but may come from another process: give each process its own "
-    "service.instance.id, in Node.js with OTEL_NODE_RESOURCE_DETECTORS=all"
+    "points that equal earlier points were treated as retries, but may come from another process: give each process "
+    "its own service.instance.id, in Node.js with OTEL_NODE_RESOURCE_DETECTORS=all"
 )
 
 
