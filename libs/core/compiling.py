@@ -1,7 +1,7 @@
-"""Compiles the native core: for the package's build (`hatch_build`), and for make when a source has changed.
+"""Compiles the native core, for the package build (`hatch_build`) and for make when a source file changes.
 
-The machine's own C compiler is taken if it can make a library that loads. Otherwise the package `ziglang` has one; pyproject.toml
-pins it.
+The system's C compiler is used if it can produce a loadable library. Otherwise the compiler from the `ziglang` package is used,
+which pyproject.toml pins.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def _works(compiler: list[str]) -> bool:
 def zig_compiler(machine: str = platform.machine(), libc: str = "") -> list[str]:
     """Return the command of the compiler in the package `ziglang`, for a kind of processor. Raises CompileError."""
     if importlib.util.find_spec("ziglang") is None:
-        raise CompileError("there is no C compiler that works, and the package ziglang isn't installed")
+        raise CompileError("no working C compiler was found, and the ziglang package isn't installed")
     # Without a target it compiles for the very processor that it runs on.
     libc = libc or (OLD_GLIBC if platform.libc_ver()[0] == "glibc" else "musl")
     return [sys.executable, "-m", "ziglang", "cc", "-target", f"{machine}-linux-{libc}"]

@@ -1,9 +1,9 @@
-"""Builds the fuzz targets of the native core, which are in the folder `fuzz`, and runs one of them by hand.
+"""Builds the native core's fuzz targets (in the `fuzz` folder), and runs one target from the command line.
 
 usage: python libs/core/fuzzing.py TARGET [--seconds SECONDS] [--seed SEED]
 
-libFuzzer chooses the inputs where clang has it; elsewhere a loop of plain mutations does, under the sanitizers of gcc. An input
-that breaks a target goes to the target's folder in `fuzz/corpus`, under a name that begins with `found-`.
+libFuzzer generates the inputs if clang provides it. Otherwise a simple mutation loop runs under gcc's sanitizers. An input that
+crashes a target is saved in the target's folder in `fuzz/corpus`, with a name that starts with `found-`.
 """
 
 from __future__ import annotations

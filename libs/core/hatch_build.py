@@ -1,4 +1,4 @@
-"""The part of the package's build that compiles the native core."""
+"""The Hatch build hook that compiles the native core."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Builds of the native core for tests: one with the sanitizers of gcc, and one with the switches of `defects.h`.
+"""Test builds of the native core: one with gcc's sanitizers, and one with the defect switches of `defects.h`.
 
-Both are made where a source has changed, in the virtual environment, and shared by all processes.
+Both builds are stored in the virtual environment, shared by all processes, and rebuilt when a source file changes.
 """
 
 from __future__ import annotations

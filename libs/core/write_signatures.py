@@ -1,4 +1,4 @@
-"""Writes the types of the core's functions, from their prototypes, so that mypy checks every call."""
+"""Generates type stubs from the core's C prototypes, so that mypy checks every call into the core."""
 
 from __future__ import annotations
 

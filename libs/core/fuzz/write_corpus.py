@@ -1,8 +1,8 @@
-"""Writes the corpus of the fuzz targets: bytes as the product itself writes them.
+"""Writes the seed corpus of the fuzz targets, using the product's own encoders.
 
 usage: python libs/core/fuzz/write_corpus.py
 
-Inputs that a fuzzer has found lie beside them, under names that begin with `found-`; this script leaves those alone.
+Inputs that a fuzzer found are in the same folders, with names that start with `found-`. This script doesn't touch them.
 """
 
 from __future__ import annotations

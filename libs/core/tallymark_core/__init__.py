@@ -1,6 +1,6 @@
-"""The native core: everything that touches columns of events and the state that they change.
+"""The native core: C code that processes event columns and updates the state derived from them.
 
-`native/tallymark_core.h` is its table of contents, `library` loads it.
+`native/tallymark_core.h` declares its interface, and `library` loads it.
 """
 
 

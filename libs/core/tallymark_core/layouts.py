@@ -1,8 +1,8 @@
-"""Where the fields of the core's structs lie in rows of numbers: `rows[:, ScanRow.COUNT]`.
+"""Column indices of the core's struct fields, for numpy arrays with one struct per row: `rows[:, ScanRow.COUNT]`.
 
-The header has the structs, and this module reads them, so that Python and C can't disagree about a field's place. Each class has the
-places of a struct's fields, in words of eight bytes, and `WORDS`, their number. A field that is a struct itself has its own place and
-those of its fields: `VALUE`, `VALUE_LO`. `make signatures` writes the classes' types.
+This module parses the struct definitions in the C header, so Python and C can't disagree about a field's position. Each class holds
+the offsets of one struct's fields, in 8-byte words, and the struct's size as `WORDS`. A nested struct has an offset for itself and
+one for each of its fields: `VALUE`, `VALUE_LO`. `make signatures` generates the type stubs of these classes.
 """
 
 from __future__ import annotations

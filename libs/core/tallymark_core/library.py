@@ -1,12 +1,12 @@
-"""The native library: finding it, checking that it fits, and calling it.
+"""Locates and loads the native library, checks that it matches the sources, and exposes its functions.
 
-`core` has a function for each prototype of `native/tallymark_core.h`, without the prefix `tm_`. This module reads the
-prototypes, so that Python and C can't disagree about arguments. The library keeps no reference to what it is given: the
-caller's arrays live until the call returns.
+`core` has a function for each prototype in `native/tallymark_core.h`, without the `tm_` prefix. This module parses the
+prototypes, so Python and C can't disagree about arguments. The library keeps no reference to its arguments: the caller's
+arrays must only stay alive until the call returns.
 
-An argument for a pointer is a contiguous numpy array, `bytes`, a ctypes structure, or None for NULL. An argument for a number
-is an `int` or a `bool`; numpy's own numbers are refused. Functions marked TM_DIRECT take an address in place of an array or a
-structure: `Found.address`, `Structure.address`.
+A pointer argument is a contiguous numpy array, `bytes`, a ctypes structure, or None for NULL. A numeric argument is an `int` or
+a `bool`; numpy scalars are rejected. Functions marked TM_DIRECT take an address instead of an array or a structure:
+`Found.address`, `Structure.address`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The types of the core's functions, for mypy: they stand in `signatures.pyi`, which `make signatures` writes."""
+"""Runtime placeholder for `signatures.pyi`, which gives mypy the types of the core's functions. `make signatures` generates that stub."""
 
 
 class Signatures:

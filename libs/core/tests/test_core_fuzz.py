@@ -1,4 +1,4 @@
-"""The fuzz targets of the native core under the sanitizers of gcc: whatever a network or a disk brings, the core copes with it."""
+"""Runs the native core's fuzz targets under gcc's sanitizers: the core must handle any bytes from the network or a disk."""
 
 import runpy
 import subprocess

@@ -1,4 +1,4 @@
-"""The hashes of the native core against the standard library and against themselves."""
+"""Checks the native core's hash functions against the standard library and against each other."""
 
 import hashlib
 import random

@@ -1,4 +1,4 @@
-"""The library, its header, and what Python knows of both."""
+"""Checks that the native library, its header and the Python bindings agree."""
 
 import ctypes
 import re

@@ -1,4 +1,4 @@
-"""The native core under the sanitizers of gcc, which end a process that reads or writes where it must not."""
+"""Runs the native core under gcc's sanitizers, which abort the process on an invalid memory access."""
 
 import runpy
 import subprocess

@@ -1,25 +1,25 @@
-"""Every error of the system, its code on the wire, and the verdicts on single events.
+"""The exception hierarchy, the error codes on the wire, and the verdicts on individual events.
 
     TallymarkError                 code, retriable, message, details
      ├─ ServerError                the service failed, or sent a code this version doesn't know
-     ├─ BackpressureError          too much load or no room: wait (`retry_after_ms`) and call again
-     ├─ AlreadyExistsError         the code, name or id is taken (`identical`: by an equal metric or feature)
+     ├─ BackpressureError          overloaded or out of disk space: wait (`retry_after_ms`) and retry
+     ├─ AlreadyExistsError         the code, name or id is in use (`identical`: by an equal metric or feature)
      ├─ NotFoundError              nothing exists under that name
-     ├─ LimitReachedError          the account has too little left of a feature
+     ├─ LimitReachedError          the account's remaining balance of a feature is too low
      ├─ InvalidRequestError        the request can never succeed as it is
-     │   └─ NotAllowedError        the caller's key doesn't cover it
-     ├─ UnavailableError           no node could serve the request: no leader, damaged copies, timeout, closed
-     ├─ OutcomeUnknownError        the request may have taken effect or not; assume neither
+     │   └─ NotAllowedError        the caller's key doesn't permit the request
+     ├─ UnavailableError           no node could serve the request: no leader, damaged replicas, timeout, closed
+     ├─ OutcomeUnknownError        the request may or may not have taken effect
      └─ ProtocolError
-         ├─ LocalProtocolError     this side was about to break the protocol (a defect here)
-         └─ RemoteProtocolError    the other side's bytes break the protocol
+         ├─ LocalProtocolError     this side was about to violate the protocol (a local bug)
+         └─ RemoteProtocolError    the peer's bytes violate the protocol
 
-An error travels as a `WireError`: a code of `ErrorCode`, whether the same request may be sent again, a sentence, and
-a few details. `to_wire` turns any exception into a `WireError`, `error_from_wire` turns it back. Codes are never
-renumbered; a code that the receiver doesn't know becomes a `ServerError` that keeps the number.
+An error is transmitted as a `WireError`: an `ErrorCode`, whether the request may be retried, a message, and a few details.
+`to_wire` converts any exception to a `WireError`, and `error_from_wire` converts it back. Codes are never renumbered. A code
+that the receiver doesn't know becomes a `ServerError` that keeps the number.
 
-A request can succeed while single events in it fail. The outcome of an event is a `Reason`: the leader's verdict,
-stored in the log beside the event, so these numbers are part of the disk format. `sentence` puts it into English.
+A request can succeed while individual events in it fail. The outcome of an event is a `Reason`: the leader's verdict, which is
+stored in the log with the event, so these numbers are part of the disk format. `sentence` formats a verdict as English text.
 """
 
 from __future__ import annotations
@@ -33,40 +33,40 @@ from tallymark_protocol import limits
 
 
 class ErrorCode(enum.IntEnum):
-    """Codes of errors on the wire; numbers never change."""
+    """The error codes on the wire. The numbers never change."""
 
-    INTERNAL = 1
+    INTERNAL = 1  # the server hit an unexpected error
 
-    # The request is wrong, and repeating it can't help.
-    MALFORMED = 16
-    UNSUPPORTED_VERSION = 17
-    INVALID_ARGUMENT = 18
-    INVALID_SCHEMA = 19
-    TOO_LARGE = 20
-    SEQUENCE_REUSED = 21  # a producer's sequence came again with other content
-    NOT_ALLOWED = 22  # the caller's key doesn't cover the request
+    # The request is invalid, and a retry can't succeed.
+    MALFORMED = 16  # the request can't be decoded, or violates the protocol
+    UNSUPPORTED_VERSION = 17  # the server's version doesn't support the client or the request
+    INVALID_ARGUMENT = 18  # an argument is invalid
+    INVALID_SCHEMA = 19  # a definition, or a change to it, is invalid
+    TOO_LARGE = 20  # a size or count limit is exceeded
+    SEQUENCE_REUSED = 21  # a producer reused a sequence number with different content
+    NOT_ALLOWED = 22  # the caller's key is missing or doesn't permit the request
 
-    # The request names something that is, or isn't, there.
-    UNKNOWN_METRIC = 32
-    METRIC_EXISTS = 33
-    NOT_FOUND = 34
-    EVENTS_DROPPED = 35  # the raw events that the request needs were dropped after their retention, or erased
-    KEY_EXISTS = 36
-    LIMIT_REACHED = 37
-    FEATURE_EXISTS = 38
-    ID_USED = 39  # of a grant or a reservation
-    CHANGED = 40  # the request relies on a state that another change has ended meanwhile
+    # The request conflicts with what exists, or refers to something that doesn't.
+    UNKNOWN_METRIC = 32  # no metric has this code
+    METRIC_EXISTS = 33  # a metric with this code already exists
+    NOT_FOUND = 34  # the requested object doesn't exist
+    EVENTS_DROPPED = 35  # the required raw events are past their retention, or were erased
+    KEY_EXISTS = 36  # a key with this name already exists
+    LIMIT_REACHED = 37  # the account's remaining balance of the feature is too low
+    FEATURE_EXISTS = 38  # a feature with this code already exists
+    ID_USED = 39  # the id of the grant or reservation is already in use
+    CHANGED = 40  # a concurrent change invalidated the state that the request relies on
 
     # The request may succeed later, or at another node.
-    OVERLOADED = 48
-    DISK_FULL = 49
-    NOT_LEADER = 50
-    PARTITION_UNAVAILABLE = 51
-    PARTITION_DAMAGED = 52  # too few undamaged copies: an operator must act, retrying doesn't help
-    TIMEOUT = 53
-    CLOSED = 54
+    OVERLOADED = 48  # the server is overloaded; wait and retry
+    DISK_FULL = 49  # the server is out of disk space
+    NOT_LEADER = 50  # the store isn't the partition's leader
+    PARTITION_UNAVAILABLE = 51  # no node can serve the request at the moment
+    PARTITION_DAMAGED = 52  # too few replicas are undamaged; an operator must act, and retries don't help
+    TIMEOUT = 53  # the request didn't complete in time
+    CLOSED = 54  # the connection failed, or the client or server is closed
 
-    OUTCOME_UNKNOWN = 64
+    OUTCOME_UNKNOWN = 64  # the request may or may not have taken effect
 
 
 class WireError(msgspec.Struct, frozen=True):
@@ -79,13 +79,13 @@ class WireError(msgspec.Struct, frozen=True):
 
 
 class TallymarkError(Exception):
-    """The root of the tree of errors that this project raises on purpose.
+    """The base class of all errors that Tallymark raises.
 
     Attributes:
         code: an `ErrorCode`, or a plain int from a newer server.
-        retriable: whether the very same request may be sent again, and might then succeed.
-        message: a sentence, lower-case, without a full stop.
-        details: further values, by name; of types that MessagePack carries.
+        retriable: whether the same request may be retried, and might then succeed.
+        message: a description of the error, in lower case and without a full stop.
+        details: additional values by name, of types that MessagePack can encode.
     """
 
     default_code: ClassVar[ErrorCode] = ErrorCode.INTERNAL
@@ -121,76 +121,76 @@ def _rebuild(kind: type[TallymarkError], args: tuple[Any, ...], state: dict[str,
 
 
 class ServerError(TallymarkError):
-    """The service failed in a way that says nothing about the request."""
+    """The server failed for a reason unrelated to the request, or sent an error code that this version doesn't know."""
 
 
 class BackpressureError(TallymarkError):
-    """The service has no room for the request now. Wait, for `retry_after_ms` if it is given, and call again."""
+    """The server is overloaded or out of disk space. Wait, for `retry_after_ms` if it is set, and retry."""
 
     default_code = ErrorCode.OVERLOADED
     default_retriable = True
 
     @property
     def retry_after_ms(self) -> int | None:
-        """How long to wait before the next try; None if the server didn't say."""
+        """The milliseconds to wait before retrying, or None if the server didn't specify a delay."""
         value = self.details.get("retry_after_ms")
         # `type`, not `isinstance`: details come from a peer, and True is not a duration.
         return value if type(value) is int and value >= 0 else None
 
 
 class AlreadyExistsError(TallymarkError):
-    """A metric or feature with that code, a key with that name, or a grant or reservation with that id exists.
+    """The code of a metric or feature, the name of a key, or the id of a grant or reservation is already in use.
 
-    `identical` tells whether it is this very one.
+    `identical` tells whether the existing definition equals the requested definition.
     """
 
     default_code = ErrorCode.METRIC_EXISTS
 
     @property
     def identical(self) -> bool:
-        """Whether the existing metric's schema equals the sent one, so that nothing is left to do."""
+        """Whether the existing metric or feature equals the requested definition, in which case nothing needs to be done."""
         return self.details.get("identical") is True
 
 
 class NotFoundError(TallymarkError):
-    """Nothing exists under that name."""
+    """The requested object, such as a metric or a feature, doesn't exist."""
 
     default_code = ErrorCode.NOT_FOUND
 
 
 class LimitReachedError(TallymarkError):
-    """The account has too little left of a feature. `left` says how much."""
+    """The account's remaining balance of a feature is too low for the request. `left` is the balance."""
 
     default_code = ErrorCode.LIMIT_REACHED
 
     @property
     def left(self) -> int | None:
-        """What the account has left; None if the server didn't say."""
+        """The account's remaining balance, or None if the server didn't report it."""
         value = self.details.get("left")
         return value if type(value) is int else None
 
 
 class InvalidRequestError(TallymarkError):
-    """The request breaks a rule or a limit. The message says which; sending it again can't help."""
+    """The request violates a rule or a limit, which the message names. Retrying the same request can't succeed."""
 
     default_code = ErrorCode.INVALID_ARGUMENT
 
 
 class NotAllowedError(InvalidRequestError):
-    """The caller shows no key, or one that doesn't cover the request. The message says what is missing."""
+    """The caller sent no key, or a key that doesn't permit the request. The message says what is missing."""
 
     default_code = ErrorCode.NOT_ALLOWED
 
 
 class UnavailableError(TallymarkError):
-    """No node could serve the request now. It had no effect, or is safe to repeat under its identity."""
+    """No node could serve the request. The request had no effect, or is deduplicated if it is retried with the same identity."""
 
     default_code = ErrorCode.PARTITION_UNAVAILABLE
     default_retriable = True
 
 
 class OutcomeUnknownError(TallymarkError):
-    """The request may have taken effect or not, and can't be repeated under its identity. Assume neither."""
+    """The request may or may not have taken effect, and a retry can't be recognized as the same request. Assume neither outcome."""
 
     default_code = ErrorCode.OUTCOME_UNKNOWN
 
@@ -279,42 +279,45 @@ def to_wire(error: BaseException) -> WireError:
 
 
 class Reason(enum.IntEnum):
-    """The outcome of one event. Part of the log's format: numbers never change."""
+    """The outcome of one event: accepted, a duplicate, or the reason it was rejected.
 
-    ACCEPTED = 0
-    DUPLICATE = 1  # its event id is stored already, with the same payload
-    CONFLICT = 2  # its event id is stored already, with another payload
-    REPEAT = 3  # its chunk is in the log already, so it isn't counted again
+    The numbers are part of the log format and never change.
+    """
 
-    UNKNOWN_METRIC = 16
-    BAD_OPERATION = 17
-    TIME_IN_FUTURE = 18
-    TIME_BEFORE_EPOCH = 19
-    PERIOD_SEALED = 20
-    VALUE_OUT_OF_RANGE = 21
-    VALUE_NOT_TEXT = 22
-    VALUE_NOT_NUMBER = 23
-    PROPERTIES_TOO_LARGE = 24
-    INVALID_PROPERTY = 25
-    INVALID_EVENT_ID = 26
-    INVALID_ACCOUNT = 27
-    INVALID_TIMESTAMP = 28
-    INVALID_METRIC_CODE = 29
-    VALUE_TEXT_TOO_LARGE = 30
-    TOO_MANY_ACCOUNTS = 31
-    INVALID_GRANT = 32
-    GRANTED_BEFORE = 33  # the account has the grant already, on these terms
-    GRANT_CONFLICT = 34  # the account has a grant with this id, on other terms
-    UNKNOWN_GRANT = 35
-    LIMIT_REACHED = 36  # of events that take: their feature has too little left
-    NO_FEATURE = 37  # of events that take: their metric draws on no feature
-    REFUSED_TOGETHER = 38  # another event of its chunk is refused, and the chunk's events stand together
-    LEDGER_METRIC = 39  # its metric has the overage or the alerts of a feature
-    ACCOUNT_ERASED = 40
+    ACCEPTED = 0  # the event is stored
+    DUPLICATE = 1  # an event with this id and the same content is already stored
+    CONFLICT = 2  # an event with this id but different content is already stored
+    REPEAT = 3  # the call is a retry that is already stored, so the event isn't counted again
+
+    UNKNOWN_METRIC = 16  # no metric has this code
+    BAD_OPERATION = 17  # the metric's aggregation doesn't allow the operation type
+    TIME_IN_FUTURE = 18  # the timestamp is more than one hour ahead of the server's clock
+    TIME_BEFORE_EPOCH = 19  # the timestamp is before 1970
+    PERIOD_SEALED = 20  # the timestamp is in a sealed billing period
+    VALUE_OUT_OF_RANGE = 21  # the value is outside the metric's range
+    VALUE_NOT_TEXT = 22  # the metric counts unique strings, but the value isn't a string
+    VALUE_NOT_NUMBER = 23  # the metric takes integers, but the value isn't an integer
+    PROPERTIES_TOO_LARGE = 24  # the properties exceed the size limit
+    INVALID_PROPERTY = 25  # a property key or value isn't a string of an allowed length
+    INVALID_EVENT_ID = 26  # the event id is empty, too long or of an unsupported type
+    INVALID_ACCOUNT = 27  # the account is neither a valid number nor a valid name
+    INVALID_TIMESTAMP = 28  # the timestamp is neither a timezone-aware datetime nor integer nanoseconds
+    INVALID_METRIC_CODE = 29  # the metric code has an invalid length or character
+    VALUE_TEXT_TOO_LARGE = 30  # the string value exceeds the size limit
+    TOO_MANY_ACCOUNTS = 31  # the account name is new, and the cluster is at its limit of names
+    INVALID_GRANT = 32  # the grant has no id, or an invalid amount, terms or time range
+    GRANTED_BEFORE = 33  # the account already has this grant, with the same terms
+    GRANT_CONFLICT = 34  # the account has a grant with this id but different terms
+    UNKNOWN_GRANT = 35  # the grant to be changed doesn't exist
+    LIMIT_REACHED = 36  # the take is refused because the account's remaining balance is too low
+    NO_FEATURE = 37  # the take is refused because its metric draws on no feature
+    REFUSED_TOGETHER = 38  # another event in the same all-or-nothing call was refused
+    LEDGER_METRIC = 39  # the metric holds a feature's overage or alerts, and only the server writes to it
+    ACCOUNT_ERASED = 40  # the account was erased
 
     @property
     def rejected(self) -> bool:
-        """Whether the event was refused for a fault of its own; false for duplicates and repeats."""
+        """Whether the event was rejected. False for accepted events, duplicates and retried chunks."""
         return self is Reason.CONFLICT or self >= Reason.UNKNOWN_METRIC
 
 
@@ -322,7 +325,7 @@ _SENTENCES: dict[int, str] = {
     Reason.ACCEPTED: "stored",
     Reason.DUPLICATE: "an event with this id and the same content is stored already",
     Reason.CONFLICT: "an event with this id but other content is stored already",
-    Reason.REPEAT: "its chunk is stored already",
+    Reason.REPEAT: "the call is a retry, and its events are already stored",
     Reason.UNKNOWN_METRIC: "no metric has this code",
     Reason.BAD_OPERATION: "the metric's aggregation doesn't allow this operation",
     Reason.TIME_IN_FUTURE: "its timestamp is more than one hour ahead of the server's clock",
@@ -346,19 +349,19 @@ _SENTENCES: dict[int, str] = {
     Reason.INVALID_TIMESTAMP: "its timestamp must be an aware datetime or whole nanoseconds since 1970 (UTC)",
     Reason.INVALID_METRIC_CODE: "a metric code is 1 to 64 characters of a-z A-Z 0-9 _ . : -",
     Reason.VALUE_TEXT_TOO_LARGE: f"its value is a string of more than {limits.VALUE_TEXT_BYTES_MAX - 1} bytes",
-    Reason.TOO_MANY_ACCOUNTS: "its account is new, and the cluster has as many names of accounts as it may have",
+    Reason.TOO_MANY_ACCOUNTS: "its account is new, and the cluster has reached its limit of account names",
     Reason.INVALID_GRANT: (
-        "it is no grant: it has no id, a negative amount or unknown terms, would be over before it begins, or starts amid usage whose raw "
+        "the grant is invalid: it has no id, a negative amount or unknown terms, ends before it starts, or starts amid usage whose raw "
         "events are past retain_raw_days"
     ),
     Reason.GRANTED_BEFORE: "the account has this very grant already",
     Reason.GRANT_CONFLICT: "the account has a grant with this id on other terms",
-    Reason.UNKNOWN_GRANT: "the account has no grant with the id that it changes",
+    Reason.UNKNOWN_GRANT: "the account has no grant with this id",
     Reason.LIMIT_REACHED: "the account has too little left for it",
-    Reason.NO_FEATURE: "no feature says how much of its metric the account may use",
-    Reason.REFUSED_TOGETHER: "it is stored together with other events or not at all, and one of these is refused",
-    Reason.LEDGER_METRIC: "its metric has the overage or the alerts of a feature, which only the service itself stores",
-    Reason.ACCOUNT_ERASED: "its account was erased, and takes no events",
+    Reason.NO_FEATURE: "its metric draws on no feature, so there is no limit to check",
+    Reason.REFUSED_TOGETHER: "another event in the same all-or-nothing call was refused",
+    Reason.LEDGER_METRIC: "its metric holds a feature's overage or alerts, and only the server writes to it",
+    Reason.ACCOUNT_ERASED: "its account was erased, and accepts no events",
 }
 
 

@@ -1,6 +1,6 @@
-"""Every limit of the system.
+"""Constants for all size, count and time limits of the system.
 
-`docs/limits.md` has them as a table, with the error that each gives; a test compares the two.
+docs/reference/limits.md lists them in a table, with the error for exceeding each limit. A test keeps the table in sync.
 """
 
 METRIC_CODE_PATTERN = r"[a-zA-Z0-9_.:-]{1,64}"

@@ -1,4 +1,4 @@
-"""Internal metrics: those that Tallymark keeps for its own records. The start of a metric's code tells its kind. Pure."""
+"""The kinds of internal metrics, which Tallymark keeps for its own records. The prefix of a metric's code gives its kind. Pure."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The public value types: events, metric schemas, their enums.
+"""The public value types: events, metric schemas, features, and their enums.
 
-The SDK exports these types and messages carry them. They hold data and no rules: `schema` validates a `MetricSchema`,
-`chunk` encodes `Event`s, `periods` does the calendar.
+The SDK exports these types, and messages carry them. They hold data but no rules: `definitions.metrics` validates a
+`MetricSchema`, `chunks.events` encodes `Event`s, and `periods` does the calendar arithmetic.
 """
 
 from __future__ import annotations
@@ -22,117 +22,113 @@ SCALE = 1_000_000  # `scale(1)`: values carry six decimals
 
 
 class PeriodType(enum.IntEnum):
-    """How a metric's time divides into billing periods."""
+    """How a metric divides time into billing periods."""
 
-    FIXED_30_DAYS = 0  # windows of 30 days (of 24 h) from 1970-01-01T00:00Z
-    CALENDAR = 1  # months from `billing_cycle_day`, in the metric's time zone
-    DAY = 2
-    YEAR = 3
-    LIFETIME = 4
+    FIXED_30_DAYS = 0  # consecutive windows of 30 x 24 hours, starting at 1970-01-01T00:00Z
+    CALENDAR = 1  # months that start on `billing_cycle_day`, in the metric's time zone
+    DAY = 2  # calendar days in the metric's time zone
+    YEAR = 3  # calendar years in the metric's time zone
+    LIFETIME = 4  # a single period that never ends
 
 
 class UniqueType(enum.IntEnum):
-    """What the values of a COUNT_UNIQUE metric are."""
+    """The type of the values of a COUNT_UNIQUE metric."""
 
-    UINT64 = 0
-    INT64 = 1
-    STRING = 2  # hashed to 128 bits; the event's `value` is then a string
+    UINT64 = 0  # unsigned 64-bit integers
+    INT64 = 1  # signed 64-bit integers
+    STRING = 2  # strings, which are hashed to 128 bits
 
 
 class OperationType(enum.IntEnum):
-    """What an event does to a COUNT_UNIQUE set. NONE means ADD."""
+    """Whether an event adds its value to the set of a COUNT_UNIQUE metric, or removes it."""
 
-    NONE = 0
-    ADD = 1
-    REMOVE = 2
+    NONE = 0  # the default; the same as ADD for a COUNT_UNIQUE metric
+    ADD = 1  # add the value to the set
+    REMOVE = 2  # remove the value from the set
 
 
 class DeliveryMode(enum.IntEnum):
-    """When a receipt is sent."""
+    """When the server acknowledges events with a receipt."""
 
-    SYNC = 0  # once the events are on a majority's disks
-    ASYNC = 1  # once the leader has them in its buffer: a crash can lose them
+    SYNC = 0  # after the events are on disk on a majority of replicas
+    ASYNC = 1  # after the events are in the leader's memory; a crash can lose them
 
 
 TimeUnit = Literal["second", "minute", "hour", "day", "calendar_day", "calendar_month"]
-"""The time in a TIME_SUM's totals. A "day" has 24 hours. Calendar days and months are those of the metric's zone: each counts as 1."""
+"""The time unit of TIME_SUM totals. A "day" is 24 hours. A calendar day or month, in the metric's time zone, always counts as 1."""
 TIME_UNITS: Final[tuple[TimeUnit, ...]] = get_args(TimeUnit)
 
 
 class DimensionFilter(msgspec.Struct, frozen=True, kw_only=True):
-    """A dimension of a metric: a property key, and the values that totals tell apart.
+    """A dimension of a metric: an event property that totals can be filtered and grouped by.
 
-    `values=[]` means any value. Values outside a declared list are counted in the `other` row.
+    If `values` lists values, events with any other value are counted together in the `other` row.
     """
 
-    key: str
-    values: list[str] = []
+    key: str  # the property key
+    values: list[str] = []  # the values that get their own totals; empty means every value
 
 
 class AlertThreshold(msgspec.Struct, frozen=True, kw_only=True):
-    """A threshold: an alert is raised when the metric's total first reaches `value` in a billing period.
+    """A threshold that raises an alert when an account's total first reaches `value` in a billing period."""
 
-    A `recurring` threshold raises one again at every further multiple of `value`. A `retired` threshold raises none any more, and
-    keeps its code and its position for ever.
-    """
-
-    code: str
-    value: int
-    recurring: bool = False
-    retired: bool = False
+    code: str  # identifies the threshold within its metric
+    value: int  # the total that raises the alert
+    recurring: bool = False  # whether to raise another alert at every multiple of `value`
+    retired: bool = False  # a retired threshold raises no alerts, but keeps its code and position
 
 
 OTLP_PREFIX = "otlp:"  # of the type of a source that counts OpenTelemetry's points
 
 
 class EventSource(msgspec.Struct, frozen=True, kw_only=True):
-    """Events that count for a metric beside its own: CloudEvents or OpenTelemetry's points of a type, or all events of another metric.
+    """A metric's rule for counting additional events: CloudEvents, OpenTelemetry data points, or the events of another metric.
 
-    A path is `$` and keys of a CloudEvent's data: `$.usage.tokens`. Events of another metric count as they are.
+    Set `type` for CloudEvents and OpenTelemetry, or `metric` for a derived metric, which counts the other metric's events unchanged.
+    A path is `$` followed by keys into the event's data, such as `$.usage.tokens`.
     """
 
-    type: str = ""  # of the CloudEvents that count
-    value: str | None = None  # the path of the value; None: each event counts 1
-    dimensions: dict[str, str] = {}  # by property its path
-    metric: str = ""  # the code of the metric whose events count, in place of a type
-    account: str = (
-        ""  # the path of the account, where the type is `otlp:` and the name of OpenTelemetry's points
-    )
-    # Of OpenTelemetry's points: by path, the values of which a point needs one to count.
+    type: str = ""  # the CloudEvents type, or `otlp:` followed by an OpenTelemetry metric name
+    value: str | None = None  # the path of the value; with None, each event counts as 1
+    dimensions: dict[str, str] = {}  # maps each property key to the path of its value
+    metric: str = ""  # the code of the metric whose events are counted; an alternative to `type`
+    account: str = ""  # OpenTelemetry only: the path of the account
+    # OpenTelemetry only: maps paths to allowed values. A data point counts only if it matches at every path.
     where: dict[str, list[str]] = {}
 
 
 class MetricSchema(msgspec.Struct, frozen=True, kw_only=True):
-    """The definition of a metric. `schema.validate` has its rules."""
+    """The definition of a metric: what it counts, how it aggregates events, and its billing periods."""
 
-    code: str
-    agg_type: AggType = AggType.COUNT
-    filters: list[DimensionFilter] = []
-    thresholds: list[AlertThreshold] = []
-    period_type: PeriodType = PeriodType.FIXED_30_DAYS
-    billing_cycle_day: int = 1  # 1-28, CALENDAR only
-    time_zone: str = "UTC"  # an IANA name
-    unique_type: UniqueType = UniqueType.UINT64  # COUNT_UNIQUE only
-    grace_seconds: int | None = None  # None: a period is never sealed
-    description: str = ""
-    # Days for which raw events are kept at least; then they are dropped, but totals never are. None: for ever.
+    code: str  # the unique identifier: 1 to 64 characters of a-z A-Z 0-9 _ . : -
+    agg_type: AggType = AggType.COUNT  # how events are aggregated into a total
+    filters: list[DimensionFilter] = []  # the dimensions that totals can be filtered and grouped by
+    thresholds: list[AlertThreshold] = []  # the totals at which alerts are raised
+    period_type: PeriodType = PeriodType.FIXED_30_DAYS  # how time is divided into billing periods
+    billing_cycle_day: int = 1  # CALENDAR only: the day of the month on which a period starts, 1 to 28
+    time_zone: str = "UTC"  # the IANA time zone of the metric's days, months and years
+    unique_type: UniqueType = UniqueType.UINT64  # COUNT_UNIQUE only: the type of the values
+    # How long after its end a period accepts late events, before it is sealed. With None, periods are never sealed.
+    grace_seconds: int | None = None
+    description: str = ""  # free-form text
+    # The minimum number of days to keep raw events; None keeps them forever. Totals are never dropped.
     retain_raw_days: int | None = None
-    # What one of the stored values means: with 6, the value 45_500_000 is 45.5 units. None: whole numbers, or decimals that
-    # the caller alone scales. 0 to 12, not for COUNT_UNIQUE; it can be set once later.
+    # The decimal places of stored values, 0 to 12: with 6, the value 45_500_000 is 45.5 units. None means whole numbers, or
+    # values that only the caller scales. Not allowed for COUNT_UNIQUE. If None, it can be set once in a later update.
     decimals: int | None = None
-    # The decimals that callers give values by themselves, where `decimals` is None. Totals are shown as stored. 0: values are
-    # whole units, as files have brought them. None: nobody has said it.
+    # If `decimals` is None: the decimal places by which callers scale values themselves. Totals are still shown as stored.
+    # 0 means that values are whole units, as loaded from files. None means unspecified.
     scaled: int | None = None
-    source: EventSource | None = None  # further events that count; it may change, for events from then on
-    time_unit: TimeUnit | None = (
-        None  # TIME_SUM only, which needs one: "hour" makes gigabyte-hours of gigabytes
-    )
-    # TIME_SUM and TIME_AVERAGE only: amounts end with their billing period. False: they go on into the next one.
+    # Additional events that count for the metric. A change of the source applies to later events only.
+    source: EventSource | None = None
+    # Required for TIME_SUM, and not allowed otherwise. With "hour", a level in gigabytes gives totals in gigabyte-hours.
+    time_unit: TimeUnit | None = None
+    # TIME_SUM and TIME_AVERAGE only: whether the level resets at the end of each billing period, instead of carrying over.
     ends_with_period: bool = False
 
     @property
     def aggregation(self) -> Aggregation:
-        """What tells the metric's aggregation from the others."""
+        """The traits of the metric's aggregation type."""
         return aggregation_of(self.agg_type)
 
     @property
@@ -142,43 +138,44 @@ class MetricSchema(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_retired_thresholds(self) -> bool:
-        """Whether a threshold is retired."""
+        """Whether any threshold is retired."""
         return any(threshold.retired for threshold in self.thresholds)
 
     @property
     def places(self) -> int | None:
-        """The decimals with which totals, thresholds and values are written. COUNT counts events, whatever its `decimals`."""
+        """The decimal places for displaying totals, thresholds and values. None for COUNT, regardless of `decimals`."""
         return self.decimals if self.aggregation.has_values else None
 
     @property
     def total_decimals(self) -> int:
-        """The decimals of a total that is given as a whole number, as in statements and adjustments."""
+        """The decimal places of a total that is given as a scaled integer, as in statements and adjustments."""
         aggregation = self.aggregation
         return (self.decimals or 0) + aggregation.more_decimals if aggregation.has_units else 0
 
     @property
     def carries_over(self) -> bool:
-        """Whether events change an amount that goes on from one billing period into the next."""
+        """Whether the metric tracks a level that carries over from one billing period to the next."""
         return self.aggregation.is_over_time and not self.ends_with_period
 
 
 Every = Literal["day", "month", "year"]
 Limit = Literal["hard", "soft"]
-"""What `take` does once nothing is left: a hard limit says no, a soft limit goes on as overage."""
+"""What `take` does when the balance is used up: a hard limit refuses the event, and a soft limit accepts it as overage."""
 
 
+# `Draw.rate` and `Allowance.every` use default factories so that they are encoded despite `omit_defaults`, as stored feature
+# records require.
 class Draw(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A metric whose events use a feature up: at one rate, or at a rate for each value of a dimension.
+    """A metric whose events consume a feature, at a fixed rate or at a rate that depends on a dimension.
 
-    A **rate** is how much one event of a COUNT metric uses, or each 1 of a SUM metric's values.
+    The **rate** is the amount of the feature consumed per event of a COUNT metric, or per 1 of a SUM metric's value.
     """
 
-    metric: str  # a COUNT or a SUM
-    # A factory's value is always encoded, as the records of features have it.
-    rate: int = msgspec.field(default_factory=lambda: 1)
-    by: str | None = None  # the dimension on which the rate depends; None: `rate` holds for all events
-    rates: dict[str, int] = {}  # by value of that dimension; 0: free
-    otherwise: int | None = None  # the rate of events with another value, or without one
+    metric: str  # the code of a COUNT or SUM metric
+    rate: int = msgspec.field(default_factory=lambda: 1)  # the rate of all events if `by` is None
+    by: str | None = None  # the dimension that the rate depends on, if any
+    rates: dict[str, int] = {}  # maps values of the `by` dimension to rates; 0 means free
+    otherwise: int | None = None  # the rate if the value is missing or not in `rates`; required with `by`
 
     def rate_of(self, properties: Mapping[str, str]) -> int:
         """Return the rate of an event with these properties."""
@@ -190,39 +187,41 @@ class Draw(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
 
 
 class Allowance(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """What an account may use while no grant is in force."""
+    """A feature's default allowance: what an account may use without an active recurring grant."""
 
-    amount: int | None  # None: as much as it likes
-    # Calendar days, months or years; None: once, and never anew. A factory's value is always encoded, as in `Draw`.
+    amount: int | None  # the amount per window; None means unlimited
+    # The allowance resets every calendar day, month or year. None makes it a one-time allowance.
     every: Every | None = msgspec.field(default_factory=lambda: "month")
-    limit: Limit = "hard"
-    max_overage: int | None = None  # of a soft limit, in each window; None: there is no highest overage
+    limit: Limit = "hard"  # "hard" refuses takes beyond the amount; "soft" accepts them as overage
+    max_overage: int | None = None  # soft limits only: the maximum overage per window; None means unlimited
 
 
 class Feature(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """What customers may use: a quantity that metrics draw on, or plain access, without any metric."""
+    """Something that accounts may use: a quantity that metrics draw on, or plain on/off access if `draws` is empty."""
 
-    code: str
-    draws: list[Draw] = []
-    default: Allowance | None = None  # None: nothing without a grant
-    time_zone: str = "UTC"  # of the windows of grants
-    description: str = ""
-    alert_at_percent: list[int] = []  # marks: an account has used so much of its recurring grants
-    alert_below: list[int] = []  # marks: an account has less than this left
+    code: str  # the unique identifier
+    draws: list[Draw] = []  # the metrics that consume the feature, with their rates
+    default: Allowance | None = None  # the default allowance; with None, an account needs a grant
+    time_zone: str = "UTC"  # the IANA time zone in which recurring grants reset
+    description: str = ""  # free-form text
+    alert_at_percent: list[
+        int
+    ] = []  # alert when an account has used these percentages of its recurring grants
+    alert_below: list[int] = []  # alert when an account's remaining balance falls below these amounts
 
     @property
     def has_marks(self) -> bool:
-        """Whether the feature raises alerts."""
+        """Whether the feature has alert thresholds."""
         return bool(self.alert_at_percent or self.alert_below)
 
     @property
     def needs_books(self) -> bool:
-        """Whether the feature has marks or a soft limit, which releases without books don't know."""
+        """Whether the feature has alert thresholds or a soft limit, which need a release with monthly usage and overage tracking."""
         return self.has_marks or (self.default is not None and self.default.limit == "soft")
 
     @property
     def has_prices(self) -> bool:
-        """Whether a rate depends on a dimension."""
+        """Whether any rate depends on a dimension."""
         return any(draw.by is not None for draw in self.draws)
 
 
@@ -231,28 +230,27 @@ EventId = str | bytes | uuid.UUID | int
 
 
 class PropertySets(NamedTuple):
-    """The properties of many events, as columns: few different sets, and for each event the number of its set."""
+    """The properties of many events in dictionary-encoded form: the distinct property sets, and each event's set number."""
 
-    numbers: Any  # a numpy array of integers, one for each event: 0 for no properties, k for `sets[k - 1]`
-    sets: Sequence[Mapping[str, str]]  # each different from the others, and none empty
+    numbers: Any  # a numpy integer array with one entry per event: 0 for no properties, k for `sets[k - 1]`
+    sets: Sequence[Mapping[str, str]]  # the property sets, which must be distinct and non-empty
 
 
 # The garbage collector doesn't track events, because it would scan every event of a large list again and again. An
 # event is never part of a cycle: it holds strings, numbers and a dictionary of strings.
 class Event(msgspec.Struct, frozen=True, gc=False):
-    """One usage fact.
+    """One immutable record of usage.
 
-    `account_id` is the account's number, 0 to 2^64-1, or its name.
-    `value` is a whole number of -2^63..2^63-1 (0..2^64-1 for COUNT_UNIQUE of UINT64; a string for COUNT_UNIQUE
-    of STRING); use `scale` for decimals. `timestamp` is an aware datetime or Unix time in whole nanoseconds;
-    None means the time at which the leader stores the event. Property keys and values are strings.
+    `value` is an integer from -2^63 to 2^63-1; use `scale` for decimals. For a COUNT_UNIQUE metric it is an integer from 0 to
+    2^64-1 if `unique_type` is UINT64, and a string if `unique_type` is STRING.
     """
 
-    account_id: int | str
-    metric_code: str
-    value: int | str = 1
+    account_id: int | str  # the account's name, or its number from 0 to 2^64-1
+    metric_code: str  # the code of the metric that counts the event
+    value: int | str = 1  # the quantity used, or the item to count for COUNT_UNIQUE
+    # A timezone-aware datetime, or integer nanoseconds since the Unix epoch. None means the time at which the event is stored.
     timestamp: dt.datetime | int | None = None
-    properties: dict[str, str] = {}
-    operation_type: OperationType = OperationType.NONE
-    delivery_mode: DeliveryMode | None = None
-    id: EventId | None = None
+    properties: dict[str, str] = {}  # string keys and values, including the values of dimensions
+    operation_type: OperationType = OperationType.NONE  # COUNT_UNIQUE only: add or remove the value
+    delivery_mode: DeliveryMode | None = None  # when the server acknowledges the event
+    id: EventId | None = None  # the idempotency key that deduplicates retries

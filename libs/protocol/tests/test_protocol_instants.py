@@ -49,7 +49,7 @@ def test_a_period_can_be_copied_and_sent():
         ((START.date(), END), r"local_period\(start, end\)"),
         ((END, START), "before its start"),
         ((START, 1.5), "float"),
-        ((START, True), "no instant"),
+        ((START, True), "not a valid instant"),
         (("2026-12-01", END), "form"),
     ],
 )

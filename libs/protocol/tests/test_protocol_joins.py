@@ -69,11 +69,11 @@ def test_joins_are_bounded():
     records = {
         one: joins.joined({}, one, 0, {}, grants=[], now_ns=0) for one in range(1, joins.JOINED_MAX + 1)
     }
-    with pytest.raises(InvalidRequestError, match="a cluster joins no more"):
+    with pytest.raises(InvalidRequestError, match="the limit for a cluster"):
         joins.check_join(records, 9_999, 0)
     records = {}
     for step in range(joins.TERMS_MAX):
         record = joins.joined(records, 1, 2, {7: 2 * step}, grants=[], now_ns=0)
         records[1] = joins.separated(record, {7: 2 * step + 1}, 0, leaves_credits=False)
-    with pytest.raises(InvalidRequestError, match="an account has no more"):
+    with pytest.raises(InvalidRequestError, match="the limit for an account"):
         joins.check_join(records, 1, 2)

@@ -236,7 +236,7 @@ def test_urls_of_object_stores_are_read(url: str, expected: tuple[str, str, str]
 )
 def test_a_bad_url_of_an_object_store_is_refused(url: str, reason: str) -> None:
     """The error has the reason, and no password."""
-    with pytest.raises(InvalidRequestError, match="no place for objects") as caught:
+    with pytest.raises(InvalidRequestError, match="not a valid storage location") as caught:
         open_target(url)
     assert reason in str(caught.value)
     assert "k:secret" not in str(caught.value)

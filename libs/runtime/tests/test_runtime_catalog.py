@@ -244,7 +244,7 @@ async def test_waiting_for_a_revision_reports_the_coordinators_error(coordinator
 
 async def test_the_first_store_sets_the_clusters_constants(coordinator: MemoryCoordinator) -> None:
     """Later nodes get the same constants, whatever their settings are. A newer format is refused."""
-    with pytest.raises(UnavailableError, match="no store has made"):
+    with pytest.raises(UnavailableError, match="no store has created"):
         await read_cluster(coordinator)
     assert await establish_cluster(coordinator, Cluster(4)) == Cluster(4)
     assert await read_cluster(coordinator) == Cluster(4)

@@ -86,7 +86,7 @@ async def test_a_renewal_waits_only_for_a_part_of_the_lease() -> None:
 
 @pytest.mark.parametrize(
     ("fault", "reason"),
-    [(NotFoundError("gone"), "run out at the coordinator"), (UnavailableError("away"), "not be renewed")],
+    [(NotFoundError("gone"), "expired at the coordinator"), (UnavailableError("away"), "not be renewed")],
 )
 async def test_a_lease_ends_when_it_is_gone_or_overdue(fault: Exception, reason: str) -> None:
     """It never becomes valid again."""
@@ -156,7 +156,7 @@ async def test_the_event_loop_learns_of_a_lost_lease() -> None:
     await until(lambda: grantor.renewals >= 1)
     grantor.fault = NotFoundError("gone")
     async with asyncio.timeout(20):
-        assert "run out" in await kept
+        assert "expired" in await kept
     keeper.close()
 
 

@@ -153,7 +153,7 @@ def test_a_change_of_leadership_is_one_log_line(logger):
     lines = [json.loads(line) for line in stream.getvalue().splitlines()]
     assert [line["message"] for line in lines] == [
         "leads partition 2 in epoch 17: a higher epoch was seen",
-        "leads partition 2 no more (epoch 17): a higher epoch was seen",
+        "stopped leading partition 2 (epoch 17): a higher epoch was seen",
         "did not become leader of partition 2 (epoch 17): a higher epoch was seen",
     ]
     for line, change in zip(lines, ("gained", "lost", "failed"), strict=True):

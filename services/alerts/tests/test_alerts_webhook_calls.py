@@ -109,7 +109,7 @@ async def test_a_late_deletion_leaves_a_webhook_that_was_created_anew(place: Pla
     assert isinstance(known, WebhooksResult)
     await place.one.answer(WebhookDelete(info.id, known.revision))
     assert (await create(place.other, secret=SECRET)).id == info.id
-    with pytest.raises(NotFoundError, match="created anew"):
+    with pytest.raises(NotFoundError, match="recreated"):
         await place.one.answer(WebhookDelete(info.id, known.revision))
     await place.one.answer(WebhookDelete(info.id))
     with pytest.raises(NotFoundError, match="no webhook has the id"):

@@ -91,7 +91,7 @@ async def test_a_late_deletion_leaves_what_was_created_anew(calls):
     found, _ = await calls.read()
     await answer(calls.delete("x", found))
     await answer(calls.create(calls.described("anew")))
-    with pytest.raises(NotFoundError, match="created anew"):
+    with pytest.raises(NotFoundError, match="recreated"):
         await answer(calls.delete("x", found))
     with pytest.raises(UnavailableError):
         await answer(calls.update(calls.described("late"), found))
@@ -129,7 +129,7 @@ async def test_late_calls_about_keys_undo_no_newer_ones():
     known = (await call(KeyList())).revision
     await call(KeyRevoke("report", known))
     await call(KeyCreate("report", b"x" * 32, ["read"]))
-    with pytest.raises(NotFoundError, match="created anew"):
+    with pytest.raises(NotFoundError, match="recreated"):
         await call(KeyRevoke("report", known))
     await call(KeyRequire(True, known))
     with pytest.raises(UnavailableError) as caught:

@@ -248,5 +248,5 @@ async def test_a_version_has_the_code_of_its_metric():
     """A caller can't have other metrics' events, or metrics, taken for a version."""
     loads = await Loads().start()
     for wrong in ("cost", "0" * 16, version_code("other", "0" * 16), code(1)[:-1], code(1)[:-1] + "X"):
-        with pytest.raises(InvalidRequestError, match="no code of a version"):
+        with pytest.raises(InvalidRequestError, match="not a valid code for a load version"):
             await loads.call(LoadCreate("cost", "aws", True, wrong))

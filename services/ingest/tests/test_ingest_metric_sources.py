@@ -38,7 +38,7 @@ def admin():
         (
             {"agg_type": AggType.COUNT_UNIQUE, "unique_type": UniqueType.STRING},
             {"agg_type": AggType.COUNT_UNIQUE, "unique_type": UniqueType.STRING},
-            "takes other values",
+            "accepts different values",
         ),
         ({}, {"decimals": 2}, None),
         (
@@ -46,12 +46,12 @@ def admin():
             {"decimals": 2},
             "'requests' has no decimals, and 'tokens' has 2 decimals",
         ),
-        ({"agg_type": AggType.SUM}, {"agg_type": AggType.COUNT}, "takes other values"),
-        ({}, {"agg_type": AggType.COUNT_UNIQUE}, "takes other values"),
+        ({"agg_type": AggType.SUM}, {"agg_type": AggType.COUNT}, "accepts different values"),
+        ({}, {"agg_type": AggType.COUNT_UNIQUE}, "accepts different values"),
         (
             {"agg_type": AggType.COUNT_UNIQUE, "unique_type": UniqueType.STRING},
             {"agg_type": AggType.COUNT_UNIQUE},
-            "takes other values",
+            "accepts different values",
         ),
         ({"grace_seconds": 60}, {}, "grace_seconds must be the same"),
         ({"grace_seconds": 60, "period_type": PeriodType.DAY}, {"grace_seconds": 60}, "period_type must be"),
@@ -148,8 +148,8 @@ async def test_older_nodes_are_upgraded_first(admin, role):
 @pytest.mark.parametrize(
     ("source", "wrong"),
     [
-        (EventSource(metric="requests"), "its own events anyway"),
-        (EventSource(metric="tokens", type="t"), "no type, value or dimensions"),
+        (EventSource(metric="requests"), "can't be its own source"),
+        (EventSource(metric="tokens", type="t"), "can't have a type, value or dimensions"),
         (EventSource(metric="to kens"), "must be 1 to 64 characters"),
         (EventSource(value="$.x"), "must not be empty"),
     ],

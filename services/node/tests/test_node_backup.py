@@ -429,7 +429,7 @@ async def test_a_backup_without_an_archive_says_so(tmp_path: Path, monkeypatch: 
         refused = await command(*arguments, "--json")
         assert not list(folder.glob("LACKS*"))
     assert rotten.exit_code == 4, rotten.output
-    told = f"its totals are whole, its raw events are there from offset {start} on"
+    told = f"its totals are complete, and its raw events start at offset {start} on"
     assert rotten.stderr.startswith(f"incomplete: partition 1 without its archive: its file {file.name} is")
     assert told in rotten.stderr
     assert "backup 1 is in" in rotten.stdout
@@ -577,7 +577,7 @@ async def test_a_partition_without_a_leader_fails_the_backup(
     coordinator = MemoryCoordinator(RealClock())
     await coordinator.put(CLUSTER, msgspec.msgpack.encode(Cluster(1, cluster_id="a")))
     taker = Taker(FolderTarget(tmp_path), coordinator, random.Random(1))
-    with pytest.raises(ServerError, match="nobody leads partition 0, so no backup") as caught:
+    with pytest.raises(ServerError, match="partition 0 has no leader, so no backup") as caught:
         await taker.take(NOW)
     await coordinator.close()
     assert failure(caught.value).exit_code == 1
@@ -657,7 +657,7 @@ def test_a_backup_succeeds_once_its_manifest_is_written() -> None:
     assert layout.write_manifest(target, manifest_of("a"))[0] == 1
     assert layout.load_newest(target, [1]).cluster.cluster_id == "a"
     full = Silent(room_bytes=0)
-    with pytest.raises(OSError, match="has no room"):
+    with pytest.raises(OSError, match="object store is full"):
         layout.write_manifest(full, manifest_of("a"))
 
 
@@ -674,7 +674,7 @@ async def test_a_killed_backup_hides_no_other(is_torn: bool) -> None:
         target.objects[layout.manifest_name(2)] = layout.encode_manifest(manifest_of("a"))[:-9]
     known = layout.numbers(target)
     assert known == [1, 2]
-    with pytest.raises(RemoteProtocolError, match=r"backup 2: .* ask for it by --backup 1"):
+    with pytest.raises(RemoteProtocolError, match=r"backup 2: .* select it with --backup 1"):
         layout.load_newest(target, known)
     taker = Taker(target, MemoryCoordinator(RealClock()), random.Random(1))
     newest = await taker._newest(known, "a")

@@ -105,7 +105,7 @@ def test_an_amended_event_counts_as_it_was_amended(client, metric):
     for _ in range(2):
         client.amend("acme", metric, id="a", value=50, reason="a zero too many")
         assert _regions(client, metric) == {"eu": (1, 50)}
-    with pytest.raises(InvalidRequestError, match="amended to another one already"):
+    with pytest.raises(InvalidRequestError, match="was already amended"):
         client.amend("acme", metric, id="a", value=51)
     assert _regions(client, metric) == {"eu": (1, 50)}
 
@@ -119,7 +119,7 @@ def test_an_amended_event_is_voided_by_its_id(client, metric):
     assert client.void("acme", metric, id="a").event.value == 50
     assert not client.void("acme", metric, id="a").is_new
     assert client.query("acme", metric, current_month()).total == 1
-    with pytest.raises(InvalidRequestError, match="counts for nothing: send a new event"):
+    with pytest.raises(InvalidRequestError, match="doesn't count: send a new event"):
         client.amend("acme", metric, id="a", value=50)
 
 
@@ -207,7 +207,7 @@ def test_a_statement_stays_the_same(client, metric):
 def test_the_command_explains_and_corrects(client, metric, tally, tmp_path):
     client.ingest([Event("acme", metric, value, id=str(value)) for value in (5, 7, 100)])
     assert "voided the event" in tally("void", "acme", metric, "--id", "100", "--reason", "test").output
-    assert "was voided before: test" in tally("void", "acme", metric, "--id", "100").output
+    assert "was already voided: test" in tally("void", "acme", metric, "--id", "100").output
     assert "amended the event" in tally("amend", "acme", metric, "--id", "5", "--value", "6").output
     assert "no event of other was voided" in tally("voided", "other", metric).stdout
     assert "test" in tally("voided", "acme", metric).stdout
@@ -215,7 +215,7 @@ def test_the_command_explains_and_corrects(client, metric, tally, tmp_path):
         one["value"]: one["reason"] for one in json.loads(tally("voided", "acme", metric, "--json").stdout)
     }
     assert reasons == {100: "test", 5: ""}
-    assert "say what is right" in tally("amend", "acme", metric, "--id", "5", status=2).output
+    assert "an amendment needs a value" in tally("amend", "acme", metric, "--id", "5", status=2).output
     found = json.loads(tally("explain", "acme", metric, "--json").stdout)
     assert (found["total"], [line["total"] for line in found["lines"]]) == ("13", ["118", "105"])
     assert tally("explain", "acme", metric).stdout.split()[-3:] == ["all", "13", "2"]
@@ -225,7 +225,7 @@ def test_the_command_explains_and_corrects(client, metric, tally, tmp_path):
     assert "no account has the name 'acmee'" in tally("statement", "create", "acmee", code, status=1).output
     file = tmp_path / "statement.json"
     tally("statement", "create", "acme", code, "--output", file)
-    assert "the totals say what the statement says" in tally("statement", "verify", file).stdout
+    assert "the statement matches the totals" in tally("statement", "verify", file).stdout
     kept = file.read_text()
     file.write_text(kept.replace('"20"', '"21"'))
     assert "was changed" in tally("statement", "verify", file, status=1).stdout
@@ -233,7 +233,7 @@ def test_the_command_explains_and_corrects(client, metric, tally, tmp_path):
     _sealed(client, code)
     tally("metrics", "update", code, "--grace", "0s")
     file.write_text(kept)
-    assert "was deleted, and its totals with it" in tally("statement", "verify", file, status=1).stdout
+    assert "was deleted, along with its totals" in tally("statement", "verify", file, status=1).stdout
 
 
 def test_corrections_over_http(api):
@@ -301,7 +301,7 @@ def test_a_metric_after_the_fact_counts_every_event_once(client, metric, tally):
     assert (
         "earlier events" in tally("metrics", "create", f"{metric}.command", "--backfill-from", metric).output
     )
-    with pytest.raises(InvalidRequestError, match="counts the events of no other metric"):
+    with pytest.raises(InvalidRequestError, match="is not a derived metric"):
         client.backfill(metric)
 
 
@@ -463,9 +463,9 @@ def test_records_that_tallymark_keeps_are_not_corrected(client):
     code = "tallymark.grants.seats"
     client.metrics.create(MetricSchema(code=code, agg_type=AggType.SUM))
     client.ingest([Event("acme", code, 5, id="a")])
-    with pytest.raises(InvalidRequestError, match="keeps itself"):
+    with pytest.raises(InvalidRequestError, match="is an internal metric"):
         client.void("acme", code, id="a")
-    with pytest.raises(InvalidRequestError, match="keeps itself"):
+    with pytest.raises(InvalidRequestError, match="is an internal metric"):
         client.loads.create(code, "file")
 
 

@@ -79,7 +79,7 @@ def test_a_grant_is_made_once_and_changed_by_its_id(client):
     """The same call again makes nothing; other terms are an error; a change keeps what was used."""
     assert client.grant("payer", "credits", 100, id="payment-1") is True
     assert client.grant("payer", "credits", 100, id="payment-1") is False
-    with pytest.raises(AlreadyExistsError, match="other terms"):
+    with pytest.raises(AlreadyExistsError, match="a different definition"):
         client.grant("payer", "credits", 200, id="payment-1")
     assert client.take("payer", "tokens_out", 12).left == 40
     client.change_grant("payer", "credits", "payment-1", amount=50)
@@ -165,7 +165,7 @@ def test_what_a_feature_s_metrics_mean_stays(client):
     """Other units or other events would change what was granted."""
     client.metrics.create(MetricSchema(code="sizes", agg_type=AggType.SUM))
     client.metrics.create(MetricSchema(code="uploads", source=EventSource(metric="sizes")))
-    with pytest.raises(InvalidRequestError, match="events of another"):
+    with pytest.raises(InvalidRequestError, match="is a derived metric"):
         client.features.create(Feature("uploads", draws=[Draw("uploads")]))
     client.features.create(Feature("sizes", draws=[Draw("sizes")]))
     with pytest.raises(InvalidRequestError, match="the feature 'sizes' needs"):
@@ -276,7 +276,7 @@ def test_an_unanswered_change_of_a_grant_comes_in_time_or_never(client, server):
 def test_a_grant_that_is_over_is_refused(client):
     """Its id stays free for a grant."""
     past = client.entitlement("late", "calls").as_of - dt.timedelta(days=1)
-    with pytest.raises(InvalidRequestError, match="over before it begins"):
+    with pytest.raises(InvalidRequestError, match="ends before it starts"):
         client.grant("late", "calls", 5, id="trial", expires_at=past)
     assert client.grant("late", "calls", 5, id="trial")
 
@@ -389,7 +389,7 @@ def test_all_of_it_with_the_command(client, tally):
     assert "exports" in tally("features", "list").output
     tally("grant", "shell", "exports", "7", "--id", "g", "--every", "month")
     assert (
-        "very grant already"
+        "already has this grant"
         in tally("grant", "shell", "exports", "7", "--id", "g", "--every", "month").output
     )
     shown = tally("entitlement", "shell", "exports").output

@@ -418,8 +418,8 @@ def test_chains_cycles_and_unknown_names_are_refused(client, code, old, new):
     assert made in client.accounts.joins()
     for account, into, why in (
         (old, third, "joined into another account already"),
-        (new, old, "joined into another account itself"),
-        (third, old, "joined into another account itself"),
+        (new, old, "itself joined into another account"),
+        (third, old, "itself joined into another account"),
         (new, third, "other accounts are joined into the account"),
     ):
         with pytest.raises(InvalidRequestError, match=why):
@@ -555,7 +555,7 @@ async def test_credits_arrive_once_wherever_a_step_fails(
         return sent[-1]
 
     monkeypatch.setattr(AsyncClient, "ingest", ingest_some)
-    with pytest.raises(UnavailableError, match="goes on by itself"):
+    with pytest.raises(UnavailableError, match="continues in the background"):
         client.accounts.join(old, into=new, timeout=0.4)
     assert [one.credits for one in client.accounts.joins() if one.account == old] == [None]
     monkeypatch.undo()

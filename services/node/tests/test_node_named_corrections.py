@@ -223,7 +223,7 @@ def test_a_voided_removal_leaves_its_member_in_the_set(client, make, month):
     )
     client.void("acme", code, id="left")
     assert total(client, code, period=month) == 1
-    with pytest.raises(InvalidRequestError, match="only properties are amended"):
+    with pytest.raises(InvalidRequestError, match="only the properties of events"):
         client.corrections.preview(code, month, value=3)
     correct(client, code, "moved", properties={"region": "eu"})
     assert [
@@ -499,10 +499,10 @@ def test_many_accounts_are_corrected_in_several_steps(client, make, month):
         ({"value": 1, "factor": 2}, "not both"),
         ({"value": "1"}, "a whole number"),
         ({"value": 2**63}, "outside of"),
-        ({"properties": {}}, "say what is right"),
+        ({"properties": {}}, "an amendment needs a value"),
         ({"properties": {"": "x"}}, "can't be stored"),
-        ({"where": {"region": 1}}, "are strings"),
-        ({"id_prefix": "\ud800"}, "are strings"),
+        ({"where": {"region": 1}}, "must be strings"),
+        ({"id_prefix": "\ud800"}, "must be strings"),
     ],
     ids=str,
 )
@@ -525,7 +525,7 @@ def test_the_command_previews_corrects_and_reverts(client, make, month, tally):
     assert ("1 event would be voided" in shown, "-5" in shown, total(client, code)) == (True, True, 10)
     assert "twice is in force" in tally(*chosen, "--name", "twice", "--reason", "a replay", "--yes").stdout
     assert "in force already" in tally(*chosen, "--name", "twice", "--yes").stdout
-    assert "no event is chosen" in tally(*chosen, "--name", "other", "--yes", status=1).stdout
+    assert "no event matches" in tally(*chosen, "--name", "other", "--yes", status=1).stdout
     assert (
         "'twice' (in force) covers 1 event: a replay"
         in tally("explain", "acme", code, "--period", "last-month").stdout

@@ -168,7 +168,7 @@ def test_the_metrics_of_books_are_the_services_own(client, code):
         lambda: client.loads.create(overage, "less"),
         lambda: client.features.create(Feature("more", [Draw(overage)])),
     ):
-        with pytest.raises(InvalidRequestError, match=r"feature|keeps itself"):
+        with pytest.raises(InvalidRequestError, match=r"feature|is an internal metric"):
             refused()
     client.metrics.update(msgspec.structs.replace(schema, thresholds=[AlertThreshold(code="much", value=6)]))
     client.ingest(Event(code, code, 1))
@@ -190,7 +190,7 @@ def test_the_metrics_of_books_are_the_services_own(client, code):
         ({"default": Allowance(1, limit="weak")}, "wrong type"),
         ({"alert_at_percent": [0]}, "must be 1 to"),
         ({"alert_at_percent": [80.5]}, "wrong type"),
-        ({"alert_below": [5, 5]}, "each of them once"),
+        ({"alert_below": [5, 5]}, "without duplicates"),
         ({"alert_below": list(range(1, 10))}, "at most 8"),
         ({"alert_below": [5], "draws": []}, "no metric draws"),
     ],
@@ -395,7 +395,7 @@ def test_http_and_the_command_have_amounts_in_units(client, code, api, tally, tm
         "--alert=80%",
         "--alert=0.25",
     )
-    assert "exists already as this very one" in again.stdout
+    assert "already exists with the same definition" in again.stdout
     answers = [
         api("POST", "/v1/take", {"account": code, "metric": code, "value": "2.25"})[1] for _ in range(2)
     ]

@@ -88,7 +88,7 @@ def test_a_reservation_is_settled_with_several_models(client, code, left, api):
     with client.reserve("acme", code, 500) as job:
         for properties in (LARGE, SMALL, LARGE, None):
             job.use({code: 10}, properties)
-        with pytest.raises(InvalidRequestError, match="properties are short texts"):
+        with pytest.raises(InvalidRequestError, match="properties must map keys to short strings"):
             job.use({code: 1}, {"model": 5})
     assert left() == 1_000 - 240 - 10 - 50
     settlement = {"account": "acme", "feature": code, "id": "job", "used": {code: 2}, "properties": LARGE}
@@ -112,12 +112,12 @@ def test_a_thousand_rates(client, code):
     ("terms", "cause"),
     [
         ({"rates": RATES}, "name their dimension with by"),
-        ({"by": "model", "rates": RATES}, "as otherwise"),
-        ({"by": "model", "rate": 5, "otherwise": 5}, "and no rate"),
+        ({"by": "model", "rates": RATES}, "set `otherwise`"),
+        ({"by": "model", "rate": 5, "otherwise": 5}, "and omit `rate`"),
         ({"by": "modle", "otherwise": 5}, "declares no dimension 'modle'"),
         ({"by": "model", "otherwise": 5, "rates": {"a": -1}}, "must be 0 to"),
         ({"by": "model", "otherwise": 5, "rates": {"a": 1.5}}, "the rate of 'a' must be a whole number"),
-        ({"by": "model", "otherwise": 5, "rates": {OTHER: 1}}, "otherwise is the rate of all other"),
+        ({"by": "model", "otherwise": 5, "rates": {OTHER: 1}}, "`otherwise` for the rate of all other"),
         ({"by": "model", "otherwise": 5, "rates": [1]}, "wrong type"),
         ({"by": "model", "otherwise": 5, "rates": {"a" * 257: 1}}, "257 bytes"),
         ({"by": "model", "otherwise": 5, "rates": {"\ud800": 1}}, "surrogate"),
@@ -136,11 +136,11 @@ def test_http_and_the_command_mean_the_same_feature(client, code, api, tally):
     assert client.features.get(code) == priced(code)
     rates = [f"--rate={code}/model/{value}={rate}" for value, rate in RATES.items()]
     assert (
-        "exists already as this very one"
+        "already exists with the same definition"
         in tally("features", "create", code, f"--draw={code}=5", *rates).stdout
     )
     assert "by model (small x 1, large x 12, free x 0, others x 5)" in tally("features", "list").stdout
-    assert "name the metric with --draw" in tally("features", "create", "other", *rates, status=2).output
+    assert "also give --draw" in tally("features", "create", "other", *rates, status=2).output
 
 
 def test_the_command_changes_rates(client, code, left, tally):

@@ -179,7 +179,7 @@ def test_a_change_of_leadership_is_counted_and_logged(caplog):
     assert counters.leadership == {(1, "gained"): 2, (1, "lost"): 1}
     assert [record.getMessage() for record in caplog.records] == [
         "leads partition 1 in epoch 7: the key was free",
-        "leads partition 1 no more (epoch 7): s2 has epoch 8",
+        "stopped leading partition 1 (epoch 7): s2 has epoch 8",
         "leads partition 1 in epoch 9: the key was free",
     ]
     first, second, _ = caplog.records
@@ -282,9 +282,9 @@ def test_a_store_that_does_not_run_yet_has_no_figures():
         (_replica(Role.LEADER), None, ""),
         (_replica(Role.FOLLOWER, leader="s2"), None, ""),
         (_replica(Role.FOLLOWER, leader="s2", has_caught_up=False), None, "partition 0 catches up with s2"),
-        (_replica(Role.FOLLOWER), None, "partition 0 has no leader that this copy follows (follower)"),
-        (_replica(Role.CANDIDATE), None, "partition 0 has no leader that this copy follows (candidate)"),
-        (_replica(Role.STARTING), None, "partition 0 has no leader that this copy follows (starting)"),
+        (_replica(Role.FOLLOWER), None, "partition 0 has no leader that this replica follows (follower)"),
+        (_replica(Role.CANDIDATE), None, "partition 0 has no leader that this replica follows (candidate)"),
+        (_replica(Role.STARTING), None, "partition 0 has no leader that this replica follows (starting)"),
         (_replica(Role.DAMAGED, why="bad bytes"), None, "partition 0 is damaged (bad bytes)"),
         (
             _replica(Role.LEADER),

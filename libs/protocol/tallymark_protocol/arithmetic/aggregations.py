@@ -1,7 +1,7 @@
-"""The aggregations: how a metric's events become one number, and what follows from that.
+"""The aggregation types: how each reduces a metric's events to a total, and the traits of each.
 
-Code that treats metrics differently by their aggregation asks `Aggregation`, never a list of its own. Whoever adds an aggregation adds
-a member to `AggType` and a case to `aggregation_of` and to `Aggregation.total`, and `make check` names what is still missing.
+Code that depends on a metric's aggregation reads the traits from `Aggregation`, and never keeps its own list of types. To add an
+aggregation, add a member to `AggType` and a case to `aggregation_of` and `Aggregation.total`; `make check` reports what is missing.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from tallymark_protocol.arithmetic.quotients import QUOTIENT_DECIMALS, Held, quo
 
 
 class AggType(enum.IntEnum):
-    """How a metric's events become one number."""
+    """How a metric aggregates its events into a total."""
 
     COUNT = 0  # the number of events; values are ignored
-    SUM = 1
-    MAX = 2
-    LATEST = 3  # the value with the highest event time; ties go to the later offset
-    COUNT_UNIQUE = 4  # distinct values
-    MIN = 5
-    AVERAGE = 6  # of the events' values
-    TIME_SUM = 7  # events change an amount; the total is amount times time, such as gigabyte-hours
-    TIME_AVERAGE = 8  # events change an amount; the total is the amount's average over time
+    SUM = 1  # the sum of the values
+    MAX = 2  # the largest value
+    LATEST = 3  # the value with the latest event time; on a tie, the event that was stored last
+    COUNT_UNIQUE = 4  # the number of distinct values
+    MIN = 5  # the smallest value
+    AVERAGE = 6  # the mean of the values
+    TIME_SUM = 7  # events change a level; the total is level times time, such as gigabyte-hours
+    TIME_AVERAGE = 8  # events change a level; the total is the level's time-weighted average
 
 
 AggregationName = Literal[
@@ -35,7 +35,7 @@ FIRST_AGGREGATIONS: Final = 5  # so many aggregations are known to every release
 
 
 class Aggregation(NamedTuple):
-    """What tells an aggregation from the others."""
+    """The traits that distinguish an aggregation from the others."""
 
     name: AggregationName  # for people, and in JSON
     has_values: bool = True  # an event's value counts, and isn't ignored

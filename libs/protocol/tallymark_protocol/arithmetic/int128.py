@@ -1,6 +1,6 @@
-"""Conversions of 128-bit sums between Python ints, 16 bytes on the wire, and two 64-bit words in arrays.
+"""Converts 128-bit sums between Python ints, 16 bytes on the wire, and two 64-bit words in arrays.
 
-Everywhere two's complement and little-endian: MessagePack and numpy stop at 64 bits, totals don't.
+Totals can exceed the 64-bit integers of MessagePack and numpy. All encodings are two's complement and little-endian.
 """
 
 from __future__ import annotations

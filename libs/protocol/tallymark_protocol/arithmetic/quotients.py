@@ -1,6 +1,6 @@
-"""Totals that are quotients: averages, and amounts over time. Pure.
+"""Exact arithmetic for totals that need a division: averages, and levels integrated over time. Pure.
 
-Dividends and divisors are whole numbers of any size on every way. `quotient` is the one division, at the end.
+Dividends and divisors stay arbitrary-precision integers throughout. `quotient` does the only division, as the last step.
 """
 
 from __future__ import annotations
@@ -21,22 +21,25 @@ def quotient(dividend: int, divisor: int) -> int:
 
 
 class Held(NamedTuple):
-    """What an amount comes to in a range of time, as far as the range has passed. Amounts are in the scale of stored values."""
+    """A level, such as stored gigabytes, integrated over the elapsed part of a time range.
 
-    amount: int  # at the end of the range, or now
-    amount_ns: int  # the amount times the nanoseconds for which it has held
-    length_ns: int  # of the range, up to now
-    # The amount times the time in the metric's `time_unit`; 0 for a metric without one.
+    Amounts are scaled integers, like the metric's stored values.
+    """
+
+    amount: int  # the level at the end of the range, or the current level if the range hasn't ended
+    amount_ns: int  # the level integrated over time, in level times nanoseconds
+    length_ns: int  # the elapsed length of the range
+    # `dividend / divisor` is level times time in the metric's `time_unit`; 0 for a metric without a time unit.
     dividend: int
-    divisor: int
+    divisor: int  # the denominator of that fraction; at least 1
 
     @property
     def average(self) -> int:
-        """The amount's average over the range, as a `quotient`."""
+        """The time-weighted average of the level over the range, as an integer with six more decimals than the stored values."""
         return quotient(self.amount_ns, self.length_ns) if self.length_ns else self.amount * _FINER
 
     def plus(self, other: Held, sign: int = 1) -> Held:
-        """Return the sum of two amounts in the same range; with the sign -1, their difference."""
+        """Return the sum of two levels over the same range, or their difference if `sign` is -1."""
         divisor = math.lcm(self.divisor, other.divisor)
         return Held(
             self.amount + sign * other.amount,
@@ -48,7 +51,7 @@ class Held(NamedTuple):
 
     @property
     def text(self) -> str:
-        """The numbers as messages have them, whose integers stop at 64 bits; "" where nothing has held."""
+        """The fields as text for messages, whose integers are limited to 64 bits. Empty if the level was zero throughout."""
         amount, amount_ns, length_ns, dividend, divisor = self
         return (
             f"{amount} {amount_ns} {length_ns} {dividend} {divisor}"
@@ -69,5 +72,5 @@ def held_of(text: str) -> Held:
     except (ValueError, TypeError):
         held = None
     if held is None or held.length_ns < 0 or held.divisor < 1:
-        raise RemoteProtocolError(f"{text!r:.100} is no amount over time")
+        raise RemoteProtocolError(f"{text!r:.100} is not a valid level over time")
     return held

@@ -1,7 +1,7 @@
-"""Chunks of columns: one metric's events as lists or numpy arrays become the bytes of `layout`.
+"""Encodes one metric's events, given as lists or numpy arrays, into the chunk format of `layout`.
 
-A numpy column is checked by its least and greatest entry, never one by one, and without importing numpy: a column that has a `dtype`
-is a numpy column. Where an event is bad, `chunk` encodes the events one by one, and reports it.
+A numpy column is validated by its minimum and maximum, never element by element. The module doesn't import numpy: any column with a
+`dtype` is treated as a numpy array. If an event is invalid, `events` encodes the events one by one and reports it.
 """
 
 from __future__ import annotations

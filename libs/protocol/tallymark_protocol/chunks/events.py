@@ -1,16 +1,16 @@
-"""Writing chunks: a call's events become columns, and the columns become the bytes of `layout`.
+"""Encodes the events of a call into chunks, in the column format of `layout`.
 
-This is the client's side of the chunk layout; `payload` reads it. The code is pure and hot. It touches an event no
-more often than there are columns, and finds absent and constant columns by `list.count`, which compares identities
-first. `chunk_columns` encodes the columns that a caller passes as such.
+This is the client side of the chunk format; `payload` reads it. The code is pure and on the hot path. It visits each event
+at most once per column, and detects absent and constant columns with `list.count`, which compares identities first.
+`columns` encodes input that the caller already passes as columns.
 
-There are two steps. `prepare_events` and `prepare_columns` make **bodies**: chunks without producer, sequence and
-time of sending. `seal` puts a header with these before the body, and so fixes the chunk's bytes: a retry sends the
-same ones. `encode_events` and `encode_columns` do both steps.
+Encoding has two steps. `prepare_events` and `prepare_columns` build **bodies**: chunks without producer id, sequence number
+and send time. `seal` prepends a header with those three fields, which fixes the chunk's bytes: a retry sends the same bytes.
+`encode_events` and `encode_columns` do both steps.
 
-An event that no chunk can hold is left out and reported as a `BadEvent`; a body's `indices` say which of the caller's
-events it holds. The quick path assumes that all events are good and gives up at the first bad one; only then is each
-event checked on its own. Events that are too large for one chunk are split by halves.
+An event that can't be encoded is left out and reported as a `BadEvent`; a body's `indices` list which of the caller's events
+it contains. The fast path assumes that all events are valid and stops at the first invalid event; only then is each event
+checked individually. A list of events that is too large for one chunk is split in half, recursively.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Events that no chunk can hold: the fault of each, and its sentence."""
+"""Diagnoses events that can't be encoded into a chunk: the `Reason` and the error message for each."""
 
 from __future__ import annotations
 

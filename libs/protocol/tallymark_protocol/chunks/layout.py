@@ -1,8 +1,8 @@
 """The byte layouts of chunks and payloads: constants shared by the encoder, the native core and the docs.
 
-A **chunk** is what a client sends: one call's events as columns. The gateway splits chunks by partition and joins the
-chunks of many callers into one **payload** per partition. The payload's bytes travel unchanged to the log, to
-followers and to disk. Both have the same *sections* and differ in their headers. Everything is little-endian and
+A **chunk** is what a client sends: one call's events as columns. The gateway splits chunks by partition and merges the
+chunks of many callers into one **payload** per partition. The payload's bytes go unchanged to the log, to
+followers and to disk. Chunks and payloads have the same *sections* and differ in their headers. Everything is little-endian and
 nothing is aligned or padded.
 
 Chunk header (72 bytes)::

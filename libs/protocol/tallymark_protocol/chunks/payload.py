@@ -1,8 +1,8 @@
-"""Chunks and payloads as the servers read them: checked once, and then columns by position.
+"""Server-side reading of chunks and payloads: validated once, then accessed by column position.
 
-The native core checks bytes from a peer and fills a **columns** array (int64[COLUMNS]) with the position of every part; its
-other functions then read without checks. Arithmetic on the header refuses a hostile count or length before anything behind the
-header is read.
+The native core validates a peer's bytes and fills a **columns** array (int64[COLUMNS]) with the position of every section. The
+core's other functions then read without checks. A hostile count or length is rejected from the header alone, before anything
+after the header is read.
 
 `base` is the position in the buffer of the chunk's or payload's first byte; all positions in a columns array are
 absolute in that buffer.

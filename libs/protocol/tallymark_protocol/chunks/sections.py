@@ -1,8 +1,8 @@
-"""The parts of chunks: single columns, tables, the body that joins them, and the seal.
+"""Encoders for the sections of a chunk: columns, tables, the body that combines them, and the header (`seal`).
 
-This module writes the sections of `layout` as a client sends them, each column from a whole list at once. `chunk`
-decides which events go into which chunk, and reports bad ones. A function here that meets a bad entry raises one of
-`GIVE_UP`, without saying which entry it was.
+This module writes the sections of `layout` as a client sends them, each column from a whole list at once. `events` decides
+which events go into which chunk, and reports invalid events. On an invalid entry, a function here raises one of the
+exceptions in `GIVE_UP`, without identifying the entry.
 """
 
 from __future__ import annotations

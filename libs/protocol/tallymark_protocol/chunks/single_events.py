@@ -1,4 +1,4 @@
-"""Reading single events of a placed chunk or payload in Python, where there are few of a kind."""
+"""Decodes individual events from a validated chunk or payload in Python, for cases that involve only a few events."""
 
 from __future__ import annotations
 

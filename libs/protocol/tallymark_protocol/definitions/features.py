@@ -1,12 +1,13 @@
-"""What accounts may use: features, the grants on which usage draws, and the bytes of both. Pure.
+"""Validation and encoding of features and grants, which define what accounts may use. Pure.
 
-A **feature** names the metrics whose events use it up. A **grant** lets an account use an amount of it, once or anew in each
-window of time. Grants are events: of the metric `MetricKind.GRANTS` + the feature's code, with the amount as value, the grant's id as
-event id, and the other terms as properties. So the log, the archive and backups have them as they have usage.
+A **feature** lists the metrics whose events draw on it. A **grant** lets an account use an amount of a feature, either one time or
+recurring in each time window. Grants are stored as events of the metric `MetricKind.GRANTS` + the feature's code: the amount is the
+value, the grant id is the event id, and the other terms are properties. The log, the archive and backups therefore treat grants
+like usage.
 
-A feature with **books** has two more metrics, whose events only leaders store: the overage of its accounts, and its alerts. The
-ledger also keeps what each account has used of such a feature in each month. Features get books from the first release that knows them on,
-when they are created or updated.
+A feature with monthly usage and overage tracking (`books` in identifiers) has two more metrics, which only leaders write to: its
+accounts' overage, and its alerts. For such a feature the ledger also keeps each account's usage per month. A release that supports
+this tracking enables it for a feature when the feature is created or updated.
 """
 
 from __future__ import annotations
@@ -131,9 +132,9 @@ def overage_and_alert_schemas(feature: Feature, decimals: int | None) -> tuple[M
 
 
 def check_not_overage_or_alerts(code: str, refused: str) -> None:
-    """Refuse to treat a metric of a feature's books as any other; `refused` says what can't be done. Raises InvalidRequestError."""
+    """Refuse to treat a feature's overage or alerts metric like any other; `refused` says what can't be done. Raises InvalidRequestError."""
     if kind_of(code) in {MetricKind.OVERAGE, MetricKind.ALERTS}:
-        raise _invalid(f"metrics such as {code!r:.80} have a feature's overage or alerts, and {refused}")
+        raise _invalid(f"metrics such as {code!r:.80} hold a feature's overage or alerts, and {refused}")
 
 
 def overage_max_of(limit: Limit, max_overage: int | None) -> int:
@@ -178,7 +179,7 @@ def check_feature(feature: Feature) -> None:
         check_not_overage_or_alerts(draw.metric, "draw on nothing")
         _check_rates(draw)
     if sum(len(draw.rates) for draw in feature.draws) > limits.FEATURE_PRICES_MAX:
-        raise _invalid(f"a feature has at most {limits.FEATURE_PRICES_MAX} rates by the values of dimensions")
+        raise _invalid(f"a feature has at most {limits.FEATURE_PRICES_MAX} per-dimension rates")
     if feature.default is not None:
         check_amount(feature.default.amount)
         overage_max_of(feature.default.limit, feature.default.max_overage)
@@ -196,9 +197,9 @@ def check_feature(feature: Feature) -> None:
 
 def _check_marks(name: str, marks: list[int], most: int) -> None:
     if len(marks) > limits.FEATURE_MARKS_MAX or len(set(marks)) < len(marks):
-        raise _invalid(f"{name} has at most {limits.FEATURE_MARKS_MAX} marks, each of them once")
+        raise _invalid(f"{name} has at most {limits.FEATURE_MARKS_MAX} thresholds, without duplicates")
     if not all(1 <= mark <= most for mark in marks):
-        raise _invalid(f"the marks of {name} must be 1 to {most}")
+        raise _invalid(f"the thresholds of {name} must be 1 to {most}")
 
 
 def _check_types_of_rates(feature: Feature) -> None:
@@ -211,7 +212,7 @@ def _check_types_of_rates(feature: Feature) -> None:
         for value, rate in draw.rates.items():
             if type(value) is not str:
                 raise _invalid(
-                    f"rates go by text, not by {value!r:.60}: otherwise is the rate of all other values"
+                    f"the keys of rates must be strings, not {value!r:.60}: use `otherwise` for the rate of all other values"
                 )
             if type(rate) is not int:
                 raise _invalid(f"the rate of {value!r:.60} must be a whole number, not {rate!r:.40}")
@@ -227,7 +228,7 @@ def _check_rates(draw: Draw) -> None:
         return
     if draw.otherwise is None or draw.rate != 1:
         raise _invalid(
-            f"the draw of {metric} goes by a dimension: give the rate of all other values as otherwise, and no rate"
+            f"the draw of {metric} depends on a dimension: set `otherwise` to the rate of all other values, and omit `rate`"
         )
     if not all(0 <= rate <= most for rate in (draw.otherwise, *draw.rates.values())):
         raise _invalid(f"the rates of {metric} must be 0 to {most}")
@@ -263,7 +264,7 @@ def check_draws(feature: Feature, metrics: list[MetricSchema]) -> int | None:
     for draw, metric in zip(feature.draws, metrics, strict=True):
         if draw.by is not None and draw.by not in [dimension.key for dimension in metric.filters]:
             raise _invalid(
-                f"metric {metric.code!r} declares no dimension {draw.by!r:.100}, on which its rate is to depend"
+                f"metric {metric.code!r} declares no dimension {draw.by!r:.100}, which its rate depends on"
             )
         if not metric.aggregation.adds_up:
             raise _invalid(

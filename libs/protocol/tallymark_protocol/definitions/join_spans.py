@@ -1,6 +1,6 @@
-"""Ranges of event time in which events count for another metric or account: those of a part, or of a joined account. Pure.
+"""Event-time ranges in which a part's events count for another metric, or a joined account's events for another account. Pure.
 
-**Spans** are sorted, disjoint, half-open ranges in one list: start, end, start, end.
+**Spans** are sorted, disjoint, half-open ranges in one flat list: start, end, start, end.
 """
 
 from __future__ import annotations

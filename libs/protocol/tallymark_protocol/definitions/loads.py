@@ -1,6 +1,6 @@
-"""Loads: events that are sent into a part of a metric, and count for it once they are applied. Pure.
+"""Naming and validation of loads: events that are staged in a part of a metric, and count for the metric once applied. Pure.
 
-The events of a part are those of a hidden metric, whose code begins with `MetricKind.PART`.
+A part stores its events in an internal metric whose code starts with `MetricKind.PART`.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ BACKFILL_PREFIX: Final = (
 
 
 class LoadState(enum.StrEnum):
-    """Whether a load's events count."""
+    """The state of a load, which determines whether its events count in totals."""
 
-    STAGED = "staged"  # not yet
-    APPLIED = "applied"
-    REVERTED = "reverted"  # not any more
+    STAGED = "staged"  # the events are stored, but don't count yet
+    APPLIED = "applied"  # the events count
+    REVERTED = "reverted"  # the load was undone, and its events don't count
 
 
 def is_part(code: str) -> bool:
@@ -58,7 +58,7 @@ def check_version_code(metric: str, code: str) -> None:
     """Check a code that a caller has made for a new version. Raises InvalidRequestError."""
     mark = code[-MARK_DIGITS:]
     if len(mark) != MARK_DIGITS or not set(mark) <= _HEX or code != version_code(metric, mark):
-        raise InvalidRequestError(f"{code!r:.80} is no code of a version of a load of {metric!r}")
+        raise InvalidRequestError(f"{code!r:.80} is not a valid code for a load version of {metric!r}")
 
 
 def check_load_name(name: str) -> None:
@@ -68,7 +68,7 @@ def check_load_name(name: str) -> None:
         InvalidRequestError: the name is empty or too long, or has control characters.
     """
     if not isinstance(name, str) or not name or not name.isprintable():
-        raise InvalidRequestError(f"a load's name is text without control characters, not {name!r:.80}")
+        raise InvalidRequestError(f"a load's name must be text without control characters, not {name!r:.80}")
     if len(name.encode()) > limits.LOAD_NAME_BYTES_MAX:
         raise InvalidRequestError(
             f"the name {name!r:.40} of a load has more than {limits.LOAD_NAME_BYTES_MAX} bytes"
@@ -83,7 +83,7 @@ def part_record(schema: MetricSchema, code: str, base: int) -> MetricRecord:
     """
     if schema.aggregation.counts_distinct:
         raise InvalidRequestError(
-            f"{schema.code!r} counts distinct values, and sets can't be taken apart again: it has no loads",
+            f"{schema.code!r} counts distinct values, which can't be subtracted from a total: it doesn't support loads",
             code=ErrorCode.INVALID_SCHEMA,
         )
     return make_record(base, msgspec.structs.replace(schema, code=code, thresholds=[], description=""))
@@ -97,7 +97,7 @@ def with_parts(record: MetricRecord, parts: list[Part]) -> MetricRecord:
     """
     if len(parts) > limits.PARTS_MAX:
         raise InvalidRequestError(
-            f"{limits.PARTS_MAX} loads count for {record.schema.code!r} already: load several of them again as one",
+            f"{limits.PARTS_MAX} loads count for {record.schema.code!r} already: reload several of them as a single load",
             code=ErrorCode.TOO_LARGE,
         )
     return msgspec.structs.replace(

@@ -1,13 +1,13 @@
-"""The rules for metric schemas, and the bytes of schemas.
+"""Validation and encoding of metric schemas.
 
-`validate` checks a schema, `check_update` checks a change of one. A valid schema becomes a `MetricRecord` with the
-metric's identity, its version and its zone's transitions, so that a reader needs no time zone database and no other
-lookup. The coordinator stores records, the log carries them, and replicas fold by nothing else.
+`validate` checks a schema, and `check_update` checks a change to a schema. A valid schema becomes a `MetricRecord`, which adds
+the metric's identity, its version and its time zone's transitions, so a reader needs no time zone database or other lookup.
+The coordinator stores these records, the log carries them, and replicas use only these records to fold events.
 
-Schemas and records travel as the bytes made here, never as the plain structs: a threshold's value can need 128 bits
-and MessagePack's integers stop at 64, so on the wire it is 16 bytes, signed, least significant first. Equal schemas
-have equal bytes, so bytes can be compared and hashed instead. The order of dimensions, of their values and of
-thresholds is part of a schema, because totals refer to positions in those lists.
+Schemas and records are always transmitted in the encoding defined here, never as plain structs: a threshold's value can need
+128 bits and MessagePack integers have 64, so the value is encoded as 16 bytes, signed, little-endian. Equal schemas have equal
+encodings, so the bytes can be compared and hashed directly. The order of dimensions, dimension values and thresholds is part of
+a schema, because totals refer to positions in those lists.
 """
 
 from __future__ import annotations
@@ -148,10 +148,10 @@ def _check_source(source: EventSource, schema: MetricSchema) -> None:
     if source.metric:
         check_metric_code(source.metric)
         if source.metric == schema.code:
-            raise _invalid("a metric counts its own events anyway: a source names another metric")
+            raise _invalid("a metric can't be its own source: name another metric")
         if source.type or source.value is not None or source.dimensions or source.account or source.where:
             raise _invalid(
-                "a source that names a metric has no type, value or dimensions: the events count as they are"
+                "a source that names a metric can't have a type, value or dimensions: the events are counted unchanged"
             )
         return
     _check_text(source.type, "the type of a source", limits.SOURCE_TYPE_BYTES_MAX)
@@ -159,16 +159,14 @@ def _check_source(source: EventSource, schema: MetricSchema) -> None:
         raise _invalid(f"a source needs the path of the value, as agg_type is {schema.agg_type.name}")
     if source.account and not source.type.startswith(OTLP_PREFIX):
         raise _invalid(
-            f"a CloudEvent's account is its subject: only a type that begins with {OTLP_PREFIX} has a path of the account"
+            f"a CloudEvent's account is its subject: only a type that begins with {OTLP_PREFIX} can have an account path"
         )
     if source.account and not schema.aggregation.has_values:
         raise _invalid(
-            "a point of OpenTelemetry stands for many events: count its value by the aggregation sum"
+            "an OpenTelemetry data point represents many events: use the sum aggregation to count its value"
         )
     if source.where and not source.account:
-        raise _invalid(
-            "only a source of OpenTelemetry's points, which has a path of the account, can have `where`"
-        )
+        raise _invalid("only an OpenTelemetry source with an account path can have `where`")
     if len(source.where) > limits.DIMENSIONS_MAX:
         raise _invalid(f"a source's `where` has at most {limits.DIMENSIONS_MAX} paths")
     for path, texts in source.where.items():
@@ -187,7 +185,7 @@ def _check_source(source: EventSource, schema: MetricSchema) -> None:
         _check_text(key, "a source's dimension", limits.PROPERTY_KEY_BYTES_MAX)
         if not _PATH.fullmatch(path):
             raise _invalid(
-                f"{path!r:.80} is no path: write $ and keys of the event's data, such as $.usage.tokens"
+                f"{path!r:.80} is not a valid path: write $ and keys of the event's data, such as $.usage.tokens"
             )
 
 
@@ -224,11 +222,11 @@ def check_update(old: MetricSchema, new: MetricSchema) -> None:
             raise _invalid(f"{field} of a metric can't change: {_shown(old, field)} to {_shown(new, field)}")
     if old.grace_seconds not in {None, new.grace_seconds}:
         raise _invalid(
-            f"grace_seconds can be set once: they are {old.grace_seconds} already, and sealed periods go by them"
+            f"grace_seconds can be set once: it is already {old.grace_seconds}, and sealed periods depend on it"
         )
     if old.decimals not in {None, new.decimals}:
         raise _invalid(
-            f"decimals can be set once: they are {old.decimals} already, and stored values go by them. {_ANOTHER_METRIC}"
+            f"decimals can be set once: it is already {old.decimals}, and stored values depend on it. {_ANOTHER_METRIC}"
         )
     if old.scaled not in {None, new.decimals} and new.decimals is not None and old.decimals is None:
         stored = f"have {old.scaled} decimals already" if old.scaled else "are whole units"
@@ -487,7 +485,7 @@ def decode_record(data: bytes, *, uid_min: int = 0) -> MetricRecord:
         )
     zone_from_ns = None if wire.zone_from_ns is msgspec.UNSET else wire.zone_from_ns
     if zone_from_ns is not None and not 0 < zone_from_ns <= TIME_END_NS:
-        raise RemoteProtocolError(f"a metric's clock changes can't count from {zone_from_ns} ns on")
+        raise RemoteProtocolError(f"a metric's time zone transitions can't start at {zone_from_ns} ns")
     parts = [] if wire.parts is msgspec.UNSET else wire.parts
     _check_parts(parts)
     return MetricRecord(
@@ -512,13 +510,13 @@ def _check_parts(parts: list[Part]) -> None:
     if len(parts) > limits.PARTS_KNOWN_MAX or any(
         before.uid >= part.uid for before, part in itertools.pairwise(parts)
     ):
-        raise RemoteProtocolError("a metric's parts are too many, or not in order")
+        raise RemoteProtocolError("a metric has too many parts, or they are out of order")
     for part in parts:
         spans = part.spans
         is_rising = all(before < after for before, after in itertools.pairwise(spans))
         if len(spans) % 2 or not is_rising or (spans and not 0 <= spans[0] < spans[-1] <= TIME_END_NS):
             raise RemoteProtocolError(
-                f"the part {part.uid} of a metric counts in no ranges of time: {spans!s:.100}"
+                f"the part {part.uid} of a metric has invalid time ranges: {spans!s:.100}"
             )
 
 

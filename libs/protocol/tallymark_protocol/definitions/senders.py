@@ -1,6 +1,6 @@
-"""The ledgers of senders: metrics whose events say what was reported to Stripe or to another endpoint. Pure.
+"""Sender constants, and the codes of report logs: internal metrics that record what was sent to Stripe or another endpoint. Pure.
 
-The SDK, the HTTP API and the command know a ledger by its code, and leave it out of lists for people.
+The SDK, the HTTP API and the CLI recognize a report log by its code, and hide it from user-facing lists.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from tallymark_protocol.metric_kinds import MetricKind
 from tallymark_protocol.periods.boundaries import DAY_NS, HOUR_NS, day_of
 from tallymark_protocol.periods.zones import ZoneTable
 
-# The properties of a ledger's events that say nothing about a customer.
+# The properties of a report log's events that say nothing about a customer.
 IMPERSONAL_KEYS: Final = frozenset({"step", "end", "time"})
 SenderKind = Literal["stripe", "cloudevents"]  # what a sender's address takes
 KINDS: Final[tuple[SenderKind, ...]] = get_args(SenderKind)
@@ -22,7 +22,7 @@ STRIPE_URL: Final = "https://api.stripe.com/v1/billing/meter_events"
 
 
 def ledger_code(sender_id: str) -> str:
-    """Return the code of a sender's ledger."""
+    """Return the code of a sender's report log."""
     return MetricKind.SENT.code(sender_id)
 
 

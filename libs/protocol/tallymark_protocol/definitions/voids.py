@@ -1,7 +1,7 @@
-"""Voided events: the copy that is subtracted for an event, and what the copy says about it. Pure.
+"""The copy of a voided event that is subtracted from totals, and the metadata stored with the copy. Pure.
 
-The copy is an event of a hidden metric, a part. Its properties are those of the voided event, and some whose names begin with
-`tallymark.`.
+The copy is an event of a part, which is an internal metric. It has the voided event's properties, plus properties whose names
+start with `tallymark.`.
 """
 
 from __future__ import annotations

@@ -1,24 +1,24 @@
-"""Message bodies: the contents of frames, other than chunks and payloads.
+"""The message structs that form the bodies of frames, other than chunks and payloads.
 
 Structs are MessagePack arrays: a newer peer may append fields with defaults, and an older one ignores fields that it
 doesn't know. 128-bit sums are 16 bytes, little-endian, two's complement. Times are i64 ns, ranges half-open.
 
-Frame types, and who sends them::
+Frame types and their contents::
 
     HELLO / WELCOME      the first frame of each side: versions, features, topology
     INGEST -> RECEIPT    a chunk (bytes of `layout`) to a gateway
-    TAKE -> TAKEN        a chunk to a gateway, of events that are stored only if their features have enough left
-    LOOK_UP -> LOOKED_UP a chunk to a gateway, of events that are judged, and not stored
+    TAKE -> TAKEN        a chunk to a gateway, with events that are stored only if the account has enough left
+    LOOK_UP -> LOOKED_UP a chunk to a gateway, with events that get verdicts but aren't stored
     APPEND -> APPENDED   a payload from a gateway to the leader of its partition
     APPEND_TAKES -> TAKES_APPENDED   a payload of chunks from TAKE frames
     APPEND_LOOK_UPS -> LOOK_UPS_APPENDED   a payload of chunks from LOOK_UP frames
-    CALL -> RESULT       one struct of the union `Call`; each call has its own type of answer
-    ERROR                instead of any answer: a `WireError`
+    CALL -> RESULT       one struct of the union `Call`; each call has its own response type
+    ERROR                instead of any response: a `WireError`
     PING -> PONG         empty
-    REPLICATE            a message between replicas, from store to store; it is never answered
-    GOAWAY               the server takes no more requests on this connection, but still answers earlier ones
+    REPLICATE            a message between replicas, from store to store; it has no response
+    GOAWAY               the server accepts no new requests on this connection, but completes those in flight
 
-Each topic has a module; this package has the names of all.
+Each topic has a module; this package re-exports all their names.
 """
 
 # ruff: noqa: F403

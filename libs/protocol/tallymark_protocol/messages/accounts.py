@@ -1,4 +1,4 @@
-"""Messages about the names of accounts."""
+"""Messages that resolve, list and forget account names."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tallymark_protocol.messages.base import Consistency, Message
 
 
 class StoreNames(Message, frozen=True, tag="store_names"):
-    """Ask a partition's leader for the numbers of accounts by name; all names have their home there."""
+    """Ask a partition's leader for the numbers of accounts by name; it must be the home partition of all the names."""
 
     partition: int
     names: list[str]

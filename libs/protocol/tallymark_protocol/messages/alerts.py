@@ -1,4 +1,4 @@
-"""Messages about alerts and webhooks."""
+"""Messages that read alerts and manage webhooks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The audit log: an entry for each operation, and for each change of a definition, a grant or a key."""
+"""Messages for the audit log, which has an entry for each operation and each change to a definition, a grant or a key."""
 
 from __future__ import annotations
 

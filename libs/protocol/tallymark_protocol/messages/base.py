@@ -1,4 +1,4 @@
-"""The version of the protocol, the types of frames, and the base of all messages."""
+"""The protocol version, the frame types, and the base class of all messages."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class FrameType(enum.IntEnum):
 
 
 class Consistency(enum.IntEnum):
-    """Which copy of a partition may answer a read, and whether a majority must confirm the leader first."""
+    """Which replica of a partition may serve a read, and whether a majority must confirm the leader first."""
 
     LEADER = 0  # the leader, while its lease lasts: every event that a receipt confirmed is counted
     STALE = 1  # any copy; the answer says how far it is behind

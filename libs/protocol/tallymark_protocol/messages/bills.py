@@ -1,6 +1,6 @@
-"""Bills: what callers ask a query node, and what the query node asks the stores (ADR 36).
+"""Messages for bills: requests from callers to a query node, and from the query node to the stores (ADR 36).
 
-A month is a number here: twelve times the year, plus the months of that year before it.
+A month is encoded as one integer: 12 times the year, plus the zero-based month.
 """
 
 from __future__ import annotations

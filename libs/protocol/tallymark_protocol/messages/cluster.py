@@ -1,4 +1,4 @@
-"""Calls about the cluster: the stores' status, backups, moving copies, and the embedded coordinator."""
+"""Messages for cluster administration: store status, backups, replica moves, and the embedded coordinator."""
 
 from __future__ import annotations
 
@@ -115,24 +115,24 @@ class BackupPiece(Message, frozen=True):
 
 
 class ClusterStatus(Message, frozen=True, tag="cluster_status"):
-    """Ask for the cluster's stores and partitions, as they are and as they are wished."""
+    """Ask for the cluster's stores and partitions, in their actual and desired state."""
 
 
 class ClusterDrain(Message, frozen=True, tag="cluster_drain"):
-    """Move all copies off a store and place no more on it. With `undo`, allow new copies on it again."""
+    """Move all replicas off a store and place no more on it. With `undo`, allow new replicas on it again."""
 
     node_id: str
     undo: bool = False
 
 
 class ClusterRebalance(Message, frozen=True, tag="cluster_rebalance"):
-    """Spread copies and leaderships evenly, also over new stores. `replication_factor` 0: keep the number of copies."""
+    """Spread replicas and leaderships evenly, including over new stores. A `replication_factor` of 0 keeps the replica count."""
 
     replication_factor: int = 0
 
 
 class ClusterReplace(Message, frozen=True, tag="cluster_replace"):
-    """Move a store's copies to a successor, or to the stores that suit them best, and place no more on it."""
+    """Move a store's replicas to a successor, or to the stores that suit them best, and place no more on it."""
 
     node_id: str
     successor: str = ""
@@ -170,7 +170,7 @@ class StoreInfo(Message, frozen=True):
 
 
 class PartitionInfo(Message, frozen=True):
-    """A partition, as its leader reports it; without a leader, as the most advanced copy that answers does."""
+    """A partition, as its leader reports it; without a leader, as the most advanced reachable replica does."""
 
     partition: int
     wished: list[str]  # node ids, the preferred leader first
@@ -204,7 +204,7 @@ class ClusterInfo(Message, frozen=True):
 
 
 class ClusterChange(Message, frozen=True):
-    """The answer to every change of a cluster: the copies and leaderships that will move."""
+    """The response to every change of a cluster: the replicas and leaderships that will move."""
 
     moves: list[tuple[int, str, str]]  # (partition, from, to); "" if a copy is only added, or only removed
     leaders: list[tuple[int, str, str]] = []  # (partition, from, to): preferred leaders that change

@@ -1,6 +1,7 @@
-"""Messages about corrections, and about the adjustments that they cause in sealed periods.
+"""Messages for corrections, and for the adjustments that corrections cause in sealed periods.
 
-A correction lies in the partitions whose events it covers. So each call names a partition, and the caller asks all that are concerned.
+A correction is stored in each partition whose events it covers. Each call therefore names one partition, and the caller sends it
+to every affected partition.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Messages about erasures of accounts."""
+"""Messages that erase accounts and report the progress of erasures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Messages about events: receipts, appends, and stored events that are listed or taken back."""
+"""Messages for events: receipts, appends, listing stored events, and withdrawing takes."""
 
 from __future__ import annotations
 
@@ -200,7 +200,7 @@ class StoreWithdraw(Message, frozen=True, tag="store_withdraw"):
 
 
 class TakeWithdraw(Message, frozen=True, tag="take_withdraw"):
-    """Take back what a chunk of taking events has stored, if it was: its caller was told no. The answer is a Withdrawn."""
+    """Take back what a chunk of taking events has stored, if it was: its caller got a refusal. The answer is a Withdrawn."""
 
     chunk: bytes  # as it was sent
 

@@ -1,4 +1,4 @@
-"""Calls about the months of accounts and about refusals. A gateway passes each on to the leader of its partition."""
+"""Messages for billing days, monthly feature usage and refused takes. A gateway forwards each call to the partition's leader."""
 
 from __future__ import annotations
 

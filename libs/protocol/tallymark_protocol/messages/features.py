@@ -1,4 +1,4 @@
-"""Calls about features, and what an account may still use."""
+"""Messages that manage features and query entitlements."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The first messages of a connection, and the addresses that clients are told."""
+"""The handshake messages of a connection, and the cluster addresses that are advertised to clients."""
 
 from __future__ import annotations
 

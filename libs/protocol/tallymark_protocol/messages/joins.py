@@ -1,4 +1,4 @@
-"""Messages about joined accounts."""
+"""Messages that join, separate and list joined accounts."""
 
 from __future__ import annotations
 

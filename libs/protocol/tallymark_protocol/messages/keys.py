@@ -1,4 +1,4 @@
-"""Calls to a gateway about keys and customer tokens."""
+"""Messages to a gateway that manage keys and customer tokens."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls about metrics and their loads."""
+"""Messages that manage metrics and their loads."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class MetricUpdate(Message, frozen=True, tag="metric_update"):
 
 
 class MetricDelete(Message, frozen=True, tag="metric_delete"):
-    """Delete a metric. Its events stay; its code can be created anew, with a new uid."""
+    """Delete a metric. Its events stay; its code can be reused, with a new uid."""
 
     code: str
     found: Found | None = None  # None: whichever has the code. Its version doesn't matter

@@ -1,4 +1,4 @@
-"""Operations: changes of several steps, which gateways finish by themselves."""
+"""Messages for operations: multi-step changes that a gateway completes without further calls from the client."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls to an instance of the alerts role about senders."""
+"""Messages to an instance of the alerts role that manage senders."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class SenderPause(Message, frozen=True, tag="sender_pause"):
 
 
 class SenderResume(Message, frozen=True, tag="sender_resume"):
-    """Have a paused sender go on, and try refused accounts again."""
+    """Resume a paused sender, and retry refused accounts."""
 
     sender_id: str
     start_ns: int = 0  # report no usage before that time; 0: as before
@@ -41,7 +41,7 @@ class SenderResume(Message, frozen=True, tag="sender_resume"):
 
 
 class SenderDelete(Message, frozen=True, tag="sender_delete"):
-    """Delete a sender. Its ledger stays."""
+    """Delete a sender. Its report log is kept."""
 
     sender_id: str
     as_of: int = 0

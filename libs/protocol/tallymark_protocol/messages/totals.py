@@ -1,4 +1,4 @@
-"""Questions for totals, to a query node and from there to stores, and their answers."""
+"""Queries for totals and their responses: from a client to a query node, and from the query node to the stores."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""An account's own months: from its billing day to the next one, by the clocks of its time zone. Pure.
+"""Computes an account's billing months: from one billing day to the next, in the account's time zone. Pure.
 
-An account's **billings** follow each other. The first one cuts the period short that was running by the metric's or the feature's
-calendar, the **base**. Each later one begins where a month of the billing before it ends, or cuts that month short: a **restart**. So the months of an account have neither
-gap nor overlap, and no change moves a month that is over.
+An account has a sequence of **billings**, each a billing day and a time zone. The first billing cuts short the running period of the
+**base**, which is the metric's or the feature's calendar. Each later billing starts either where a month of the previous billing
+ends, or within that month, which it cuts short: a **restart**. An account's billing months therefore have no gaps or overlaps, and
+no change affects a month that has ended.
 """
 
 from __future__ import annotations

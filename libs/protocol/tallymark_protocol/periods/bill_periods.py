@@ -1,7 +1,7 @@
-"""Which periods the bills of an account have, and which ranges their lines. Pure.
+"""Computes the periods of an account's bills, and the time range of each bill line. Pure.
 
-From its first billing day on, an account's bills and all their lines have its own months. Before that, and without a billing day, a bill
-is a calendar month, and each line keeps the periods of its metric that end in this month: none, one or two.
+From an account's first billing day on, its bills and all their lines cover its billing months. Before that day, or without a billing
+day, a bill covers a calendar month, and each line covers those periods of its metric that end in that month: zero, one or two.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def month_name(month: int) -> str:
 def month_spec(month: int) -> PeriodSpec:
     """Return a month as a question names it. Raises InvalidRequestError."""
     if not FIRST_MONTH <= month <= LAST_MONTH:
-        raise InvalidRequestError("bills are of the years 1970 to 2261")
+        raise InvalidRequestError("bills exist only for the years 1970 to 2261")
     return local_period(*(dt.date(one // 12, one % 12 + 1, 1) for one in (month, month + 1)))
 
 

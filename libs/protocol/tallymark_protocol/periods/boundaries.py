@@ -1,20 +1,20 @@
-"""Billing periods, days and hours, and the instants at which they start.
+"""Computes the boundaries of billing periods, days and hours.
 
-All functions are integer arithmetic on nanoseconds since the Unix epoch (UTC) and a `ZoneTable`, without a clock or a
+All functions use integer arithmetic on nanoseconds since the Unix epoch (UTC) and a `ZoneTable`; none uses a clock or a
 time zone database. Intervals are half-open: `[start_ns, end_ns)`.
 
-**Days.** Local day D starts at the first instant at which the local clock reads D 00:00 or later. This one rule
-covers the odd cases. If local midnight is missing, the day starts at the first instant after it; if midnight comes
-twice, at the first of the two. A day that a zone skipped (Apia, 2011-12-30) would be empty and doesn't exist. If the
-clock is put back across midnight, the repeated hour belongs to the new day. Months, years and day periods start with
-their first day, so all of them consist of whole days.
+**Days.** Local day D starts at the first instant at which the local time is D 00:00 or later. This one rule covers the
+edge cases. If local midnight is skipped, the day starts at the first instant after it; if midnight occurs twice, the day
+starts at the first occurrence. A day that a zone skipped (Apia, 2011-12-30) would be empty and doesn't exist. If clocks
+are set back across midnight, the repeated hour belongs to the new day. Months, years and day periods start with their
+first day, so all of them consist of whole days.
 
-**Hours** are local clock hours, so in Kolkata they start at half past of UTC. A change of offset starts a new hour:
-each hour is a maximal run of instants with the same offset and the same hour on the clock. An hour repeated in autumn
-is two buckets. Next to a change that isn't by whole hours a bucket is shorter than an hour; none is longer. Days
-consist of whole hours.
+**Hours** are local hours, so in Kolkata they start at half past the UTC hour. A change of UTC offset starts a new hour:
+each hour is a maximal run of instants with the same offset and the same local hour. An hour repeated in autumn is two
+buckets. Next to an offset change that isn't a whole number of hours, a bucket is shorter than an hour; no bucket is
+longer. Days consist of whole hours.
 
-Time ends at `TIME_END_NS` (exclusive), the end of 64-bit nanoseconds, and so does the last period of every type. The
+Time ends at `TIME_END_NS` (exclusive), the limit of 64-bit nanoseconds, and so does the last period of every type. The
 period that contains instant 0 keeps its true start, which may be negative.
 """
 
@@ -504,13 +504,13 @@ def _local_bound(instant_ns: int | None, clock_ns: int | None, zone: ZoneTable) 
     """Return a bound that is given as an instant, or as a reading of the zone's clocks."""
     if (instant_ns is None) == (clock_ns is None):
         raise InvalidRequestError(
-            "a local range needs a start and an end, each as an instant or as a time on the clock"
+            "a local range needs a start and an end, each as an instant or as a local time"
         )
     if clock_ns is None:
         assert instant_ns is not None, "one of the two is given"
         return instant_ns
     if not 0 <= clock_ns <= TIME_END_NS:
-        raise InvalidRequestError(f"a clock that shows {clock_ns} ns is outside 1970-01-01 to 2262-04-11")
+        raise InvalidRequestError(f"local time {clock_ns} ns is outside 1970-01-01 to 2262-04-11")
     reading, fraction_ns = divmod(clock_ns, SECOND_NS)
     second = _shown_from_s(reading, zone)
     if second + zone.offset_at(second) != reading:

@@ -1,7 +1,7 @@
-"""Instants as people and programs write them, and intervals between two of them.
+"""Parses instants (datetimes, nanoseconds, RFC 3339 text), and defines `Period`, the interval between two instants.
 
-Every form becomes whole nanoseconds since the Unix epoch (UTC), exactly, or gives an error that says what to write
-instead. `periods` knows the days and months of time zones.
+Every input is converted exactly to integer nanoseconds since the Unix epoch (UTC), or raises an error that says what to pass
+instead. `boundaries` computes days and months in time zones.
 """
 
 from __future__ import annotations
@@ -70,17 +70,17 @@ _construct: Final[Any] = msgspec.StructMeta.__call__
 
 
 class Period(msgspec.Struct, frozen=True, tag="period", metaclass=_PeriodMeta):
-    """A half-open interval of time, `[start, end)`: `Period(start=…, end=…)`, or `Period(…, …)`.
+    """A half-open time interval `[start, end)`, created as `Period(start, end)` or `Period(start=…, end=…)`.
 
-    Each bound is an aware datetime, whole nanoseconds since the Unix epoch, or RFC 3339 text with an offset.
-    `start_ns` and `end_ns` are nanoseconds, `start` and `end` datetimes.
+    Each bound is a timezone-aware datetime, integer nanoseconds since the Unix epoch, or RFC 3339 text with an offset.
+    Read the bounds as nanoseconds from `start_ns` and `end_ns`, or as datetimes from `start` and `end`.
 
     Raises:
-        InvalidRequestError: a datetime has no time zone, a bound is no instant, or the end lies before the start.
+        InvalidRequestError: a datetime has no time zone, a bound isn't a valid instant, or the end is before the start.
     """
 
-    start_ns: int  # inclusive
-    end_ns: int  # exclusive; TIME_END_NS means that it never ends
+    start_ns: int  # the inclusive start, in nanoseconds since the Unix epoch
+    end_ns: int  # the exclusive end, in nanoseconds; TIME_END_NS if the period never ends
 
     if TYPE_CHECKING:
 
@@ -92,21 +92,21 @@ class Period(msgspec.Struct, frozen=True, tag="period", metaclass=_PeriodMeta):
 
     @classmethod
     def between(cls, start: Instant, end: Instant) -> Period:
-        """Make a period of two instants.
+        """Return the period from `start` (inclusive) to `end` (exclusive).
 
         Raises:
-            InvalidRequestError: a bound is no instant, or the end lies before the start.
+            InvalidRequestError: a bound isn't a valid instant, or the end is before the start.
         """
         return checked_range(instant_of_argument(start), instant_of_argument(end))
 
     @property
     def start(self) -> dt.datetime:
-        """The start as an aware datetime in UTC (cut to microseconds)."""
+        """The inclusive start as a UTC datetime, truncated to microseconds."""
         return from_ns(self.start_ns)
 
     @property
     def end(self) -> dt.datetime | None:
-        """The end, exclusive, as an aware datetime in UTC (cut to microseconds); None if it never ends."""
+        """The exclusive end as a UTC datetime, truncated to microseconds. None if the period never ends."""
         return None if self.end_ns == TIME_END_NS else from_ns(self.end_ns)
 
     def __contains__(self, time_ns: int) -> bool:
@@ -164,10 +164,10 @@ def to_ns(value: Instant) -> int:
             raise InvalidRequestError(f"time {value!r}: {error}") from error
         return _bounded(_datetime_ns(moment) + int((fraction or "0").ljust(9, "0")), value)
     if isinstance(value, bool):
-        raise InvalidRequestError(f"time {value!r} is no instant")
+        raise InvalidRequestError(f"time {value!r} is not a valid instant")
     if isinstance(value, dt.date):
         raise InvalidRequestError(
-            f"time {value} is a date, which begins at another instant in every time zone: pass an aware datetime, "
+            f"time {value} is a date, whose start depends on the time zone: pass an aware datetime, "
             "or local_period(start, end) for dates in the metric's zone"
         )
     try:

@@ -1,20 +1,20 @@
-"""Named periods, such as "this month", which the server turns into an interval for each metric and moment.
+"""Named periods, such as "this month", which the server resolves to an interval for a given metric and time.
 
-A question carries a period as a `PeriodSpec`; `periods.resolve` turns it into an interval with the metric's own table
-of clock changes. One struct carries all kinds:
+A query carries its period as a `PeriodSpec`. `boundaries.resolve` converts the spec to an interval, using the metric's table
+of time zone transitions. One struct represents all kinds:
 
-    kind                                        further fields
+    kind                                        additional fields
     range                                       start_ns, end_ns: instants
     current_month, last_month                   none
     current_period, current_billing_period,
     last_billing_period                         none: the metric's own billing period
-    local_range                                 start_clock_ns, end_clock_ns: readings of the metric's clocks; or
+    local_range                                 start_clock_ns, end_clock_ns: local times in the metric's zone; or
                                                 start_ns, end_ns for a bound that was given as an instant
-    current_cycle, last_cycle                   cycle_day: months from that day, whatever the metric's billing period
+    current_cycle, last_cycle                   cycle_day: months starting on that day, regardless of the billing period
     current_window                              window_ns: windows of that length, counted from 1970
 
-A server refuses a kind that it doesn't know. Months from the caller's cycle day are therefore a kind of their own: an
-older server would ignore a new field beside `current_billing_period` and answer for another period.
+A server rejects a kind that it doesn't know. That is why months with a caller-supplied cycle day are a separate kind: an
+older server would ignore a new field on `current_billing_period` and return the wrong period.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.periods.instants import Period, since_epoch_ns
 from tallymark_protocol.periods.zones import TIME_END_NS
 
-CYCLE_DAY_MAX: Final = 31  # for a question; a metric's own cycle day is one that every month has
+CYCLE_DAY_MAX: Final = 31  # for a query; a metric's own cycle day is one that every month has
 
 _CLOCK_START: Final = dt.datetime(1970, 1, 1)  # noqa: DTZ001  # a reading of a clock, so without a time zone
 
@@ -59,7 +59,7 @@ NEWER_KINDS: Final = frozenset(
 OWN_KINDS: Final = frozenset(
     {PeriodKind.CURRENT_PERIOD, PeriodKind.CURRENT_BILLING_PERIOD, PeriodKind.LAST_BILLING_PERIOD}
 )
-"""The kinds that mean an account's own month, where the account has a billing day."""
+"""The kinds that mean an account's billing month, if the account has a billing day."""
 
 MONTH: Final = re.compile(r"([0-9]{4})-([0-9]{2})")
 _NAMED: Final = {
@@ -72,7 +72,7 @@ PERIOD_NAMES: Final = tuple(_NAMED)
 
 
 class PeriodSpec(msgspec.Struct, frozen=True, tag="named", omit_defaults=True):
-    """A named period. Its bounds depend on metric and time, so the server works them out."""
+    """A named period, such as the current month. The server resolves its bounds, which depend on the metric and the time."""
 
     kind: PeriodKind
     start_ns: int | None = None
@@ -85,31 +85,31 @@ class PeriodSpec(msgspec.Struct, frozen=True, tag="named", omit_defaults=True):
 
 
 def current_month() -> PeriodSpec:
-    """Name the current calendar month, from its first day, in the metric's time zone."""
+    """Return the current calendar month, in the metric's time zone."""
     return PeriodSpec(PeriodKind.CURRENT_MONTH)
 
 
 def last_month() -> PeriodSpec:
-    """Name the last calendar month, in the metric's time zone."""
+    """Return the previous calendar month, in the metric's time zone."""
     return PeriodSpec(PeriodKind.LAST_MONTH)
 
 
 def current_period(length: dt.timedelta | None = None) -> PeriodSpec:
-    """Name the metric's current billing period; with a length, the current window of that length.
+    """Return the metric's current billing period or, if `length` is given, the current fixed window of that length.
 
-    Windows follow each other without a gap from 1970-01-01 00:00 UTC on, for every metric and in every time zone.
-    Each is exactly `length` long, whatever clocks do. So `current_period(timedelta(days=30))` is the billing period
-    of a metric with `PeriodType.FIXED_30_DAYS`, which is the default: its total grows from 0, and begins anew after
-    30 days. For the last 30 days pass `(now - timedelta(days=30), now)`.
+    Windows are consecutive and start at 1970-01-01 00:00 UTC, regardless of the metric and its time zone. Each window is exactly
+    `length` long, even across daylight saving changes. `current_period(timedelta(days=30))` is therefore the billing period of a
+    metric with the default `PeriodType.FIXED_30_DAYS`, whose total resets to 0 every 30 days. For a rolling window of the last
+    30 days, query the period `(now - timedelta(days=30), now)` instead.
 
     Raises:
-        InvalidRequestError: the length isn't a timedelta above 0.
+        InvalidRequestError: `length` isn't a positive timedelta.
     """
     if length is None:
         return PeriodSpec(PeriodKind.CURRENT_PERIOD)
     if not isinstance(length, dt.timedelta):
         raise InvalidRequestError(
-            f"the length of a period is a timedelta, such as timedelta(days=30), not {length!r:.40}"
+            f"the length of a period must be a timedelta, such as timedelta(days=30), not {length!r:.40}"
         )
     window_ns = since_epoch_ns(length)
     if window_ns <= 0:
@@ -118,14 +118,14 @@ def current_period(length: dt.timedelta | None = None) -> PeriodSpec:
 
 
 def current_billing_period(cycle_day: int | None = None) -> PeriodSpec:
-    """Name the metric's current billing period; with a day, the current month from that day on.
+    """Return the metric's current billing period or, if `cycle_day` is given, the current month that starts on that day.
 
-    `current_billing_period(15)` goes from the 15th to the next 15th, at midnight in the metric's time zone, whatever
-    the metric's own billing period. Use it where each customer has a billing day of its own. The day is 1 to 31; in a
-    shorter month the period begins on that month's last day.
+    `current_billing_period(15)` runs from the 15th to the next 15th, at midnight in the metric's time zone, regardless of the
+    metric's own billing period. Use it when customers have different billing days. In a month with fewer than `cycle_day` days,
+    the period starts on the month's last day.
 
     Raises:
-        InvalidRequestError: the day is not 1 to 31.
+        InvalidRequestError: `cycle_day` isn't between 1 and 31.
     """
     if cycle_day is None:
         return PeriodSpec(PeriodKind.CURRENT_BILLING_PERIOD)
@@ -133,10 +133,10 @@ def current_billing_period(cycle_day: int | None = None) -> PeriodSpec:
 
 
 def last_billing_period(cycle_day: int | None = None) -> PeriodSpec:
-    """Name the billing period before `current_billing_period(cycle_day)`.
+    """Return the billing period before `current_billing_period(cycle_day)`.
 
     Raises:
-        InvalidRequestError: the day is not 1 to 31.
+        InvalidRequestError: `cycle_day` isn't between 1 and 31.
     """
     if cycle_day is None:
         return PeriodSpec(PeriodKind.LAST_BILLING_PERIOD)
@@ -144,18 +144,18 @@ def last_billing_period(cycle_day: int | None = None) -> PeriodSpec:
 
 
 def local_period(start: dt.date | str, end: dt.date | str) -> PeriodSpec:
-    """Name the period between two readings of the clocks in the metric's time zone, the end excluded.
+    """Return the period between two local dates or times in the metric's time zone. The end is exclusive.
 
-    `local_period("2026-12-01", "2027-01-01")` is December for a metric of any zone. The server uses the clock changes
-    that it keeps the metric's totals by, so this machine's time zone data doesn't matter.
+    `local_period("2026-12-01", "2027-01-01")` is December in any metric's time zone. The server resolves the bounds with the time
+    zone data that it uses for the metric's totals, so the client's time zone data doesn't matter.
 
     Args:
-        start: a date, a datetime without a time zone, or either as ISO 8601 text. A time that the clocks skip means
-            the first instant after it; a time that they show twice means the first of the two.
-        end: as `start`.
+        start: a date, a naive datetime, or either as ISO 8601 text. A local time that a clock change skips means the first
+            instant after it; a local time that occurs twice means the first occurrence.
+        end: the same forms as `start`.
 
     Raises:
-        InvalidRequestError: a bound has another type or a time zone, or the end lies before the start.
+        InvalidRequestError: a bound has another type or has a time zone, or the end is before the start.
     """
     start_ns, end_ns = clock_ns_of(start), clock_ns_of(end)
     if end_ns < start_ns:

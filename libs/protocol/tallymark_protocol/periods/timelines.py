@@ -1,9 +1,9 @@
-"""How changes of an amount become totals over time. Pure.
+"""Computes time-weighted totals from the changes to a level. Pure.
 
-A change of `value` at `time` adds `value * (end - time)` to a range that ends at `end`. So the changes within a stretch of time are
-known by three sums: their number, their values, and their **moment**, the sum of `value * time`. A `Timeline` cuts time into **pieces**
-within which nothing else happens: no range, span or unit of time begins, and no period ends the amounts. Whoever has the three sums of
-each piece gets the totals from `Timeline.totals`.
+A change of `value` at `time` adds `value * (end - time)` to a range that ends at `end`. Three sums therefore describe all changes in
+an interval: their count, the sum of their values, and their **moment**, the sum of `value * time`. A `Timeline` splits time into
+**pieces** with no boundary inside: no range, span or time unit starts there, and no period end resets the level. The caller passes
+the three sums of each piece to `Timeline.totals` to get the totals.
 """
 
 from __future__ import annotations

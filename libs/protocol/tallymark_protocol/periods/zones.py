@@ -1,14 +1,14 @@
-"""Time zones as plain lists of UTC instants.
+"""Time zones as tables of transitions at UTC instants.
 
-A metric's zone is looked up when its schema is made. The record with the schema carries the resulting `ZoneTable`,
-and all calendar arithmetic (`periods`) uses nothing else, so replicas with different time zone data fold alike. When
-a government changes a zone's clocks, stores with newer data (`data_version`) write the new table into the metric's
-record, which then goes into each partition's log.
+A metric's time zone is looked up when its schema is created. The metric's record carries the resulting `ZoneTable`, and all
+calendar arithmetic (`boundaries`) uses only that table, so replicas with different time zone data compute the same totals.
+When a government changes a zone's rules, stores with newer data (`data_version`) write the new table into the metric's
+record, which is then appended to each partition's log.
 
-`transitions` reads the TZif file (RFC 9636) itself instead of sampling offsets. It takes every transition in the file
-and unrolls the POSIX rule in its footer for the years after the last one, so it misses none, however close together
-two of them lie. The files come from the `tzdata` distribution if it is installed (pinned, so the same on every node),
-else from the places where `zoneinfo` looks. No other module reads them.
+`transitions` parses the TZif file (RFC 9636) instead of sampling offsets. It reads every transition in the file and expands
+the POSIX rule in the footer for the years after the last transition, so it misses none, however close together they are.
+The files come from the `tzdata` package if it is installed (pinned, so identical on every node), and otherwise from the
+search path of `zoneinfo`. No other module reads these files.
 """
 
 from __future__ import annotations

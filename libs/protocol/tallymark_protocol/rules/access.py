@@ -1,7 +1,7 @@
-"""Who may make which call: rights, the accounts and metrics that a key is bound to, and the check of a call. Pure.
+"""Authorization rules: rights, the accounts and metrics that a key is bound to, and the check of each call. Pure.
 
-`Grants` say what a caller may do. `check` refuses a call that the grants don't cover. A call that isn't listed here is refused
-to every caller with a key, so a new message can't be forgotten.
+`Grants` describes what a caller may do. `check` rejects a call that the grants don't cover. A call type that isn't listed here is
+rejected for every caller with a key, so a new message is denied by default.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The error for saved alert offsets that can't belong to this cluster. All readers of alerts use it."""
+"""The error that all alert readers raise for saved offsets that can't belong to this cluster."""
 
 from __future__ import annotations
 

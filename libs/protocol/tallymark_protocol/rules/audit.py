@@ -1,7 +1,7 @@
-"""Entries of the audit log as events, and without erased accounts. Pure.
+"""Encodes audit log entries as events, and redacts entries that concern erased accounts. Pure.
 
-The coordinator has running operations and the latest rare changes. All other entries are events of a hidden metric, each in the
-account that it concerns, so that the erasure of an account clears them like its usage.
+The coordinator stores running operations and the latest infrequent changes. All other entries are events of an internal metric,
+each stored under the affected account, so erasing an account clears its entries along with its usage.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ AUDIT_CODE: Final = MetricKind.PART.code(
 AUDIT_SCHEMA: Final = MetricSchema(code=AUDIT_CODE, agg_type=AggType.COUNT, period_type=PeriodType.LIFETIME)
 NO_ACCOUNT: Final = limits.ACCOUNT_ID_MAX  # has the entries of no account, and those of erased ones
 OPERATION: Final = b"operation"  # marks the connections over which operations make their steps
-ONLY_THE_CLUSTER: Final = "only the cluster itself reads and stores the events of the audit log"
+ONLY_THE_CLUSTER: Final = "only the cluster itself may read and write the audit log's events"
 LISTED_MAX: Final = 100  # accounts, and metrics, that a finished entry names
 _PIECE_CHARACTERS: Final = limits.PROPERTY_VALUE_BYTES_MAX // 4
 _ERASED: Final = "the cause isn't kept, because the account was erased"

@@ -1,4 +1,4 @@
-"""The rules for the terms of a correction, and the event that an amendment makes of a stored one. Pure."""
+"""Validates the terms of a correction, and applies an amendment to a stored event. Pure."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def sealed_error() -> InvalidRequestError:
 def sealed_change_error() -> InvalidRequestError:
     """Return the error for any correction in a sealed period of a metric whose amounts go on."""
     return InvalidRequestError(
-        "a change of an amount is timed in a sealed period, and the amount has gone on into later periods: send the opposite "
+        "the level change is in a sealed period, and the level has carried over into later periods: send the opposite "
         "change, which counts from the first open instant"
     )
 
@@ -59,7 +59,7 @@ def subject_of(call: CorrectionCall) -> tuple[str, int | None]:
 def check_name(text: str, what: str) -> None:
     """Check a short text that names something. Raises InvalidRequestError."""
     if not isinstance(text, str) or not text or not text.isprintable():
-        raise InvalidRequestError(f"{what} is text without control characters, not {text!r:.80}")
+        raise InvalidRequestError(f"{what} must be text without control characters, not {text!r:.80}")
     if len(text.encode()) > limits.CORRECTION_NAME_BYTES_MAX:
         raise InvalidRequestError(f"{what} has at most {limits.CORRECTION_NAME_BYTES_MAX} bytes")
 
@@ -67,7 +67,7 @@ def check_name(text: str, what: str) -> None:
 def check_reason(reason: str) -> None:
     """Check why events are corrected. Raises InvalidRequestError."""
     if not isinstance(reason, str) or len(reason.encode()) > limits.REASON_BYTES_MAX:
-        raise InvalidRequestError(f"the reason is text of at most {limits.REASON_BYTES_MAX} bytes")
+        raise InvalidRequestError(f"the reason must be text of at most {limits.REASON_BYTES_MAX} bytes")
 
 
 def check_settlement(settlement: Settlement) -> None:
@@ -84,13 +84,13 @@ def check_terms(terms: CorrectionTerms, *, is_preview: bool) -> None:
     check_metric_code(terms.metric_code)
     if is_internal(terms.metric_code):
         raise InvalidRequestError(
-            f"{terms.metric_code!r} is a record that Tallymark keeps itself: its events stay"
+            f"{terms.metric_code!r} is an internal metric: its events can't be corrected"
         )
     if not is_preview:
         check_name(terms.name, "the name of a correction")
         if is_internal(terms.name):
             raise InvalidRequestError(
-                f"names that begin with {INTERNAL_PREFIX!r} are those of the corrections of erased accounts, which stay"
+                f"names that begin with {INTERNAL_PREFIX!r} are reserved for the corrections of erased accounts, which can't be changed"
             )
     for text, what in ((terms.author, "the author of a correction"), (terms.with_load, "the name of a load")):
         if text:
@@ -106,12 +106,12 @@ def check_terms(terms: CorrectionTerms, *, is_preview: bool) -> None:
 def _check_choice(choice: EventChoice) -> None:
     if not 0 <= choice.start_ns < choice.end_ns <= TIME_END_NS:
         raise InvalidRequestError(
-            "the range of a correction ends after it begins, and lies between 1970 and 2262"
+            "the range of a correction must end after it starts, and lie between 1970 and 2262"
         )
     if choice.account_id is not None:
         check_account_id(choice.account_id)
     elif choice.offset >= 0:
-        raise InvalidRequestError("a single event is named together with its account")
+        raise InvalidRequestError("to correct a single event, also name its account")
     if len({item.key for item in choice.where}) < len(choice.where):
         raise InvalidRequestError("a property is named twice: name it once, with all its values")
     texts = [
@@ -124,13 +124,13 @@ def _check_choice(choice: EventChoice) -> None:
 
 def _check_amendment(amendment: Amendment, choice: EventChoice) -> None:
     if amendment == Amendment():
-        raise InvalidRequestError("say what is right: a value, a factor or properties")
+        raise InvalidRequestError("an amendment needs a value, a factor or properties")
     if amendment.value is not None and amendment.factor is not None:
         raise InvalidRequestError("an amendment has a value or a factor, not both")
     if amendment.factor is not None and amendment.factor[1] <= 0:
-        raise InvalidRequestError("the denominator of a factor is above 0")
+        raise InvalidRequestError("the denominator of a factor must be above 0")
     if amendment.time_ns is not None and choice.offset < 0:
-        raise InvalidRequestError("the time is amended for a single event only")
+        raise InvalidRequestError("the time can be amended only for a single event")
     _check_size([text or "" for pair in amendment.properties.items() for text in pair], "the properties")
 
 

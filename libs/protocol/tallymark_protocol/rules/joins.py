@@ -1,8 +1,8 @@
-"""Joined accounts: for which account an event counts. Pure.
+"""The rules for joined accounts, which determine the account that an event counts for. Pure.
 
-Events stay in the account to which they were sent. A **term** says that an account's events of a range of event time count for another
-account. Each metric has its own range, because a join and a separation leave sealed periods alone. The terms of an account never
-overlap, and no account has a term at a time at which others count for it. So each event counts for exactly one account.
+Events stay stored under the account they were sent for. A **term** says that an account's events in a range of event time count for
+another account. Each metric has its own range, because joining and separating never change sealed periods. An account's terms never
+overlap, and an account has no term while other accounts count for it. Each event therefore counts for exactly one account.
 """
 
 from __future__ import annotations
@@ -73,11 +73,11 @@ def check_join(records: Mapping[int, JoinRecord], account_id: int, into_id: int)
         raise InvalidRequestError("the account is joined into another account already: separate it first")
     if other is not None and other.is_joined:
         raise InvalidRequestError(
-            "the account that is to stay is joined into another account itself: join into that account, or separate the two first"
+            "the target account is itself joined into another account: join into that account, or separate the two first"
         )
     if any(record.is_joined and record.into_id == account_id for record in records.values()):
         raise InvalidRequestError(
-            "other accounts are joined into the account: separate them first, and join each into the account that stays"
+            "other accounts are joined into the account: separate them first, and join each into the target account"
         )
     if own is not None and own.moved is None:
         raise InvalidRequestError(
@@ -85,12 +85,12 @@ def check_join(records: Mapping[int, JoinRecord], account_id: int, into_id: int)
         )
     if own is None and len(records) >= JOINED_MAX:
         raise InvalidRequestError(
-            f"{JOINED_MAX} accounts were joined already, and a cluster joins no more",
+            f"{JOINED_MAX} accounts were joined already, which is the limit for a cluster",
             code=ErrorCode.TOO_LARGE,
         )
     if own is not None and len(own.terms) >= TERMS_MAX:
         raise InvalidRequestError(
-            f"sealed periods keep {TERMS_MAX} joins of the account already, and an account has no more",
+            f"sealed periods keep {TERMS_MAX} joins of the account already, which is the limit for an account",
             code=ErrorCode.TOO_LARGE,
         )
 
@@ -150,7 +150,7 @@ def _behind(terms: Iterable[Term], bounds: Bounds) -> Bounds:
 
 
 class Share(NamedTuple):
-    """The events of one account that count for an account in the buckets of a question."""
+    """The events of one account that count for an account in the buckets of a query."""
 
     account_id: int
     pieces: list[tuple[int, int]]  # of the buckets

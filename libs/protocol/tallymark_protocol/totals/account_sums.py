@@ -1,4 +1,4 @@
-"""Adding up the totals of different accounts."""
+"""Adds up the totals of several accounts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rules about the lines of bills that stores and query nodes share. Pure."""
+"""Rules for bill lines, shared by stores and query nodes. Pure."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The total of a metric with parts, from an answer that has a row for each part.
+"""Computes the total of a metric with parts, from a response that has one row per part.
 
-The store adds parts up in the same way (`tallymark_store.queries.counted_parts`). A voided event may have been the smallest, the
-largest or the latest one: a total from which events are subtracted says none of these.
+The store adds up parts in the same way (`tallymark_store.queries.counted_parts`). A voided event may have been the minimum, the
+maximum or the latest value, so a total with subtracted events reports none of the three.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
-"""Accounts by name: which texts are names, and which number a name stands for.
+"""Validates account names, and maps each name to an account number.
 
-Inside, an account is a u64. A name's number is 2^63 and 63 bits of a hash of the name, so it is the same in every cluster and
-after every restore. Two names can have one hash. Then the second one that is registered gets the next number that lies in the
-same partition: see `numbers_of`. The partition in which all these numbers lie is the name's **home**; its leader registers the
-name.
+Internally, an account is a u64. A name's number is 2^63 plus 63 bits of the name's hash, so it is the same in every cluster and
+after every restore. If two names collide, the name that is registered second gets the next number in the same partition: see
+`numbers_of`. The partition that contains all of a name's candidate numbers is its **home partition**, whose leader registers
+the name.
 
-A text stands for a number if it is the number's usual decimal form: `"42"` is account 42. A text like `"042"` or `"+42"` is
-refused, because a file may mean 42 by it. Every other text is a name, and names are compared byte for byte.
+A string in canonical decimal form is a number: `"42"` is account 42. A string such as `"042"` or `"+42"` is rejected as
+ambiguous, because a file may use it to mean 42. Every other string is a name. Names are compared byte for byte.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def account_of(text: str) -> int | str:
     if _NUMERAL.fullmatch(text):
         if not text.isdigit() or (text[0] == "0" and text != "0"):
             raise InvalidRequestError(
-                f"account {text!r:.60} is neither a number in its usual form nor a name: a name has other characters than digits"
+                f"account {text!r:.60} is neither a number in its usual form nor a name: a name must contain characters other than digits"
             )
         number = int(text) if len(text) <= 20 else limits.ACCOUNT_ID_MAX + 1
         if number > limits.ACCOUNT_ID_MAX:

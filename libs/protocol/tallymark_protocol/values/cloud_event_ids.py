@@ -1,7 +1,7 @@
-"""The ids of CloudEvents as usage. Pure.
+"""Derives event ids for CloudEvents. Pure.
 
-CloudEvents are known by `source` and `id` together, so the id of the usage is a hash of both: the same for an event that a program
-sends, and for its row in a file.
+A CloudEvent is identified by `source` and `id` together, so the event id is a hash of both. The id is the same whether a program
+sends the event or it is loaded from a file.
 """
 
 from __future__ import annotations

@@ -1,14 +1,14 @@
-"""The canonical bytes of event ids and of unique text values, and an account's partition.
+"""Canonical encodings of event ids and unique string values, and the mapping from account to partition.
 
-An event id is a tag byte and the content, so that `1`, `"1"` and `b"1"` are three different ids on every client
-in every language:
+An encoded event id is a tag byte followed by the content, so `1`, `"1"` and `b"1"` are three different ids in every
+client and every language:
 
     01  str     UTF-8, as given (no Unicode normalisation: two ids that look alike may differ)
     02  bytes   as given
     03  UUID    its 16 bytes, most significant first
-    04  int     two's complement, least significant byte first, as few bytes as keep the sign (0 is one byte)
+    04  int     two's complement, least significant byte first, in the fewest bytes that keep the sign (0 is one byte)
 
-The encoding is one to one: `decode_event_id` refuses bytes that `encode_event_id` wouldn't have written.
+The encoding is one-to-one: `decode_event_id` rejects bytes that `encode_event_id` can't produce.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Keys and customer tokens as text. Pure.
+"""The text formats of keys and customer tokens. Pure.
 
-    tm_…     a key: 32 random bytes. The coordinator keeps only its digest
-    tmc_…    a customer token: what it grants, and a signature by a secret of the coordinator. It ends with its key
+    tm_…     a key: 32 random bytes. The coordinator stores only its digest
+    tmc_…    a customer token: its claims, signed with a secret from the coordinator. It is valid only while its issuing key is
 
-Both are base64 for URLs, and have a prefix by which scanners for leaked secrets find them.
+Both are URL-safe base64, with a prefix that lets secret scanners detect leaks.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Which partition has an account, and which partitions had it before the cluster moved to more of them (ADR 32). Pure.
+"""Maps an account to its partition, and to the partitions that held it before the cluster moved to more partitions (ADR 32). Pure.
 
-A move multiplies the number of partitions. So each old partition has **successors** that share its accounts: those whose number
-leaves the old number as the remainder. One of them, the **heir**, has the old number itself. Every successor goes on with the old
-partition's offsets, and an event keeps the place that it got at first.
+A move multiplies the partition count. Each old partition has **successors** that divide its accounts among them: the new partitions
+whose number, modulo the old count, is the old number. The successor that keeps the old number is the **heir**. Every successor
+continues the old partition's offsets, and an event keeps its original partition and offset.
 """
 
 from __future__ import annotations

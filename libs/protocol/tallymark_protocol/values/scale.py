@@ -1,8 +1,8 @@
-"""Decimals as whole numbers, exactly, with six decimal places unless said otherwise.
+"""Exact conversion between decimals and scaled integers, with six decimal places by default.
 
-Events carry 64-bit integers, and no float enters a total. `scale` turns a decimal into an event's value, and refuses
-a number that `unscale` wouldn't give back unchanged. `unscale` turns a total into a decimal. Neither depends on the
-decimal context of the thread that calls it.
+Event values are 64-bit integers, and totals never involve floats. `scale` converts a decimal to an event value, and rejects
+a number that `unscale` wouldn't return unchanged. `unscale` converts a total to a decimal. Neither function depends on the
+calling thread's decimal context.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ _TEXT_CHARACTERS_MAX = 1_000
 
 
 def scale(x: int | float | Decimal | str, decimals: int = DECIMALS) -> int:
-    """Return `x` times 10^decimals as a whole number: `scale(45.1) == 45_100_000`.
+    """Convert a decimal number to a scaled integer, `x` times 10^decimals: `scale(45.1) == 45_100_000`.
 
-    A float counts as the decimal that Python prints for it: the shortest one that reads back as the same float.
+    The result is never rounded. A float is read as the decimal that Python prints for it, which is its shortest round-trip form.
 
     Raises:
-        InvalidRequestError: the number has more decimals, needs more than 64 bits, or isn't a finite number.
+        InvalidRequestError: `x` has more than `decimals` decimal places or isn't a finite number, or the result exceeds 64 bits.
     """
     if isinstance(x, bool):
         raise InvalidRequestError(f"{x!r} is not a number")
@@ -55,12 +55,12 @@ def scale(x: int | float | Decimal | str, decimals: int = DECIMALS) -> int:
 
 
 def unscale(v: int, decimals: int = DECIMALS) -> Decimal:
-    """Return `v` divided by 10^decimals, exactly, with as many places: `unscale(45_100_000) == Decimal("45.1")`.
+    """Convert a scaled integer to a `Decimal`, `v` divided by 10^decimals: `unscale(45_100_000) == Decimal("45.1")`.
 
-    `v` may be any whole number, also a 128-bit sum.
+    The result is exact, and has `decimals` decimal places. `v` may be any integer, including a 128-bit sum.
 
     Raises:
-        TypeError: `v` isn't a whole number. `min`, `max` and `last_value` of a total without events are None.
+        TypeError: `v` isn't an integer. For example, `min`, `max` and `last_value` are None in a total without events.
     """
     if v is None:
         raise TypeError("None can't be unscaled: a total without events has no min, max and last_value")

@@ -1,6 +1,6 @@
-"""Message bodies to bytes and back: MessagePack, by encoders and decoders that are made once.
+"""Encodes and decodes message bodies as MessagePack, with cached encoders and decoders.
 
-Owns the mapping of msgspec's errors: any bytes of a peer decode to a value of the wanted type, or raise
+This module maps msgspec's errors: any bytes from a peer either decode to the expected type or raise
 `RemoteProtocolError`. `messages` defines the messages.
 """
 

@@ -1,26 +1,26 @@
-"""One connection as a pure object: bytes in, frames out, and who may say what when.
+"""The sans-I/O state machine of one connection: it parses bytes into frames, and enforces which side may send which frame when.
 
-A `Connection` owns framing, the handshake and the connection's state. It knows no socket and no clock, and reads no
-bodies but those of the handshake. Clients, gateways and stores all drive the same class: `receive_data(bytes)`
-returns the complete frames, and `send(...)` returns the bytes to write. `data_to_send()` returns the connection's own
-answers (PONG to a PING, ERROR to a request of a later version); call it after every `receive_data`.
+A `Connection` owns framing, the handshake and the connection state. It uses no socket or clock, and decodes only handshake
+bodies. Clients, gateways and stores all drive the same class: `receive_data(bytes)` returns the complete frames, and
+`send(...)` returns the bytes to write. `data_to_send()` returns the connection's automatic responses (PONG to a PING, ERROR
+to a request from a newer protocol version); call it after every `receive_data`.
 
-The state changes with these frames, on both sides alike; every other frame leaves it as it is::
+These frames change the state, in the same way on both sides; all other frames leave it unchanged::
 
     state       frame    from     next
     START       HELLO    client   GREETING
-    START       ERROR    server   CLOSED      refused unseen (too many connections)
+    START       ERROR    server   CLOSED      refused before HELLO (too many connections)
     GREETING    WELCOME  server   OPEN
     GREETING    ERROR    server   CLOSED      refused: no common version, ...
-    OPEN        GOAWAY   server   DRAINING    no new requests; answers under way still come
+    OPEN        GOAWAY   server   DRAINING    no new requests; requests in flight still get responses
     any         anything that isn't allowed   BROKEN
 
-While OPEN the client sends requests and one-way frames, and the server answers; both may PING. An ERROR with request
-id 0 concerns the connection and closes it: CLOSED. While DRAINING the client may send no requests, but the server still
-receives requests that crossed its GOAWAY, and must refuse them. Both sides drop data that arrives while CLOSED.
+While OPEN, the client sends requests and one-way frames, and the server responds; both may PING. An ERROR with request id 0
+applies to the whole connection and moves it to CLOSED. While DRAINING, the client may send no requests, but the server still
+receives requests that crossed its GOAWAY, and must refuse them. Both sides discard data that arrives while CLOSED.
 
-Memory is bounded by the bytes that have arrived and by one frame's limit: an announced length reserves nothing. Data
-is copied a constant number of times, however it is split.
+Memory use is limited by the bytes received and by the frame size limit: an announced length allocates nothing. Data is
+copied a constant number of times, however it is fragmented.
 """
 
 from __future__ import annotations

@@ -1,16 +1,16 @@
-"""Frames: the header, and how large a body of each type may be.
+"""The frame header, and the maximum body size of each frame type.
 
-Every frame is a header of 16 bytes, little-endian, followed by its body::
+Every frame is a 16-byte little-endian header, followed by its body::
 
-    0   u32  length of the body         8   u32  request id, 0 where there is none
-    4   u8   type (`FrameType`)         12  u32  timeout_ms: how long the sender will wait; 0 = it didn't say
+    0   u32  length of the body         8   u32  request id, 0 if there is none
+    4   u8   type (`FrameType`)         12  u32  timeout_ms: how long the sender will wait; 0 = unspecified
     5   u8   flags, 0 (none is defined)
     6   u16  0
 
-Types from 16 on come in pairs: an even number asks, the odd number after it answers. So a peer can handle types of
-later versions: it answers an unknown request with an ERROR, and ignores other unknown frames.
-REPLICATE is the one frame that carries data and is never answered: it has no request id.
-An answer carries the request id of its request. The client chooses the ids, from 1 to 2^32-1, each used once at a time.
+Types from 16 up come in pairs: an even number is a request, and the next odd number is its response. A peer can therefore
+handle types from newer versions: it responds to an unknown request with an ERROR, and ignores other unknown frames.
+REPLICATE is the only frame that carries data and gets no response; it has no request id.
+A response carries the id of its request. The client chooses ids from 1 to 2^32-1, unique among its requests in flight.
 
 This module owns the layout; `connection` decides which frames may be sent when.
 """

@@ -1,1 +1,1 @@
-"""Who a caller is, and whether the caller may make a call."""
+"""Authentication and authorization of callers."""

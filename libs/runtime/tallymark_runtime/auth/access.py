@@ -1,14 +1,14 @@
-"""Who a caller is, and what the caller may do now: keys as the coordinator has them.
+"""Authenticates callers and authorizes their calls, using the keys stored in the coordinator.
 
-Every role that takes calls follows the keys, and checks each call against them: a revoked key stops working within a second,
-also on open connections. A role that is cut off from the coordinator can't know of revocations. It refuses calls with keys,
-retriably, after `STALE_S`.
+Every role that accepts calls watches the keys and checks each call against them, so a revoked key stops working within a
+second, even on open connections. A role that is cut off from the coordinator can't see revocations. After `STALE_S` it
+rejects calls that use a key, with a retriable error.
 
     access/key/<name>     `KeyRecord`
     access/secrets        `TokenSecrets`
-    access/required       `Required`; until it is there and says so, a caller without a key may do everything
+    access/required       `Required`; until this record requires keys, a caller without a key may do everything
 
-A caller that shows a key is held to it from the beginning, so that keys can be tried before they are required.
+A caller that presents a key is always limited to that key's rights, so keys can be tested before they are required.
 """
 
 from __future__ import annotations
@@ -203,7 +203,7 @@ class KeyCatalog(Catalog):
                 self._drop(item.key)
                 self.take(decode_value(KeyRecord, item))
         except RemoteProtocolError as error:
-            _log.error("a record of who may make calls is ignored: %s", error.message)
+            _log.error("ignoring an unreadable access control record: %s", error.message)
             self.is_required = self.is_required or item.key == REQUIRED
 
     def take(self, record: KeyRecord) -> None:
@@ -310,19 +310,19 @@ class Access:
         if self._only_nodes:
             if required:
                 raise NotAllowedError(
-                    "only nodes of the cluster may make calls here, by its secret or certificate"
+                    "only nodes of the cluster may make calls here, with the cluster's secret or certificate"
                 )
             return EVERYTHING
         if caller is ANYBODY:
             if required:
-                raise NotAllowedError("this cluster asks for a key: pass `key`, or set TALLYMARK_KEY")
+                raise NotAllowedError("this cluster requires a key: pass `key`, or set TALLYMARK_KEY")
             return EVERYTHING
         if caller.problem:
             raise NotAllowedError(caller.problem)
         if _is_among(caller.digest, self._admins):
             return self._narrowed(EVERYTHING, caller)
         if required and self._clock.monotonic_ns() - self.catalog.heard_ns > STALE_S * 1e9:
-            raise UnavailableError("the coordinator can't be asked whether the key still holds")
+            raise UnavailableError("the key can't be verified because the coordinator is unreachable")
         record = self.catalog.by_digest.get(caller.digest)
         if record is None:
             raise NotAllowedError("the key isn't known to this cluster, or was revoked")

@@ -1,7 +1,8 @@
-"""Whatever a role does for a caller is checked against that caller's rights: a route of the API, or an operation of a gateway.
+"""Enforces a caller's rights on the calls that a role makes on the caller's behalf, in an API route or a gateway operation.
 
-The role's client is known to the cluster as a node. So the client checks each call and each chunk itself before it sends them, by the
-rules that a gateway applies to a key. A request is checked before anything is done; this check holds where that one has overlooked a step.
+The role's client authenticates to the cluster as a node. The client therefore checks each call and chunk itself before sending it,
+with the rules that a gateway applies to a key. Requests are also checked up front; this second check catches any step that the
+first check missed.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""The coordinator's records of erasures, and the list of erased accounts that lies outside of the cluster.
+"""The erasure records in the coordinator, and the list of erased accounts that is kept outside the cluster.
 
-    erasures/<account>    `Erasure`; the key has the account's number, and no record has a name
+    erasures/<account>    `Erasure`; the key contains the account number, and no record contains a name
 
-A gateway writes the record, and from then on the erasure goes on by itself: the partition's leader logs it, every store clears its
-files, and an alerts instance clears webhooks and senders. Records stay for ever, so a store that was away learns of them.
+Once a gateway writes the record, the erasure continues automatically: the partition's leader logs it, every store clears its files,
+and an alerts instance clears webhooks and senders. Records are never deleted, so a store that was offline still sees them.
 """
 
 from __future__ import annotations

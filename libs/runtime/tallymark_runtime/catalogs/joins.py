@@ -1,10 +1,10 @@
-"""The records of joined accounts at the coordinator, and the catalog that follows them.
+"""The records of joined accounts in the coordinator, and the catalog that watches them.
 
-    joins/<account>   `JoinRecord` of an account that was ever joined into another one
-    joins/version     without a value; each join and each separation writes the key
-    joining           under a lease, while a gateway works out which periods a join or a separation concerns
+    joins/<account>   `JoinRecord` of an account that is or was joined into another account
+    joins/version     no value; every join and separation writes this key
+    joining           held under a lease while a gateway computes which periods a join or separation affects
 
-The records have the numbers of accounts, and no names.
+The records contain account numbers, but no names.
 """
 
 from __future__ import annotations

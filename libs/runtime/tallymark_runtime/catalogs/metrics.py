@@ -1,6 +1,6 @@
-"""Catalogs of the cluster's metrics, their units and sources, and its features.
+"""Catalogs of the cluster's metrics, their units and sources, and the cluster's features.
 
-`MetricCatalog.fetch` has the catalog catch up first, so it finds a metric that was made a moment ago through another gateway.
+`MetricCatalog.fetch` first lets the catalog catch up, so it finds a metric that was just created through another gateway.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Operations and the latest entries of the audit log at the coordinator, and the catalog that follows them.
+"""The records of operations and of the latest audit log entries in the coordinator, and the catalog that watches them.
 
 operations/record/<name>   `OperationRecord`
-operations/owner/<name>    under a lease: a random mark of the gateway's task that runs the operation
-operations/version         without a value; each submission and each end of an operation writes the key
+operations/owner/<name>    held under a lease: a random token that identifies the gateway task running the operation
+operations/version         no value; written whenever an operation is submitted or ends
 """
 
 from __future__ import annotations

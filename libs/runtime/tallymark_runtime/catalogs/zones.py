@@ -1,12 +1,12 @@
-"""Metrics' clock changes, kept at the latest time zone data that any node of the cluster has.
+"""Keeps the time zone transitions of metrics at the newest time zone data that any node in the cluster has.
 
-A metric's record carries the clock changes of its zone. Governments decide on new ones, and `tzdata` packages bring them
-to the nodes, to one sooner than to another. So the coordinator has
+A metric's record carries the transitions of its time zone. Governments change the rules, and the updated `tzdata` package
+reaches the nodes at different times. The coordinator therefore stores
 
-    zone_data              `ZoneData`: the latest version that a node has had; absent before any metric was made
+    zone_data              `ZoneData`: the newest version seen on any node; absent until the first metric is created
 
-and a node that writes clock changes into a metric's record first raises this version to that of its own data. A node
-writes only while its version is the cluster's: an older package never turns back the changes of a later one.
+Before a node writes transitions into a metric's record, it raises this version to that of its own data. A node writes only
+while its version equals the cluster's, so an older package never reverts the changes of a newer package.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ async def raise_version(coordinator: Coordinator, version: str) -> Compare | Non
             if known >= version:
                 return condition if known == version else None
         await coordinator.txn([condition], [Put(ZONE_DATA, msgspec.msgpack.encode(ZoneData(version)))])
-    raise UnavailableError("the version of the time zone data is being raised by others at the same time")
+    raise UnavailableError("other nodes are updating the time zone data version concurrently")
 
 
 def keep_sealed(record: MetricRecord, table: ZoneTable, now_ns: int) -> ZoneTable:
@@ -115,7 +115,7 @@ class ZoneKeeper:
             try:
                 await self.check()
             except TallymarkError as error:
-                _log.warning("metrics' clock changes can't be brought up to date: %s", error)
+                _log.warning("can't update the time zone transitions of metrics: %s", error)
             await asyncio.sleep(INTERVAL_S)
 
     async def check(self) -> None:
@@ -167,7 +167,7 @@ class ZoneKeeper:
         try:
             return self._table_of(name)
         except InvalidRequestError as error:
-            _log.warning("metrics keep the clock changes that they have: %s", error)
+            _log.warning("metrics keep their current time zone transitions: %s", error)
             return None
 
     async def _write(self, item: KeyValue, table: ZoneTable, condition: Compare, version: str) -> bool:
@@ -178,7 +178,7 @@ class ZoneKeeper:
         result = await self._coordinator.txn([unchanged(item), condition], [Put(item.key, stored)])
         if result.succeeded:
             _log.info(
-                "the metric %s follows the clock changes of %s in time zone data %s",
+                "the metric %s uses the transitions of %s from time zone data %s",
                 record.schema.code,
                 table.name,
                 version,

@@ -1,12 +1,13 @@
-"""The coordinator's records of copies: the nodes that shall hold each partition, and the copy ids.
+"""The coordinator's replica records: the nodes assigned to each partition, and the replica ids.
 
-    assignments/<partition>      `Assignment`: the wish
-    copies/<partition>/<node>    `ReplicaRecord`: the copy id under which a node's copy takes part
-    founding/<partition>         `Founding`: the members of the empty log, made once
-    draining/<node>              `Draining`: the node shall hold nothing
-    lives/<node>                 `Life`: how often its store was started; an older disk knows of fewer
+    assignments/<partition>      `Assignment`: the desired nodes
+    copies/<partition>/<node>    `ReplicaRecord`: the replica id of the node's replica
+    founding/<partition>         `Founding`: the initial members of the empty log; written once
+    draining/<node>              `Draining`: the node should hold no replicas
+    lives/<node>                 `Life`: the store's start counter; an outdated disk has a lower number
 
-These records are wishes. A partition's log holds the fact: the members of its quorum. See docs/replication.md.
+These records are the desired state. The actual members of a partition's quorum are recorded in its log. See
+docs/internals/replication.md.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class Assignment(msgspec.Struct, frozen=True):
 
 
 class ReplicaRecord(msgspec.Struct, frozen=True):
-    """A node's copy of a partition."""
+    """A node's replica of a partition."""
 
     copy_id: str  # random; renewed whenever the copy is discarded
     is_removed: bool = False  # set by the leader: no member any more, and its node is to discard it

@@ -1,11 +1,11 @@
-"""Even spreading with as few changes as possible: each choice takes some of its candidates, none is overloaded.
+"""Balances load with the fewest changes: each **choice** selects some of its candidates (**takers**), and no taker is overloaded.
 
-Owns the arithmetic of placement and knows nothing of partitions, nodes or the coordinator. The problem is a flow: from
-each choice over its groups to the takers, at most one unit from a choice to a taker, within bounds for each group. The
-cost of a taker's load is convex, so the cheapest flow is the most even one. A taker that the choice doesn't prefer costs
-a little more, so of the most even flows the search finds one with the fewest changes. The search begins with the
-preferred takers, and cancels cycles of negative cost until there is none: such a flow is a cheapest one. Order breaks all
-ties: the same input gives the same answer.
+This module owns the arithmetic of placement, and knows nothing about partitions, nodes or the coordinator. It solves a min-cost
+flow problem: flow runs from each choice through its groups to the takers, with at most one unit from a choice to a taker, and
+within each group's limits. The cost of a taker's load is convex, so the cheapest flow is the most even. A taker that the choice
+doesn't prefer costs slightly more, so among the most even flows the search finds one with the fewest changes. The search starts
+from the preferred takers and cancels negative-cost cycles until none remain, which yields a minimum-cost flow. Ties are broken
+by order, so the same input gives the same result.
 """
 
 from __future__ import annotations

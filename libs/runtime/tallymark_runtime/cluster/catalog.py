@@ -1,6 +1,7 @@
-"""Catalogs that every role follows from the coordinator: those of the cluster's leaders and nodes, and the base of all.
+"""The base class of catalogs, and the catalogs of the cluster's leaders, nodes and assignments.
 
-A catalog is a cache of `cluster_records`. It is never behind a revision that its owner has waited for (`wait_revision`).
+A catalog caches coordinator records (see `records`) and keeps them current with a watch. It is never behind a revision that its
+owner waited for with `wait_revision`.
 """
 
 from __future__ import annotations
@@ -130,7 +131,7 @@ class Catalog:
                             self._take(event.item, deleted=event.kind is EventKind.DELETE)
                     self._advance(max(event.item.mod_revision for event in news))
             except TallymarkError as error:
-                _log.warning("the coordinator cannot be followed: %s", error)
+                _log.warning("can't watch the coordinator: %s", error)
                 await asyncio.sleep(RETRY_S)
 
     def _take_snapshot(self, snapshot: Snapshot) -> None:
@@ -282,7 +283,7 @@ def readable(kind: type[S], item: KeyValue) -> S | None:
     try:
         return decode_value(kind, item)
     except RemoteProtocolError as error:
-        _log.warning("a record of the coordinator is taken for absent: %s", error.message)
+        _log.warning("ignoring an unreadable coordinator record: %s", error.message)
         return None
 
 
@@ -327,7 +328,7 @@ async def register(
                 except (
                     TallymarkError
                 ) as error:  # the coordinator may come back, and must then learn of this node
-                    _log.warning("the coordinator cannot be told of this node: %s", error)
+                    _log.warning("can't register this node with the coordinator: %s", error)
         finally:
             await coordinator.lease_revoke(lease)
 

@@ -1,18 +1,18 @@
-"""How the coordinator's revisions become epochs and metrics' uids, also after the coordinator's history was lost.
+"""Derives epochs and metric uids from coordinator revisions, in a way that survives the loss of the coordinator's history.
 
-No epoch and no uid may ever be given twice, and both only rise. Revisions rise within one history of the coordinator,
-and start again lower when the coordinator is restored from a backup. So there is a base. An epoch is the base under which
-its leader key was created, plus the key's create revision; a metric's uid is made in the same way. The base lies under
+Epochs and uids must never repeat, and must only increase. Revisions increase within one coordinator history, but restart
+lower when the coordinator is restored from a backup. An **epoch base** compensates for that. An epoch is the create revision
+of its leader key plus the base at the time of creation; a metric's uid is derived in the same way. The base is stored at
 
-    epoch_base             `EpochBase`; absent as long as the history never was lost
+    epoch_base             `EpochBase`; absent if the history was never lost
 
-and each key carries the base in its value (`Leader.epoch_base`, the uid of a stored metric), written in a
-transaction that requires the base to be the present one. So every node computes the same number from the key alone, and
-raising the base changes nothing for present leaders.
+Each key also carries the base in its value (`Leader.epoch_base`, the uid of a stored metric), and is written in a transaction
+that requires that base to be current. Every node therefore computes the same number from the key alone, and raising the base
+doesn't affect current leaders.
 
-The base is raised to the time in microseconds since 1970. All earlier epochs and uids are below it as long as the
-coordinator makes less than a million changes a second, so the lost history isn't needed. See
-docs/adr/0006-epoch-base.md.
+The base is raised to the current time in microseconds since 1970. That exceeds all earlier epochs and uids as long as the
+coordinator makes fewer than a million changes per second, so the lost history isn't needed. See
+docs/internals/adr/0006-epoch-base.md.
 """
 
 from __future__ import annotations
@@ -106,4 +106,4 @@ async def raise_base(coordinator: Coordinator, now_ns: int, *, seen: int = 0) ->
         put = Put(EPOCH_BASE, msgspec.msgpack.encode(EpochBase(wanted)))
         if (await coordinator.txn([read.condition], [put])).succeeded:
             return read.base, wanted
-    raise UnavailableError("the epoch base is being raised by others at the same time")
+    raise UnavailableError("other nodes are raising the epoch base concurrently")

@@ -1,4 +1,4 @@
-"""Refusing changes that come late: their callers have given up, and others have changed since what they are about."""
+"""Rejects stale changes: delayed requests whose caller timed out, and whose target another call changed in the meantime."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ def changed(what: str, by: str = "was changed by another call") -> UnavailableEr
 
 
 def created_anew(what: str, code: ErrorCode = ErrorCode.NOT_FOUND) -> NotFoundError:
-    """Return the error for a change of something that is gone, though another has its name."""
-    return NotFoundError(f"{what} was deleted, and created anew", code=code)
+    """Return the error for a change to an object that was deleted and recreated under the same name."""
+    return NotFoundError(f"{what} was deleted and recreated", code=code)
 
 
 def check_unchanged(item: KeyValue | None, as_of: int, what: str) -> None:

@@ -1,9 +1,9 @@
-"""A node's lease at the coordinator, and the deadline until which the node relies on the lease's keys.
+"""Renews a node's lease at the coordinator, and tracks the deadline until which the node may rely on the lease's keys.
 
-The deadline counts from when the last successful renewal was *sent*, on CLOCK_BOOTTIME, less a tenth. So the lease ends
-here before it ends at the coordinator, even if the answer was lost. `LeaseKeeper` renews from a task of the loop.
-`LeaseThread` renews from a thread with a loop and a connection of its own, so that a busy node keeps its leaderships. The
-thread stops renewing when the main loop has not run for half a lease, so that a hung node loses them.
+The deadline is nine tenths of the TTL after the last successful renewal was *sent*, measured on CLOCK_BOOTTIME. The lease
+therefore expires on the node before it expires at the coordinator, even if a response is lost. `LeaseKeeper` renews from a task
+on the event loop. `LeaseThread` renews from a thread with its own event loop and connection, so a busy node keeps its
+leaderships. The thread stops renewing if the main loop stalls for half the TTL, so a hung node loses its leaderships.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class LeaseKeeper:
             await asyncio.sleep(self._ttl_s / _RENEWALS)
             found = await renew(self._coordinator, self._clock, lease, self._ttl_s)
             if found is None:
-                return "it has run out at the coordinator"
+                return "it expired at the coordinator"
             self.deadline_ns = max(self.deadline_ns, found)
             if self._clock.monotonic_ns() >= self.deadline_ns:
                 return "it could not be renewed in time"
@@ -114,7 +114,7 @@ class LeaseThread(LeaseKeeper):
             self._ticked_ns = self._clock.monotonic_ns()
             await asyncio.sleep(self._ttl_s / (4 * _RENEWALS))
             if self._lost == lease:
-                return "it has run out at the coordinator"
+                return "it expired at the coordinator"
             if self._clock.monotonic_ns() >= self.deadline_ns:
                 return "it could not be renewed in time"
 
@@ -133,7 +133,7 @@ class LeaseThread(LeaseKeeper):
                 return  # closed
             except Exception:
                 # Only this thread renews: without it every lease would be lost, one after the other.
-                _log.exception("the thread that renews the lease begins anew")
+                _log.exception("the lease renewal thread failed, and is restarting")
                 self._ended.wait(self._ttl_s / _RENEWALS)
 
     async def _renew_all(self) -> None:

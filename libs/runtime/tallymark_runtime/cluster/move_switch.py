@@ -1,9 +1,9 @@
-"""A cluster that moves to more partitions, as its own nodes see that: the record of the switch, and the fence around its keys.
+"""The old cluster's side of a move to more partitions: the record of the switchover, and the fence on its coordinator keys.
 
-    move    `Switch`; `tallymark cluster move` writes it, once for each `Stage`
+    move    `Switch`; `tallymark cluster move` writes it once for each `Stage`
 
-Up to CLOSED the key has the command's lease. So a cluster whose command dies serves again, and the command can put MOVED only while no
-store has served since CLOSED.
+Up to the stage CLOSED, the key is attached to the command's lease. If the command dies, the cluster therefore resumes serving, and
+the command can write MOVED only if no store has served since CLOSED.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ STAYING: Final = Moving()
 
 def _refusal() -> BackpressureError:
     return BackpressureError(
-        "this cluster is moving to more partitions, and takes no calls: call again, at the new cluster once it runs",
+        "this cluster is moving to more partitions, and accepts no calls: retry at the new cluster once it is running",
         details={"retry_after_ms": _RETRY_MS},
     )
 

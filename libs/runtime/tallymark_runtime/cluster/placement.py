@@ -1,15 +1,15 @@
-"""The start of a replicated cluster: the first assignments, and the founding members of each partition.
+"""Bootstraps a replicated cluster: writes the initial assignments and the founding members of each partition.
 
-Owns the writing of `assignments/` and `founding/` for a new cluster; `planner` chooses the nodes. Every store calls both
-functions whenever a node or a copy appears, until both say that nothing is left to do. Any number of stores may do so at
-one time, and each may end at any point: another store completes its work.
+This module writes `assignments/` and `founding/` for a new cluster; `planner` chooses the nodes. Every store calls both
+functions whenever a node or a replica appears, until both report that they are done. Any number of stores may do this
+concurrently, and any store may crash at any point: another store completes the work.
 
-    placement              `Placement`: the replication factor, and where every partition began
+    placement              `Placement`: the replication factor, and the initial nodes of every partition
 
-One transaction on the key `placement` makes the plan, once. The assignments follow from the plan, each only where there
-is none. Nothing deletes an assignment, so a plan that is completed late never overwrites a newer wish. Later changes of
-assignments come from the administration: each change writes the key `placement` anew, and holds only if no other change
-did so meanwhile.
+A single transaction on the `placement` key creates the plan, once. Assignments are derived from the plan, and each is written
+only if it is absent. Assignments are never deleted, so a plan that is completed late never overwrites a newer assignment.
+Later changes come from administrative calls: each rewrites the `placement` key, and succeeds only if no other change wrote
+that key in the meantime.
 """
 
 from __future__ import annotations

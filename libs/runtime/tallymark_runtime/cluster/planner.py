@@ -1,20 +1,20 @@
-"""Plans for copies: from the stores and the present assignments to the wished assignments. Pure and deterministic.
+"""Plans replica placement: computes the desired assignments from the stores and the current assignments. Pure and deterministic.
 
-The rules, the stronger first:
+The rules, in order of priority:
 
-1. A partition lies on as many distinct stores as the replication factor says.
-2. A draining store ends empty, and gets nothing.
-3. A store that is gone keeps its copies until it is replaced (`replaced`), and gets no others. Where a partition is to
-   have fewer copies, copies on such stores go first.
-4. A partition's copies are spread over the zones of stores as evenly as these allow. Stores that name no zone share
-   one. So a cluster with as many zones as copies survives the loss of any zone.
-5. Stores hold equally many copies, as far as the rules above allow.
-6. As few copies move as possible.
-7. Stores are the preferred leader (the first of an assignment) of equally many partitions, as far as the copies
-   allow; as few leaderships move as possible.
+1. A partition is placed on as many distinct stores as the replication factor.
+2. A draining store ends up empty, and receives no replicas.
+3. A store that is down keeps its replicas until it is replaced (`replaced`), and receives no new replicas. When a partition's
+   replica count is reduced, replicas on such stores are removed first.
+4. A partition's replicas are spread across zones as evenly as the stores allow. Stores without a zone count as one zone. A
+   cluster with as many zones as replicas therefore survives the loss of any zone.
+5. All stores hold the same number of replicas, as far as the rules above allow.
+6. As few replicas move as possible.
+7. All stores are the preferred leader (the first node of an assignment) of the same number of partitions, as far as the
+   placement allows; as few leaderships move as possible.
 
-`rebalanced` follows all rules, and gives a new store its share. `drained` and `replaced` move only copies of the stores in
-question: nobody has asked for other moves.
+`rebalanced` applies all rules, and gives a new store its share. `drained` and `replaced` move only the replicas of the stores
+in question, because the operator requested no other moves.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class StoreNode(msgspec.Struct, frozen=True):
 
 
 class Move(msgspec.Struct, frozen=True):
-    """One copy that moves between stores. An added copy has no source (""), and a removed copy has no target."""
+    """One replica that moves between stores. An added replica has no source (""), and a removed replica has no target."""
 
     partition: int
     source: str
@@ -189,8 +189,10 @@ def _plan(
 def _too_few(leaving: Sequence[str], copies: int, stores: int) -> str:
     if leaving:
         names = " and ".join(leaving)
-        return f"{names} can't be drained: {copies} copies need {copies} other stores, there are {stores}: add stores first"
-    return f"{copies} copies need {copies} stores that are not drained, there are {stores}: add stores first"
+        return f"{names} can't be drained: {copies} replicas need {copies} other stores, there are {stores}: add stores first"
+    return (
+        f"{copies} replicas need {copies} stores that are not drained, there are {stores}: add stores first"
+    )
 
 
 def _zones(known: Mapping[str, StoreNode], current: Mapping[int, Assignment]) -> dict[str, str]:

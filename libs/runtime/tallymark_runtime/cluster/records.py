@@ -1,19 +1,19 @@
-"""The records that a cluster keeps at its coordinator: their keys, contents and bounds.
+"""The records that a cluster stores in its coordinator: their keys, contents and limits.
 
-    metrics/<code>         `schema.encode_record`; the stored uid is the epoch base, and `metric_of` adds the key's
-                           create revision
+    metrics/<code>         `definitions.metrics.encode_record`; the stored uid is the epoch base, and `metric_of` adds the
+                           key's create revision
     units/<code>           `Units` of a metric; see `decimals_of`
     sources/<code>         `EventSource` of a metric
-    features/<code>        `features.encode_feature`; the uid as that of a metric
-    loads/<code>/<name>    `Load` of a metric; its events have a metric of their own
-    leaders/<partition>    `Leader`, under its node's lease; `epoch_of` tells the epoch
+    features/<code>        `definitions.features.encode_feature`; the uid is derived like a metric's
+    loads/<code>/<name>    `Load` of a metric; its events are stored in a separate metric
+    leaders/<partition>    `Leader`, under its node's lease; `epoch_of` returns the epoch
     nodes/<role>/<node>    `Node`, under its node's lease
     cluster                `Cluster`: constants fixed when the cluster is created
-    epoch_base             `EpochBase`: the number that revisions count from; see `epochs`
-    zone_data              the version of the time zone data that metrics follow; see `zone_data`
+    epoch_base             `EpochBase`: the number that is added to revisions; see `epochs`
+    zone_data              the version of the time zone data that metrics use; see `catalogs.zones`
 
-`assignments` has the records of copies and of the nodes that shall hold them, `placement` a new cluster's first ones, and
-`moving` the record of a move to more partitions, and `operation_records` those of operations and of the audit log.
+Other modules define more records: `assignments` for replicas and their nodes, `placement` for a new cluster's initial plan,
+`move_switch` for a move to more partitions, and `catalogs.operations` for operations and the audit log.
 """
 
 from __future__ import annotations
@@ -276,12 +276,12 @@ async def read_cluster(coordinator: Coordinator) -> Cluster:
     """Read the cluster's constants.
 
     Raises:
-        UnavailableError: no store has made the cluster yet.
+        UnavailableError: no store has created the cluster yet.
         RemoteProtocolError: a version that this one does not know wrote the constants.
     """
     item = await coordinator.get(CLUSTER)
     if item is None:
-        raise UnavailableError("no store has made the cluster yet")
+        raise UnavailableError("no store has created the cluster yet")
     found = decode_value(Cluster, item)
     if found.format_version not in (FORMAT_VERSION, MOVED_VERSION):
         raise RemoteProtocolError(

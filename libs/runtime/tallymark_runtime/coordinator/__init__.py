@@ -1,9 +1,8 @@
-"""The coordinator: who leads, which nodes run, which metrics exist. This package has its port and implementations.
+"""The port and the implementations of the coordinator, which is the registry of leaders, nodes and metrics.
 
-`Coordinator` is the port, in the shape of etcd v3. `MemoryCoordinator` keeps everything in memory, `FileCoordinator`
-in a synced file. `RemoteCoordinator` asks another process, which answers with `CoordinatorService`;
-`etcd.EtcdCoordinator` asks an etcd cluster. `open_remote` opens the coordinator that a setting names. The coordinator
-gets no usage data.
+`Coordinator` is the port, modeled on etcd v3. `MemoryCoordinator` keeps its state in memory, and `FileCoordinator` in a
+synced file. `RemoteCoordinator` calls a `CoordinatorService` in another process, and `etcd.EtcdCoordinator` calls an etcd
+cluster. `open_remote` opens the coordinator named in a setting. The coordinator never receives usage data.
 """
 
 from tallymark_runtime.coordinator.factory import open_remote

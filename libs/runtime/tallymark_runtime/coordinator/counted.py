@@ -1,6 +1,6 @@
-"""A coordinator that counts calls, and passes them on to another coordinator.
+"""A coordinator wrapper that records the count, duration and failures of one role's calls.
 
-It counts one role's calls, their durations and their failures. Everything passes unchanged, errors included.
+Calls, results and errors pass through unchanged.
 """
 
 from __future__ import annotations

@@ -1,25 +1,24 @@
-"""The coordinator port over etcd's v3 API.
+"""Implements the coordinator port on etcd's v3 API.
 
-The module translates the port's operations into etcd's calls, and its watches survive the loss of a member. All keys
-of a cluster lie under one prefix, so that clusters can share an etcd.
+This module translates the port's operations into etcd calls. Its watches survive the loss of an etcd member. All keys of a
+cluster share one prefix, so several clusters can use the same etcd.
 
-A watch is one gRPC stream on one member. When it ends, for whatever reason, the next stream begins on the next member
-at the revision after the last event, so no event is lost or doubled. etcd sends all changes of a revision in one
-message unless it is asked to fragment, so an item never has only a part of a revision.
+A watch is one gRPC stream to one member. When the stream ends for any reason, a new stream starts on the next member, at the
+revision after the last event, so no event is lost or duplicated. etcd sends all changes of a revision in one message unless
+fragmentation is requested, so an item never contains a partial revision.
 
-After a long time without events, the next member would have to read all history since the last event, or would find
-that history compacted. So etcd is asked for progress notifications: every ten minutes without an event it gives the
-revision up to which there was none, and the next stream begins behind that.
+After a long time without events, the next member would have to read all history since the last event, or would find it
+compacted. The watch therefore requests progress notifications: after every ten minutes without an event, etcd reports the
+revision that the watch has reached, and the next stream starts after that revision.
 
-etcd accepts a watch whose first revision is the compacted one, although deletions at it may be gone. So a watch that
-needs history begins one revision earlier, which etcd refuses in that case, and drops the extra events.
+etcd accepts a watch that starts exactly at the compacted revision, although deletions at that revision may be lost. A watch
+that needs history therefore starts one revision earlier, which etcd rejects in that case, and discards the extra events.
 
-Leases have whole seconds in etcd, and a minimum (one and a half election timeouts; two seconds by default): a shorter
-or fractional ttl is rounded up. A holder that counts by the ttl that it asked for gives up early, never late;
-`lease_keepalive` returns the real one.
+etcd's lease TTLs are whole seconds, with a minimum of 1.5 election timeouts (two seconds by default); a shorter or fractional
+TTL is rounded up. A holder that relies on the requested TTL stops early, never late. `lease_keepalive` returns the actual TTL.
 
-A deposed leader of etcd that was halted may renew a lease that its successor lets run out. So a renewal counts only
-after the same member has answered a request that needs the quorum, in the same term of etcd's own log.
+A deposed etcd leader that was paused may renew a lease that its successor lets expire. A renewal therefore counts only after
+the same member responds to a request that needs a quorum, in the same Raft term.
 """
 
 from __future__ import annotations
@@ -194,7 +193,7 @@ class EtcdCoordinator:
         """Make a lease; see the port. Its ttl is rounded up to whole seconds, and to etcd's minimum."""
         if not 0 < ttl_s <= limits.COORDINATOR_LEASE_SECONDS_MAX:
             raise InvalidRequestError(
-                f"a lease's ttl is above 0 and at most {limits.COORDINATOR_LEASE_SECONDS_MAX} s"
+                f"a lease's ttl must be above 0 and at most {limits.COORDINATOR_LEASE_SECONDS_MAX} s"
             )
         request = etcd.LeaseGrantRequest(ttl=math.ceil(ttl_s))
         response = await self._endpoints.repeat(
@@ -315,8 +314,8 @@ class EtcdCoordinator:
             if error.retriable or _DENIED not in error.message:
                 raise
             raise UnavailableError(
-                f"{error.message}: nobody notices that etcd runs full, or has a known defect. etcd 3.5.28 to 3.5.31, and 3.6 before "
-                "3.6.12, say that only to users with the role `root`: update etcd, or grant the role to etcd_user",
+                f"{error.message}: can't check whether etcd is nearly full or has a known bug. etcd 3.5.28 to 3.5.31, and 3.6 before "
+                "3.6.12, report their status only to users with the role `root`: update etcd, or grant the role to etcd_user",
                 retriable=False,
             ) from error
 
@@ -385,7 +384,7 @@ class _WatchStream:
             assert created is not None, "checked"
             self.revision = revision_of(created.header)
             if not created.created:
-                raise RemoteProtocolError("etcd answered a new watch with something else")
+                raise RemoteProtocolError("etcd sent an unexpected response to a new watch")
             if not self._endpoint.uses(self._channel):
                 # A connection that is dropped while it is made is never closed, and the watch would wait for ever.
                 raise ConnectionAbortedError("the connection was dropped")

@@ -1,21 +1,20 @@
-"""The connections to etcd's members: which member is asked, when another one is, and how long each may take.
+"""Connections to etcd's members: member selection, failover and deadlines.
 
-The module has endpoint rotation, deadlines and the mapping of foreign errors; it knows nothing of keys. One member is
-`current` and gets all new calls; a call without an answer makes the next member current. Every call has its own
-deadline, because a halted process accepts connections and never answers.
+This module owns endpoint rotation, deadlines and the mapping of foreign errors; it knows nothing about keys. One member is
+`current` and receives all new calls. A call that gets no response makes the next member current. Every call has its own
+deadline, because a paused process accepts connections but never responds.
 
-There are three ways to ask:
+There are three call modes:
 
-- `repeat` is for calls that may be executed twice. Each attempt is short, and goes to the next member after a
-  failure.
-- `once` is for changes. The member must have shown within the last second that it reaches a quorum; then the request
-  is sent once. If no answer comes, the change may have taken effect.
-- `hold` is for watches, and for the time that a change takes. The member is asked for a sign of life every second; if
-  it gives none, its connection is closed, which ends all calls on it.
+- `repeat` is for idempotent calls. Each attempt has a short timeout, and a failed attempt is retried on the next member.
+- `once` is for mutations. The member must have shown within the last second that it can reach a quorum; the request is
+  then sent once. If no response arrives, the mutation may have taken effect.
+- `hold` is for watches, and for the duration of a mutation. The member is probed every second. If it doesn't respond, its
+  connection is closed, which ends all calls on that connection.
 
-grpclib wakes a call whose connection is lost by cancelling its task, and never takes the cancellation back. A later
-`asyncio.timeout` in the same task would take its own expiry for a cancellation. So `isolated` runs every call in its
-own task.
+When a connection is lost, grpclib wakes the call by cancelling its task, and never uncancels the task. A later
+`asyncio.timeout` in the same task would mistake its own expiry for a cancellation. `isolated` therefore runs every call in
+a separate task.
 """
 
 from __future__ import annotations

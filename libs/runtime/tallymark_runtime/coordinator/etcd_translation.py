@@ -1,6 +1,6 @@
-"""Translation between the coordinator port and etcd: keys under a prefix, transactions, events and errors. Pure.
+"""Translates keys, transactions, events and errors between the coordinator port and etcd. Pure.
 
-Every key here lies under the cluster's prefix in etcd, which callers don't see. A malformed answer of etcd gives a
+In etcd, every key has the cluster's prefix, which is hidden from callers. A malformed response from etcd raises
 `RemoteProtocolError`.
 """
 
@@ -129,11 +129,11 @@ class Keys:
                 kvs = []
             elif isinstance(operation, Get):
                 if response.response_range is None:
-                    raise RemoteProtocolError("etcd answered a read with something else")
+                    raise RemoteProtocolError("etcd sent an unexpected response to a read")
                 kvs = response.response_range.kvs
             else:
                 if response.response_delete_range is None:
-                    raise RemoteProtocolError("etcd answered a deletion with something else")
+                    raise RemoteProtocolError("etcd sent an unexpected response to a deletion")
                 kvs = response.response_delete_range.prev_kvs
             results.append([self.item(kv) for kv in kvs])
         return results

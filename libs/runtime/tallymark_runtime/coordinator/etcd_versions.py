@@ -1,8 +1,8 @@
-"""The versions of etcd with defects that harm a cluster. Pure.
+"""Detects etcd versions with known bugs that affect a cluster. Pure.
 
-Before the versions in `_SOUND`, a member that resumes after a halt can answer reads from before the halt, and renew
-revoked leases. Before 3.4.31 and 3.5.13, etcd can also revoke live leases (etcd-io/etcd#15247), so that a store loses
-its leaderships early. Stored usage stays right all the same, because the copies of a partition decide by epochs.
+In versions older than those in `_SOUND`, a member that resumes after a pause can serve stale reads and renew revoked leases.
+Before 3.4.31 and 3.5.13, etcd can also revoke live leases (etcd-io/etcd#15247), so a store loses its leaderships early.
+Stored usage remains correct in both cases, because a partition's replicas fence leaders by epoch.
 """
 
 from __future__ import annotations

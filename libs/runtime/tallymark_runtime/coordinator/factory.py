@@ -1,7 +1,7 @@
-"""Opening the coordinator that a setting names.
+"""Parses the coordinator setting, and opens the coordinator that it names.
 
-`embedded` is in the data directory of the store, which opens it itself. `tcp://host:port` is in another process.
-`etcd://host:port,host:port,...` is an etcd cluster, reached by any of its members.
+`embedded` is stored in the store's data directory, and the store opens it directly. `tcp://host:port` runs in another process.
+`etcd://host:port,host:port,...` is an etcd cluster, reached through any of its members.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Coordinators in this process: `MemoryCoordinator`, and `FileCoordinator` with a synced file.
+"""In-process coordinators: `MemoryCoordinator`, and `FileCoordinator`, which persists to a synced file.
 
-This module drives the pure state. Mutations queue up, are applied together to a clone of the state, and are written;
-only then are they answered and shown to readers and watchers. Mutations that arrive during a write go into the next
-one. Leases run on the clock's monotonic time and end with the process.
+This module drives the pure objects of `state`. Mutations are queued, applied together to a clone of the state, and written.
+Only then are they acknowledged and visible to readers and watchers. Mutations that arrive during a write go into the next
+write. Leases use the monotonic clock and end with the process.
 """
 
 from __future__ import annotations
@@ -154,7 +154,7 @@ class MemoryCoordinator:
     async def _mutate(self, apply: Callable[[CoordinatorState], TxnResult]) -> TxnResult:
         self._check_usable()
         if len(self._queue) >= _QUEUE_MAX:
-            raise UnavailableError("too many changes wait to be written", code=ErrorCode.OVERLOADED)
+            raise UnavailableError("too many changes are waiting to be written", code=ErrorCode.OVERLOADED)
         loop = asyncio.get_running_loop()
         future: asyncio.Future[TxnResult] = loop.create_future()
         self._queue.append(_Mutation(apply, future))

@@ -1,15 +1,14 @@
-"""The coordinator port: keys, transactions, watches and leases, as etcd v3 has them.
+"""The coordinator port: keys, transactions, watches and leases, with the semantics of etcd v3.
 
-Keys and values are bytes. Every transaction that changes a key has a **revision**, one more than the one before. A
-key has the revision at which it was created, the revision of its last change, and a version that starts at 1 and
-rises by 1 with each put. Reads see every change that was answered before them.
+Keys and values are bytes. Every transaction that changes a key increments the **revision** by one. A key has a create
+revision, the revision of its last change, and a version that starts at 1 and increases by 1 with each put. A read sees every
+change that was acknowledged before the read.
 
-To follow a prefix, a program lists it, then watches it from the revision after the list's. `follow` does that, and
-lists again if a watch has fallen behind the kept history.
+To track a prefix, a caller lists it and then watches it from the next revision. `follow` does both, and lists the prefix again
+if the watch falls behind the retained history.
 
-Errors: `InvalidRequestError` for keys, values and transactions outside the limits; `NotFoundError` for leases that
-don't exist (any more); `UnavailableError` if the coordinator can't be reached, and then a mutation may still have
-taken effect.
+Errors: `InvalidRequestError` for keys, values and transactions that exceed the limits; `NotFoundError` for unknown or expired
+leases; `UnavailableError` if the coordinator is unreachable, in which case a mutation may still have taken effect.
 """
 
 from __future__ import annotations

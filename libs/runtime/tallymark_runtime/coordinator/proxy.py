@@ -1,4 +1,4 @@
-"""The base of coordinators that add something to the changes of another coordinator."""
+"""The base class of coordinator wrappers that intercept mutations and forward calls to another coordinator."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The coordinator port over frames: `RemoteCoordinator` asks, `CoordinatorService` answers.
+"""The coordinator port over the frame protocol: `RemoteCoordinator` is the client, and `CoordinatorService` is the server.
 
-An operation travels as a `CoordinatorCall`: its name and its arguments in MessagePack. A watch is a series of long
-polls, each naming the revision to go on from, so a lost connection loses no event.
+An operation is sent as a `CoordinatorCall`, with its name and its arguments in MessagePack. A watch is a series of long polls.
+Each poll names the revision to continue from, so no event is lost when a connection breaks.
 """
 
 from __future__ import annotations

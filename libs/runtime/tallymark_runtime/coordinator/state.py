@@ -1,8 +1,8 @@
 """The embedded coordinator's state as pure objects: keys with their revisions, and leases.
 
-The module knows the meaning of transactions, revisions and leases, but no file, clock or waiting. `CoordinatorState`
-is durable. A mutation is applied to a `clone`, which replaces the visible state once it is written, so readers never
-see changes that could still be lost. `Leases` live in the process only, and get the time as an argument.
+This module implements the semantics of transactions, revisions and leases, without files, clocks or waiting. `CoordinatorState`
+is durable. A mutation is applied to a `clone`, which replaces the visible state once it is written, so readers never see changes
+that could still be lost. `Leases` exist only in memory, and take the time as an argument.
 """
 
 from __future__ import annotations
@@ -376,7 +376,7 @@ class Leases:
         """
         if not 0 < ttl_ns <= limits.COORDINATOR_LEASE_SECONDS_MAX * 10**9:
             raise InvalidRequestError(
-                f"a lease's ttl is above 0 and at most {limits.COORDINATOR_LEASE_SECONDS_MAX} s"
+                f"a lease's ttl must be above 0 and at most {limits.COORDINATOR_LEASE_SECONDS_MAX} s"
             )
         if len(self._leases) >= limits.COORDINATOR_LEASES_MAX:
             raise BackpressureError(f"there are {len(self._leases)} leases already")

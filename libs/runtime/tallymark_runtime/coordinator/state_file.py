@@ -1,25 +1,26 @@
-"""The file of an embedded coordinator. It always has the state of one moment, and finds its room on a full disk.
+"""The embedded coordinator's state file, which is replaced atomically and stays writable on a full disk.
 
-    coordinator.state       the state
-    coordinator.state.new   the file that the next state is written into
-    coordinator.created     records that there has been a state, so that the loss of the file is noticed
-    coordinator.lock        locked while a coordinator has the folder open: two processes would both answer for the state
+    coordinator.state       the current state
+    coordinator.state.new   the file that the next state is written to
+    coordinator.created     marks that a state existed, so that the loss of the state file is detected
+    coordinator.lock        locked while a coordinator has the folder open, so that two processes never serve the same state
 
-Any content but a whole state is damage, which is an error and never an empty state::
+A file that doesn't contain a complete state is damaged. Damage is an error, and is never treated as an empty state::
 
     0   8s   magic "TMCOORD1"
     8   u32  CRC-32C of [12, end)
     12  u32  length of the image
     16  ...  the image, MessagePack
 
-The next state is written into the second file, and synced. Then the two files swap their names, and the folder is synced. So a state
-is written over the one before the last, in room that no other program can take, and a server can start while another program has
-filled the disk. Images are padded, so that both files keep their length.
+The next state is written to the second file and synced. Then the two files swap names, and the folder is synced. Each write thus
+overwrites the state before last, in disk space that is already allocated, so a server can start even if another program filled the
+disk. Images are padded so that both files keep their length.
 
-Some of the padding is kept for changes that add no lasting keys. A server that starts registers itself in keys under leases, which take a
-little more or less room than at the start before. Callers' changes, such as new metrics, are refused once only that room is left.
+Part of the padding is reserved for changes that add no permanent keys. A starting server registers itself in leased keys, whose size
+varies slightly between starts. Changes from callers, such as new metrics, are rejected once only that reserve is left.
 
-On a copy-on-write file system the second file finds no room on a full disk. There a reserve is removed in its favour (`reserved_disk`).
+On a copy-on-write file system, overwriting the second file fails on a full disk. A reserve file is then deleted to free space
+(`disk.reserved`).
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ class DamagedStateError(ServerError):
 
 
 class NotStoredError(OSError):
-    """There was no room, or no file could be opened. The state on disk is still the old one."""
+    """The disk was full, or a file couldn't be opened. The state on disk is still the old one."""
 
     @property
     def is_full(self) -> bool:
@@ -314,7 +315,9 @@ def _load(folder: Path) -> Image | None:
         raise DamagedStateError(f"{path} is damaged: {len(data)} bytes are too few for its header")
     magic, crc, length = _HEADER.unpack_from(data)
     if magic != _MAGIC:
-        raise DamagedStateError(f"{path} is damaged: it doesn't begin as a coordinator's state does")
+        raise DamagedStateError(
+            f"{path} is damaged: it doesn't start with the magic number of a coordinator state"
+        )
     if length != len(data) - _HEADER.size:
         raise DamagedStateError(
             f"{path} is damaged: its header announces {length} bytes, {len(data) - _HEADER.size} follow"

@@ -1,4 +1,4 @@
-"""The telemetry of a role's calls to the coordinator, read from `counted` at each scrape."""
+"""Telemetry for a role's calls to the coordinator, read from `counted` at each scrape."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tallymark_runtime.monitoring.telemetry import NS, Family, Scrape, add_codes
 SECONDS = Family(
     "tallymark_coordinator_seconds",
     "histogram",
-    "Duration of answered calls.",
+    "Duration of coordinator calls that got a response.",
     ("role", "operation"),
     scale=NS,
 )
@@ -20,7 +20,9 @@ FAILURES = Family(
     ("role", "operation", "code"),
 )
 WATCHES = Family("tallymark_coordinator_watches_total", "counter", "Watches begun.", ("role",))
-EVENTS = Family("tallymark_coordinator_events_total", "counter", "Changes told by watches.", ("role",))
+EVENTS = Family(
+    "tallymark_coordinator_events_total", "counter", "Change events delivered by watches.", ("role",)
+)
 # etcd keeps all written bytes until it compacts its history.
 WRITTEN = Family(
     "tallymark_coordinator_written_bytes_total",

@@ -1,4 +1,4 @@
-"""The disk port (`port`), its real twin (`real`) and its in-memory twin (`memory`)."""
+"""The disk port (`port`), with its real (`real`) and in-memory (`memory`) implementations."""
 
 from tallymark_runtime.disk.memory import MemoryDisk, MemoryFile
 from tallymark_runtime.disk.port import (

@@ -1,12 +1,12 @@
-"""File systems that need room to overwrite stored bytes.
+"""Detects file systems that need free space to overwrite existing bytes.
 
-Most file systems overwrite bytes in place: a file that was once filled can always be written again, however full the
-disk is. A copy-on-write file system puts the new bytes elsewhere first. If blocks of zeros take no room, a file
-filled with them reserves none either. So an overwrite can fail for lack of room. btrfs and ZFS reserve the room when
-the bytes are written, so the write fails and not the sync after it.
+Most file systems overwrite in place: once a file is filled, it can always be rewritten, however full the disk is. A
+copy-on-write file system first writes the new bytes elsewhere. If zero blocks take no space, a zero-filled file also reserves
+none. An overwrite can therefore fail for lack of space. btrfs and ZFS reserve the space at write time, so the write fails
+rather than the following sync.
 
-btrfs has an attribute that switches copy-on-write off for a file (`chattr +C`), and it makes this worse. btrfs then
-reserves no room, but still has to copy a block that is overwritten after a snapshot, so the sync fails.
+The btrfs attribute that disables copy-on-write for a file (`chattr +C`) makes this worse. btrfs then reserves no space, but
+must still copy a block that is overwritten after a snapshot, so the sync fails.
 """
 
 from __future__ import annotations

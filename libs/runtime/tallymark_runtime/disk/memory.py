@@ -1,7 +1,7 @@
-"""The disk port in memory: a disk that can crash, fill up, fail and rot.
+"""An in-memory implementation of the disk port that simulates crashes, a full disk, I/O errors and corruption.
 
-It overwrites bytes in place, or like a copy-on-write file system. Then every write needs room for its blocks, and the
-replaced blocks become free only at the sync. Blocks of zeros take no room, as on a file system that compresses.
+It either overwrites in place or behaves like a copy-on-write file system. In copy-on-write mode, every write needs free space for
+its blocks, and replaced blocks are freed only at the sync. Zero blocks take no space, as on a compressing file system.
 """
 
 from __future__ import annotations
@@ -190,7 +190,7 @@ class MemoryFile:
 
 
 class MemoryDisk:
-    """A disk in memory that can crash, fill up, fail and rot.
+    """An in-memory disk that simulates crashes, a full disk, I/O errors and corruption.
 
     `capacity` bounds the bytes of all its files; None means no bound, and can be changed at any time. With
     `is_copy_on_write` overwriting takes room, too.

@@ -1,4 +1,4 @@
-"""Large files that are written beside the log. A sync of many megabytes would hold up the log's own syncs."""
+"""Writes large files with frequent small syncs, because one sync of many megabytes would delay the log's syncs."""
 
 from __future__ import annotations
 

@@ -1,19 +1,19 @@
-"""The disk port: the few file operations that durable state needs. It has a real and an in-memory twin.
+"""The disk port: the minimal file operations that durable state needs, with a real and an in-memory implementation.
 
-A `Disk` is a folder. Names are file names inside it; `at(folder)` is the same port one folder down. Callers may rely
-on the following bytes and names being durable, and on no others:
+A `Disk` is a folder. Names are file names within it, and `at(folder)` returns the same port for a subfolder. Only the
+following is guaranteed to be durable:
 
-- bytes: after `File.sync`, or after the return of `File.write_sync` for the bytes of that call;
+- bytes: after `File.sync`, or after `File.write_sync` returns, for the bytes of that call;
 - names (create, rename, remove): after `Disk.sync_dir`.
 
-Everything else may survive a crash wholly, partly or not at all.
+Anything else may survive a crash completely, partly or not at all.
 
-`RealDisk` is POSIX. `MemoryDisk` keeps durable bytes apart from written ones, so that `crash` can lose or tear the
-difference; it can also fail, be full, or rot. Both pass the same contract tests. Every `OSError` becomes a
-`DiskError`: callers tell a full disk (`DiskFullError`) from a missing file (`FileMissingError`) from all other
-errors, after which a file's content is unknown.
+`RealDisk` uses POSIX. `MemoryDisk` tracks synced and unsynced bytes separately, so `crash` can lose or tear unsynced writes;
+it can also simulate I/O errors, a full disk and corruption. Both pass the same contract tests. Every `OSError` becomes a
+`DiskError`. Callers can distinguish a full disk (`DiskFullError`) and a missing file (`FileMissingError`) from all other
+errors, after which the file's content is unknown.
 
-Overwriting stored bytes takes no room, except on copy-on-write file systems (`Disk.overwrite_bytes`, `file_systems`).
+Overwriting existing bytes needs no free space, except on copy-on-write file systems (`Disk.overwrite_bytes`, `file_systems`).
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class DiskError(Exception):
 
 
 class DiskFullError(DiskError):
-    """There is no room (or no quota) left."""
+    """The disk is full, or the quota is exhausted."""
 
 
 class FileMissingError(DiskError):

@@ -1,6 +1,6 @@
-"""A read-only folder of the operating system: the twin of `RealDisk` for inspecting a data directory.
+"""A read-only variant of `RealDisk`, for inspecting a data directory.
 
-It creates nothing, not even a missing folder, and opens files for reading. Methods that would change the folder raise a
+It creates nothing, not even a missing folder, and opens files read-only. Methods that would change the folder raise a
 `DiskError` (EROFS).
 """
 

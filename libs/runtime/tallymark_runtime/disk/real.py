@@ -1,4 +1,4 @@
-"""The disk port on the operating system's files."""
+"""Implements the disk port on the operating system's files."""
 
 from __future__ import annotations
 

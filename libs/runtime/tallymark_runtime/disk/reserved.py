@@ -1,12 +1,12 @@
-"""A disk with a reserve for overwrites, for copy-on-write file systems.
+"""A disk wrapper that reserves free space for overwrites on copy-on-write file systems.
 
-On such a file system an overwrite takes new room, even in a preallocated file. It fails once the disk is full, and other
-programs may fill the disk at any time. So a file named `RESERVE` holds some room from the start. When an overwrite finds no
-room, the reserve is removed and the overwrite is tried again. New files, and files that grow, get nothing of the reserve.
-An overwrite frees the room of the bytes that it replaces, so `restore` soon gets most of the room back, and all of it once
-the disk has room again.
+On such a file system an overwrite needs free space, even in a preallocated file. It fails when the disk is full, and other
+programs may fill the disk at any time. A file named `RESERVE` therefore occupies some space from the start. When an overwrite
+runs out of space, the reserve is deleted and the overwrite is retried. New and growing files never use the reserve. An
+overwrite frees the blocks that it replaces, so `restore` soon recovers most of the reserve, and all of it once the disk has
+free space again.
 
-The reserve holds bytes that can't be compressed.
+The reserve contains incompressible bytes.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _log = logging.getLogger(__name__)
 
 
 class Reserve:
-    """The file that holds the room.
+    """The file that occupies the reserved space.
 
     Args:
         disk: the folder that it lies in.
@@ -104,7 +104,7 @@ async def keep(reserve: Reserve, offload: Callable[..., Awaitable[bool]]) -> Non
 
 
 class ReservedFile:
-    """A file whose stored bytes can be overwritten with the room of a reserve."""
+    """A file whose overwrites may use the reserved space."""
 
     def __init__(self, file: File, reserve: Reserve) -> None:
         self._file = file
@@ -167,7 +167,7 @@ class ReservedFile:
 
 
 class ReservedDisk:
-    """A folder whose files can be overwritten with the room of a reserve."""
+    """A folder whose files may use the reserved space for overwrites."""
 
     def __init__(self, disk: Disk, reserve: Reserve) -> None:
         self._disk = disk

@@ -1,16 +1,16 @@
-"""The HTTP endpoint for machines that watch this one: `/metrics`, `/healthz`, `/readyz`.
+"""The HTTP endpoint for monitoring: `/metrics`, `/healthz`, `/readyz`.
 
-Owns the sockets; `telemetry` and `readiness` make the answers. h11 parses the requests: a strict HTTP/1.1 without I/O.
-This module is its shell, with bounds for everything: a limited number of connections, and on each one request of a few
-kilobytes, without a body, under one deadline for reading, answering and closing. So neither garbage nor slowness costs
-more than one small object for some seconds.
+This module owns the sockets; `telemetry` and `readiness` produce the responses. Requests are parsed by h11, a strict sans-I/O
+HTTP/1.1 library. Everything is limited: the number of connections, one request per connection of a few kilobytes without a
+body, and one deadline for reading, responding and closing. A malformed or slow client therefore costs no more than one small
+object for a few seconds.
 
-    GET /metrics    200  telemetry, in Prometheus's text format
-    GET /healthz    200 while the process is alive, else 503 and why: it should be started again
-    GET /readyz     200 while the process serves, else 503 and why: send it no traffic
+    GET /metrics    200  telemetry, in the Prometheus text format
+    GET /healthz    200 while the process is alive, else 503 with the reason: restart it
+    GET /readyz     200 while the process is ready, else 503 with the reason: send it no traffic
 
-The endpoint runs on the role's own event loop, so it doesn't answer while the loop is stuck, as the role doesn't. It
-asks for no key: listen on an address that only the monitoring reaches.
+The endpoint runs on the role's event loop, so if the loop is stuck, the endpoint stops responding along with the role. It
+requires no key: listen on an address that only the monitoring system can reach.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
-"""gRPC of a role: `grpc.health.v1.Health`, and whatever else the role offers there.
+"""A role's gRPC server: `grpc.health.v1.Health`, and any other gRPC services of the role.
 
-Owns one grpclib server. Health answers for the whole process under the service "", and for each further service that
-the role names. `Watch` sends the present state, then each change, until the caller leaves or the server closes.
+This module owns one grpclib server. Health is reported for the whole process under the service name "", and for each other
+service that the role names. `Watch` sends the current state and then each change, until the caller disconnects or the server
+closes.
 
-This server is no part of the data path. A role is SERVING while it is ready for requests, and NOT_SERVING before and
-from the moment it begins to stop, so that load balancers leave it before it ends.
+This server is not on the data path. A role is SERVING while it is ready for requests. It is NOT_SERVING before that and as soon
+as shutdown begins, so load balancers stop routing to it before it exits.
 """
 
 from __future__ import annotations
@@ -97,7 +98,7 @@ class Health(HealthBase):
     async def watch(self, message: HealthCheckRequest) -> AsyncIterator[HealthCheckResponse]:
         """Send whether a service can be used now, and each change."""
         if self._watchers >= _WATCHERS_MAX:
-            raise GRPCError(Status.RESOURCE_EXHAUSTED, f"more than {_WATCHERS_MAX} watch already")
+            raise GRPCError(Status.RESOURCE_EXHAUSTED, f"more than {_WATCHERS_MAX} watchers are connected")
         self._watchers += 1
         try:
             told: HealthCheckResponseServingStatus | None = None

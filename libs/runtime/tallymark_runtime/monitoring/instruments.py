@@ -1,8 +1,8 @@
-"""Instruments for hot paths: plain numbers that `telemetry` reads when a scrape comes.
+"""Low-overhead instruments for hot paths: plain numbers that `telemetry` reads at each scrape.
 
-Counters are plain `int` attributes of the objects that count. This module owns the one other shape, a histogram, which
-costs a binary search and two additions an observation. No instrument locks or allocates. One thread writes an
-instrument, and a reader in another thread may see the newest observation in one of its numbers and not yet in the other.
+Counters are plain `int` attributes of the objects that count. This module defines the only other instrument, a histogram, which
+costs a binary search and two additions per observation. Instruments never lock or allocate. Each instrument has one writer
+thread; a reader in another thread may see the latest observation in one of the instrument's numbers but not yet in the other.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Whether a process serves: the answer of all health endpoints.
+"""Tracks the readiness and liveness of a process, which all health endpoints report.
 
-Every part of a process adds a **check**: a function that returns a sentence saying why the part cannot serve now, or ""
-while it can. A process is ready when it has checks, all of them return "", and it is not about to stop. It is alive until
-a part has failed for good.
+Each component of a process adds a **check**: a function that returns a message saying why the component can't serve, or "" if
+it can. A process is ready when it has at least one check, all checks return "", and it isn't shutting down. It is alive until a
+component fails permanently.
 """
 
 from __future__ import annotations

@@ -1,17 +1,16 @@
-"""Telemetry: a process's figures for Prometheus, gathered only when a scrape comes.
+"""Collects a process's telemetry for Prometheus, on demand at each scrape.
 
-Owns the bridge between the instruments on hot paths (`instruments`, plain `int` attributes) and the text of a scrape.
-Nothing is global: each process makes one `Telemetry` and adds a **source** for each role, a function that reads the role's
-numbers into a `Scrape`. Roles that share a process share families; a family has each series once.
+This module turns the instruments on hot paths (`instruments`, plain `int` attributes) into the text of a scrape. Nothing is
+global: each process creates one `Telemetry` and adds a **source** for each role, a function that reads the role's numbers into
+a `Scrape`. Roles in the same process share families, and each series appears once in its family.
 
-Each family is declared beside the source that fills it, as a `Family` constant in a module named `telemetry`. Its
-description is the HELP line of a scrape and the family's row in docs/telemetry.md, which `make docs` writes.
+Each family is declared next to the source that fills it, as a `Family` constant in a module named `telemetry`. Its description
+is both the HELP line of a scrape and the family's row in docs/reference/telemetry.md, which `make docs` generates.
 
-Label values come from enumerations and from the cluster's own names (partition, node, kind, reason), never from what
-callers send; a family that grows beyond `SERIES_MAX` all the same loses its newest series, and says how many in
-`tallymark_telemetry_dropped`.
+Label values come from enums and from the cluster's own names (partition, node, kind, reason), never from caller input. If a
+family still exceeds `SERIES_MAX`, its newest series are dropped and counted in `tallymark_telemetry_dropped`.
 
-A source that raises is missing from the scrape, and the other sources are not. The error is logged, and counted in
+If a source raises an exception, only that source is missing from the scrape. The error is logged, and counted in
 `tallymark_telemetry_failures_total`.
 """
 
@@ -54,7 +53,7 @@ INFO: Final = Family("tallymark_node_info", "gauge", "Always 1.", ("node", "role
 # Series of families that have more than `SERIES_MAX`.
 DROPPED: Final = Family("tallymark_telemetry_dropped", "gauge", "Series left out of this scrape.")
 FAILURES: Final = Family(
-    "tallymark_telemetry_failures_total", "counter", "Failed readings of a role.", ("source",)
+    "tallymark_telemetry_failures_total", "counter", "Failures to collect a role's telemetry.", ("source",)
 )
 
 

@@ -1,4 +1,4 @@
-"""Listening sockets: bound to an address, or inherited from the parent process, which shares one socket among its children."""
+"""Opens listening sockets: either bound to an address, or inherited from a parent process that shares one socket with its children."""
 
 from __future__ import annotations
 

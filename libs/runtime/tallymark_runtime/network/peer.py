@@ -1,10 +1,10 @@
-"""A client between roles: `PeerClient`, one address, many requests in flight.
+"""`PeerClient`: the client that one role uses to call another, with one address and many requests in flight.
 
-Owns the `Link` to one peer: the client connects (again) when a request needs it, and has requests wait while too much
-is in flight. `tallymark_framing.link` describes answers, timeouts and silent peers.
+The client owns the `Link` to its peer. It connects or reconnects on demand, and makes requests wait while too many are in
+flight. `tallymark_framing.link` describes responses, timeouts and unresponsive peers.
 
-A connection that fails takes its requests with it: they fail with `UnavailableError`, and a request may have been
-executed all the same. After a failed attempt to connect the next one waits, with jitter, up to a second.
+When a connection fails, its requests fail with `UnavailableError`, although the peer may have executed them. After a failed
+connection attempt, the next attempt backs off for up to a second, with jitter.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _DEFAULT_OPTIONS: Final = PeerOptions()
 
 
 class PeerClient(LinkOwner):
-    """A connection to one peer that is made anew when it breaks.
+    """A connection to one peer that reconnects when it breaks.
 
     Args:
         address: "host:port".

@@ -1,8 +1,8 @@
-"""Connections to all peers of a kind, by address: `PeerPool`.
+"""`PeerPool`: connections to all peers of one kind, by address.
 
-Owns one `PeerClient` for each wanted address, and keeps all of them connected in the background: a request that moves
-from one peer to another finds a connection there. The pool's owner says which addresses are wanted, and sends the
-requests. Connections to other addresses are closed.
+The pool owns one `PeerClient` per address and keeps all of them connected in the background, so a request that fails over to
+another peer finds an open connection. The pool's owner sets the addresses and sends the requests. Connections to any other
+address are closed.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class PeerPool:
                 on_disconnect=lambda: self._disconnected(address),
             )
         except ValueError as error:
-            _log.warning("a node registered under a text that is no address: %s", error)
+            _log.warning("a node registered with an invalid address: %s", error)
             return
         self.connect(address)
 

@@ -1,6 +1,6 @@
-"""Encryption of connections: contexts from files, which are read again when they change.
+"""Builds TLS contexts from certificate files, and reloads the files when they change.
 
-A certificate that was renewed is used for the next connections, without a restart.
+New connections use a renewed certificate without a restart.
 """
 
 from __future__ import annotations

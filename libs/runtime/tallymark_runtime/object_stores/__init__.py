@@ -1,1 +1,1 @@
-"""Places for backups and archives: folders, buckets and HDFS."""
+"""Storage targets for backups and archives: folders, buckets and HDFS."""

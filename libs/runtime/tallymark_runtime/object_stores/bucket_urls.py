@@ -1,4 +1,4 @@
-"""URLs of buckets: the client of `obstore` that reaches the bucket, with its settings and credentials.
+"""Parses a bucket URL, and builds the `obstore` client for the bucket with its settings and credentials.
 
 ::
 
@@ -9,8 +9,8 @@
     abfs://account[:key]@container/folder
     abfs://account[:key]@host:port/container/folder?enable_tls=false                other services, emulators
 
-`pyarrow.fs` has the same forms and options. For a URL without credentials, the client and `bucket_credentials` look for them
-where the provider's own tools do. A URL without an endpoint has the endpoint that the environment names.
+The forms and options match those of `pyarrow.fs`. If a URL has no credentials, the client and `credentials` search the same
+locations as the provider's own tools. If a URL has no endpoint, the endpoint comes from the environment.
 """
 
 from __future__ import annotations
@@ -80,7 +80,9 @@ def open_bucket(url: str, inside: str = "", *, tell: Callable[[str], None] = lam
         )
     except (ValueError, OSError, BaseError) as error:
         sentence = str(error).split("\n\n", 1)[0]
-        raise InvalidRequestError(f"{without_secrets(url)!r} is no place for objects: {sentence}") from None
+        raise InvalidRequestError(
+            f"{without_secrets(url)!r} is not a valid storage location: {sentence}"
+        ) from None
 
 
 def read_url(url: str) -> Place:

@@ -1,11 +1,11 @@
-"""Objects in a bucket: Amazon S3 and stores that are compatible with it, Google Cloud Storage, Azure Blob Storage.
+"""Stores objects in a bucket: Amazon S3 and compatible services, Google Cloud Storage, or Azure Blob Storage.
 
-`BucketTarget` is the port `objects.Target` over a client of `obstore`, which `bucket_urls` makes of a URL. An object
-appears whole or not at all: a small object is sent in one request, a larger one in parts, which the service joins at the
-end. An upload that fails, or that its writer gives up, is aborted, as services charge for parts that are never joined. A
-process that is killed during an upload leaves its parts behind, and only a rule of the bucket removes them.
+`BucketTarget` implements the `targets.Target` port on an `obstore` client, which `bucket_urls` builds from a URL. Objects appear
+atomically: a small object is sent in one request, and a larger object as a multipart upload. An upload that fails or is abandoned
+by its writer is aborted, because services charge for the parts of incomplete uploads. A process that is killed during an upload
+leaves its parts behind, and only a lifecycle rule on the bucket removes them.
 
-A target writes its objects and `MARKER`, all of them below the place that the URL names, and no objects for folders.
+A target writes only its objects and `MARKER`, all under the prefix that the URL names. It creates no objects for folders.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class BucketTarget:
             self._heeds_conditions = self._try_conditions()
             if not self._heeds_conditions:
                 self._tell(
-                    "the object store doesn't know conditional writes, so names are claimed by objects beside them"
+                    "the object store doesn't support conditional writes, so names are claimed with separate marker objects"
                 )
         return self._create(name, data) if self._heeds_conditions else self._claim(name, data)
 
@@ -217,7 +217,7 @@ class _BucketWriter:
 
 
 class _GivenUpError(Exception):
-    """The writer has given the upload up."""
+    """The writer abandoned the upload."""
 
 
 class _Upload:
@@ -285,7 +285,7 @@ class _Upload:
 
     def _raise(self) -> None:
         if isinstance(self._error, _GivenUpError):
-            raise OSError(errno.ECANCELED, "the upload was given up")
+            raise OSError(errno.ECANCELED, "the upload was abandoned")
         if self._error is not None:
             with _reached(self._store):
                 raise self._error

@@ -1,8 +1,8 @@
-"""Credentials for buckets whose URL has none, as settings of `obstore`'s clients.
+"""Finds credentials for bucket URLs that contain none, and returns them as `obstore` client settings.
 
-A client finds most credentials by itself. This module adds the credentials that `obstore` doesn't know: AWS profiles, Google's
-workload identity federation, certificates for Azure and the login of Azure's command line. Each library is imported only
-where its credentials are there. No function here asks Google or Azure for anything: the client does so with its first request.
+The client finds most credentials itself. This module adds those that `obstore` doesn't support: AWS profiles, Google's workload
+identity federation, Azure certificates and the Azure CLI login. Each library is imported only if its credentials are present.
+No function here contacts Google or Azure: the client does that on its first request.
 """
 
 from __future__ import annotations

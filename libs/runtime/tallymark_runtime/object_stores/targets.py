@@ -1,9 +1,9 @@
-"""Places for backups and archives: a folder, a bucket of an object store, or a Hadoop file system.
+"""The `Target` port for backups and archives, with implementations for folders, memory and HDFS. `buckets` implements it for buckets.
 
-A target holds named objects, which are written whole and never changed. Every visible object is complete: in a folder an
-object is written under a temporary name, synced and renamed, and a bucket shows no object before its service has all of
-it. Each writer has a temporary name of its own, so several may write one object at a time. When a writer dies, its file
-stays in the folder until another writer removes it, an hour later or more.
+A target holds named, immutable objects. Every visible object is complete: in a folder, an object is written under a temporary
+name, synced and renamed, and a bucket shows an object only once the service has all of it. Each writer uses its own temporary
+name, so several writers may write the same object concurrently. If a writer dies, its temporary file stays in the folder until
+another writer removes it, at least an hour later.
 """
 
 from __future__ import annotations
@@ -243,7 +243,7 @@ class MemoryTarget:
         if self._room_bytes is None:
             return
         if sum(map(len, self.objects.values())) + more_bytes > self._room_bytes:
-            raise OSError(errno.EDQUOT, "the object store has no room")
+            raise OSError(errno.EDQUOT, "the object store is full")
 
     def read(self, name: str) -> Iterator[bytes]:
         """Return an object's bytes, piece by piece."""
@@ -301,7 +301,9 @@ class ArrowTarget:
         try:
             self._fs, base = fs.FileSystem.from_uri(url)
         except (pa.ArrowInvalid, OSError) as error:
-            raise InvalidRequestError(f"{without_secrets(url)!r} is no place for objects: {error}") from None
+            raise InvalidRequestError(
+                f"{without_secrets(url)!r} is not a valid storage location: {error}"
+            ) from None
         self._base = "/".join(part for part in (base.rstrip("/"), inside) if part)  # a URL may end in options
         self._selector = fs.FileSelector
         self._types = fs.FileType

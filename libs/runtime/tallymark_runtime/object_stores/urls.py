@@ -32,7 +32,7 @@ def open_target(place: str, inside: str = "", *, tell: Callable[[str], None] = l
     if scheme in _BUCKETS:
         if importlib.util.find_spec("obstore") is None:
             raise InvalidRequestError(
-                "buckets need further packages: run pip install '.[server]' in Tallymark's repository"
+                "buckets need additional packages: run pip install '.[server]' in Tallymark's repository"
             )
         from tallymark_runtime.object_stores.bucket_urls import open_bucket
 

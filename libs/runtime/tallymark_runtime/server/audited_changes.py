@@ -1,6 +1,7 @@
-"""Who makes a call, and the audit log's entry for a change of the coordinator's keys.
+"""Tracks on whose behalf a call runs, and writes the audit log entry when the call changes coordinator keys.
 
-The entry goes into the transaction that makes the change. So the log lacks no change, and has no call that changed nothing.
+The entry is written in the same transaction as the change. The audit log therefore contains every change, and no call that changed
+nothing.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""A server's end of one connection: frames in, to the handler, and answers out.
+"""The server side of one connection: passes incoming frames to the handler, and writes the responses.
 
-`frame_server.FrameServer` makes a `ServerConnection` for each client, and holds the bounds that all of them share.
+`frame_server.FrameServer` creates a `ServerConnection` for each client, and holds the limits that all connections share.
 """
 
 from __future__ import annotations
@@ -220,7 +220,9 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
                 self._dispatch(frame)
             elif kind == _REPLICATE:
                 if access is not None and not access.takes_bundles_of(self.caller):
-                    _log.warning("cut a connection that isn't a node's", extra={"peer": self.peer_name()})
+                    _log.warning(
+                        "closed a connection that isn't from a cluster node", extra={"peer": self.peer_name()}
+                    )
                     self.abort_transport()
                     return
                 self._server.handler.on_replicate(self, frame)
@@ -349,7 +351,7 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
             self.respond_error(request_id, UnavailableError("the caller is gone"))  # only counts the answer
             return
         if len(self._calls) >= bounds.calls_per_connection_max or server.calls >= bounds.calls_max:
-            self.respond_error(request_id, BackpressureError("too many calls are under way"))
+            self.respond_error(request_id, BackpressureError("too many calls are in flight"))
             return
         server.calls += 1
         task = self._loop.create_task(self._run_call(request_id, call, deadline))
@@ -396,7 +398,7 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         bounds = self._server.limits
         if self.connection.state in (State.START, State.GREETING):
             if now - self._started > bounds.handshake_timeout_s:
-                self._refuse(WireError(int(ErrorCode.TIMEOUT), True, "no HELLO came in time"))
+                self._refuse(WireError(int(ErrorCode.TIMEOUT), True, "no HELLO arrived in time"))
             return
         if self._held:
             # The silence of a connection that isn't read means nothing, unless the client reads nothing either.

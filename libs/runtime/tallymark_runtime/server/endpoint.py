@@ -1,4 +1,4 @@
-"""What a server's connections of every protocol share: when they are read, and how many unread answers they may have."""
+"""Flow control and limits shared by server connections of every protocol: when reading pauses, and how much output may be unread."""
 
 from __future__ import annotations
 
@@ -84,7 +84,9 @@ class ServedEndpoint(Endpoint):
 
     def cut(self) -> None:
         """End the connection, whose client doesn't read its answers."""
-        _log.warning("cut a connection that doesn't read its answers", extra={"peer": self.peer_name()})
+        _log.warning(
+            "closed a connection whose client doesn't read its responses", extra={"peer": self.peer_name()}
+        )
         self.abort_transport()
 
     # ------------------------------------------------------------ for the server
@@ -104,7 +106,7 @@ class ServedEndpoint(Endpoint):
 
 
 class ServerLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """The bounds of one server."""
+    """The limits of one server."""
 
     connections_max: int = 4_096
     calls_per_connection_max: int = 256  # under way

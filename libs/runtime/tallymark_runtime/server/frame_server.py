@@ -1,20 +1,20 @@
-"""The server side of the frame protocol: `FrameServer`, its bounds, and the handlers of requests.
+"""The server side of the frame protocol: `FrameServer`, its limits, and the base class of request handlers.
 
-Owns listening sockets, handshakes, the dispatch of calls, back-pressure and graceful stops. A handler executes the
-requests. It gets INGEST and APPEND frames synchronously, all frames of one read in one call, so that it can join them.
-A CALL becomes a task that the server bounds, times out and answers. Handlers answer with `ServerConnection.respond`, and
-the answers of one turn go out in one write.
+The server owns listening sockets, handshakes, call dispatch, backpressure and graceful shutdown. A handler executes the requests.
+It receives INGEST and APPEND frames synchronously, with all frames from one read in one call, so that it can batch them. A CALL
+runs as a task; the server limits these tasks, times them out and sends their responses. Handlers respond with
+`ServerConnection.respond`, and all responses of one event loop iteration go out in one write.
 
-The bounds (`ServerLimits`), and the effect of each:
+The limits (`ServerLimits`), and what happens at each:
 
-- connections: a further connection is refused with OVERLOADED;
-- calls under way, per connection and in all: a further call is answered with OVERLOADED;
-- INGEST and APPEND requests: the handler bounds them, and pauses a connection or the whole server;
-- answers that a client does not read: the connection is not read while they pile up, and is cut beyond a bound;
-- incomplete frames, of all connections: the connection that goes beyond the bound is refused with OVERLOADED;
-- silence: before the handshake is done, within a frame, and between requests.
+- connections: an additional connection is refused with OVERLOADED;
+- calls in flight, per connection and in total: an additional call fails with OVERLOADED;
+- INGEST and APPEND requests: the handler limits them, and pauses one connection or the whole server;
+- responses that a client doesn't read: reading pauses while they accumulate, and the connection is closed above a limit;
+- incomplete frames, across all connections: the connection that exceeds the limit is refused with OVERLOADED;
+- idle time: limited during the handshake, within a frame, and between requests.
 
-The client side is `peer.PeerClient`.
+The client side is `network.peer.PeerClient`.
 """
 
 from __future__ import annotations

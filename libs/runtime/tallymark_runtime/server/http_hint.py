@@ -1,4 +1,4 @@
-"""An answer for HTTP clients on a port that has no HTTP API: it says where that API is."""
+"""Responds to HTTP clients on a port that has no HTTP API, and tells them where to find the API."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _BODY: Final = json.dumps(
         "title": "This port has no HTTP API",
         "status": 400,
         "code": "invalid_request",
-        "detail": "this is the gateway's port, for the SDK and the command; the HTTP API is at the api role's address, "
+        "detail": "this is the gateway's port, for the SDK and the CLI; the HTTP API is at the api role's address, "
         "which `tallymark dev` prints",
     }
 ).encode()

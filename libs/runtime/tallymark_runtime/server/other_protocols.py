@@ -1,9 +1,9 @@
-"""Connections of other protocols on a frame server's port.
+"""Serves connections of other protocols on a frame server's port.
 
-A client's first four bytes tell its protocol. Native clients begin with the length of a HELLO, which is small. `Server` gets
-by the first bytes of other protocols the functions that make their connections, and such a connection takes over with all bytes
-that have come. The server's bounds hold for it as for native ones: connections, incomplete requests, unread answers, silence,
-pauses and graceful stops.
+A client's first four bytes identify its protocol. A native client starts with the length of a HELLO, which is small. The server
+is given a mapping from the first bytes of other protocols to connection factories. The new connection takes over, with all bytes
+received so far. The server's rules apply as they do to native connections: the limits on connections, incomplete requests, unread
+responses and idle time, as well as pauses and graceful shutdown.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class OtherConnection(ServedEndpoint):
         self._buffered_bytes = size
         if size and server.partial_bytes > server.limits.partial_bytes_max:
             _log.warning(
-                "cut a connection: too many requests are incomplete", extra={"peer": self.peer_name()}
+                "closed a connection: too many requests are incomplete", extra={"peer": self.peer_name()}
             )
             self.abort_transport()
 

@@ -1,8 +1,8 @@
-"""Connections to the cluster's stores, and which of them leads which partition: `StoreConnections`.
+"""`StoreConnections`: keeps connections to the cluster's stores, and tracks which store leads each partition.
 
-There is a connection to every store, whether or not the store leads a partition, so that a request can go to a partition's next leader
-at once. Leaders and stores are followed from the coordinator. Where a store's answer shows that the known leader is an old one, the
-coordinator is asked, at most every CATCH_UP_S.
+Every store has a connection, even if it leads no partition, so a request can go to a partition's new leader immediately. Leaders and
+stores are watched in the coordinator. If a store's response shows that the cached leader is stale, the coordinator is queried, at
+most once every CATCH_UP_S.
 """
 
 from __future__ import annotations

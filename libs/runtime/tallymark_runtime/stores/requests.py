@@ -1,13 +1,13 @@
-"""Asking stores: which store a question goes to, and when it is asked again.
+"""Routes requests to stores, and retries them.
 
-A question about a partition goes to its leader, or, with `Consistency.STALE`, to any copy: to a follower rather than to the leader,
-which has enough to do.
+A request for a partition goes to its leader. With `Consistency.STALE` it may go to any replica, preferably a follower, to take load
+off the leader.
 
-Reads can be repeated. So a failure that may pass is tried again within the caller's time: the leader was lost, was
-replaced while it was asked, or answered that it leads no longer. A retry waits for news of the partition (another leader,
-or a connection to its leader), and no longer than a backoff that grows.
+Reads are idempotent, so transient failures are retried until the caller's deadline: the leader was lost, was replaced during the
+request, or responded that it isn't the leader. A retry waits until the partition has a new leader or the leader is reconnected, but
+no longer than an increasing backoff.
 
-A tail, which talks to leaders without questions, shares connections and news: `call`, `doubt`, `on_news`.
+An alert tail, which calls leaders directly, shares the connections and the leader notifications: `call`, `doubt`, `on_news`.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def less_margin(left_s: float) -> float:
 
 
 class DirectQuestion:
-    """A question to a leader whose answer goes to a callback. It has the methods of a future that end it early."""
+    """A request to a leader whose response goes to a callback. Like a future, it has methods that end it early."""
 
     __slots__ = ("_end", "_is_done", "_on_answer", "_on_failure")
 
@@ -101,17 +101,7 @@ class DirectQuestion:
 
 
 class Asking:
-    """Asks stores; see the module's docstring. Use it on one event loop; close it at the end.
-
-    Args:
-        coordinator: tells of leaders, nodes and copies.
-        node_id: of the process that asks.
-        rng: for the jitter of retries.
-        on_news: called with a partition that has another leader, or none, or whose leader is connected to again.
-
-    Attributes:
-        leaders: the partitions' leaders.
-    """
+    """Sends requests to stores; see the module docstring. Use it on one event loop, and close it when done."""
 
     def __init__(
         self,
@@ -303,7 +293,7 @@ class Asking:
         for future, asked in list(self._out.get(partition, {}).items()):
             if asked != address and not future.done():
                 future.set_exception(
-                    UnavailableError("its leader was replaced while it was asked", code=ErrorCode.NOT_LEADER)
+                    UnavailableError("its leader was replaced during the request", code=ErrorCode.NOT_LEADER)
                 )
         self._tell(partition)
 

@@ -1,10 +1,10 @@
-"""The clock port: wall time for stamping, boot time for deadlines.
+"""The clock port: wall time for timestamps, and boot time for deadlines.
 
-Owns the only calls of the project that read a clock. `RealClock` reads the machine's; `SteadyClock` shields servers
-from its jumps; `ManualClock` is a twin that moves only when told to.
+This is the only module in the project that reads a clock. `RealClock` reads the system clocks, `SteadyClock` protects servers
+from wall clock jumps, and `ManualClock` is a fake that advances only on request.
 
-Deadlines of leases count on CLOCK_BOOTTIME, which goes on while the machine is suspended: on CLOCK_MONOTONIC a
-machine that slept would believe in a lease that has long run out.
+Lease deadlines use CLOCK_BOOTTIME, which keeps running while the machine is suspended. With CLOCK_MONOTONIC, a resumed machine
+would trust a lease that expired long ago.
 """
 
 from __future__ import annotations
@@ -67,8 +67,8 @@ class SteadyClock:
         parted = abs(wall_ns - expected_ns) > self.STEP_NS
         if parted and not self._parted:
             self._report(
-                f"the machine's clock jumped by {(wall_ns - expected_ns) / 1e9:+.1f} s; time goes on as before until "
-                f"it is set back or the process is started again"
+                f"the machine's clock jumped by {(wall_ns - expected_ns) / 1e9:+.1f} s; the jump is ignored until "
+                f"the clock is set back or the process restarts"
             )
         self._parted = parted
         self._wall_ns = expected_ns if parted else wall_ns

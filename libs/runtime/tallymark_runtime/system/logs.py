@@ -1,20 +1,20 @@
-"""Structured logs: one line a record, on the standard logging of Python.
+"""Structured logging on top of Python's `logging`, with one line per record.
 
-Owns the form of lines and how they are written. A module logs as always, `_log.warning("no lease",
-extra={"partition": 3})`, and each entry of `extra` becomes a field of the line::
+This module owns the line formats and how lines are written. Other modules log as usual, `_log.warning("no lease",
+extra={"partition": 3})`, and each entry of `extra` becomes a field. The format is JSON (always one line of ASCII)::
 
     {"time": "2026-03-01T12:00:00.123456Z", "level": "warning", "logger": "tallymark_store.node",
      "message": "no lease", "node": "store-1", "role": "store", "partition": 3}
 
-in JSON, for machines (always one line, always ASCII), or in logfmt, for people, where standard error is a terminal::
+or logfmt, if standard error is a terminal::
 
     12:00:00.123 WARNING no lease  partition=3 logger=tallymark_store.node
 
-The caller's thread makes a line, and a thread of its own writes it: a terminal that is stopped, or a pipe that nobody
-reads, must not stop a server's event loop and with it its leases. The number of waiting lines is bounded. Further lines
-are dropped, and a later line has their count.
+The calling thread formats a line, and a dedicated thread writes it: a paused terminal or a full pipe must not block a server's
+event loop, which would cost the server its leases. The queue of lines is bounded. When it is full, new lines are dropped, and a
+later line reports how many.
 
-`leadership_changed` logs changes of leadership: one line with the node, the epoch and the reason.
+`leadership_changed` logs each change of leadership as one line with the node, the epoch and the reason.
 """
 
 from __future__ import annotations
@@ -261,7 +261,7 @@ def leadership_changed(
     """
     texts = {
         "gained": "leads partition %d in epoch %d: %s",
-        "lost": "leads partition %d no more (epoch %d): %s",
+        "lost": "stopped leading partition %d (epoch %d): %s",
         "failed": "did not become leader of partition %d (epoch %d): %s",
     }
     extra = {

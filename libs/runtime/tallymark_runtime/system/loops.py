@@ -1,4 +1,4 @@
-"""Event loops: uvloop where it is installed, stopping on SIGTERM and SIGINT, polling, and work that several callers share."""
+"""Event loop helpers: uvloop if it is installed, shutdown on SIGTERM and SIGINT, busy polling, and tasks shared by several callers."""
 
 from __future__ import annotations
 

@@ -1,20 +1,20 @@
-"""Settings of the interpreter and the C library for serving processes, and turns between processes.
+"""Tunes the interpreter and the C library for server processes, and ties a process's lifetime to a pipe.
 
 `tune` is called once, before anything else runs.
 
-Settings, each for a cost that was measured:
+Each of these settings removes a measured cost:
 
-- Threads hand the interpreter lock over at its switch interval, 5 ms by default. The log's thread needs it for some
-  microseconds after each sync, and a receipt waits for that.
-- glibc gives large freed blocks back to the system, and every column array is such a block: the next batch pays for
-  fresh pages with a page fault each. Kept instead, splitting a batch takes a third of the time.
-- Each connection has a descriptor, and so has each mapped file; a partition may map some hundred files. A server would
-  reach a soft limit of 1,024, usual for shells, one day. `tune` raises the soft limit to the hard limit.
-- With each full collection the garbage collector looks at every object of the compiler and of all modules, which takes
-  tens of milliseconds. These objects stay for the server's life: `settle` takes them out of the collector's sight.
+- Threads hand over the GIL at the switch interval, 5 ms by default. The log's thread needs the GIL for a few microseconds
+  after each sync, and receipts wait for that.
+- glibc returns large freed blocks to the operating system, and every column array is such a block, so the next batch takes
+  a page fault for each new page. If the blocks are kept, splitting a batch takes a third of the time.
+- Each connection and each mapped file uses a file descriptor, and a partition may map several hundred files. A server would
+  eventually reach the usual soft limit of 1,024. `tune` raises the soft limit to the hard limit.
+- Each full garbage collection scans every object of the compiler and of all modules, which takes tens of milliseconds. These
+  objects live as long as the server, so `settle` excludes them from collection.
 
-One setting has no measured cost: a process that ends by a signal such as SIGSEGV or SIGBUS (a defect in a compiled
-library, a disk that fails beneath a mapped file) prints each thread's stack on standard error.
+One more setting is for diagnosis: a process that is killed by a signal such as SIGSEGV or SIGBUS (a bug in a compiled library,
+a disk failure under a mapped file) prints each thread's stack to standard error.
 """
 
 from __future__ import annotations

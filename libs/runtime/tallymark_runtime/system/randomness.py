@@ -1,8 +1,8 @@
-"""The randomness port: a seeded `random.Random`, made here and passed as an argument.
+"""The randomness port: a seeded `random.Random`, created here and passed as an argument.
 
-Secrets come from `secret_bytes`, straight from the operating system.
+Secrets come from `secret_bytes`, which reads directly from the operating system.
 
-Tests and simulations make their own `random.Random(seed)`; real processes take theirs from `new_random`.
+Tests and simulations create their own `random.Random(seed)`; real processes call `new_random`.
 """
 
 from __future__ import annotations

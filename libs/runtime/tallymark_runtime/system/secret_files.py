@@ -1,4 +1,4 @@
-"""Files with secrets that can be replaced while programs run: several at a time, and read again when they change."""
+"""Secret files that support rotation without a restart: a file can hold several secrets, and is reloaded when it changes."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class SecretFile:
         try:
             found = self._read()
         except InvalidRequestError as error:
-            _log.warning("the earlier ones hold: %s", error.message)  # the file may be half written
+            _log.warning("keeping the previous secrets: %s", error.message)  # the file may be half written
             return False
         self._seen = changed
         is_new, self.secrets = found != self.secrets, found

@@ -67,7 +67,7 @@ async def test_a_late_deletion_leaves_a_sender_that_was_created_anew() -> None:
     await scene.store()
     await scene.calls.answer(SenderDelete(SENDER_ID, known))
     await scene.store()
-    with pytest.raises(NotFoundError, match="created anew"):
+    with pytest.raises(NotFoundError, match="recreated"):
         await scene.calls.answer(SenderDelete(SENDER_ID, known))
 
 
