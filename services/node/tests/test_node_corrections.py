@@ -215,7 +215,7 @@ def test_the_command_explains_and_corrects(client, metric, tally, tmp_path):
         one["value"]: one["reason"] for one in json.loads(tally("voided", "acme", metric, "--json").stdout)
     }
     assert reasons == {100: "test", 5: ""}
-    assert "an amendment needs a value" in tally("amend", "acme", metric, "--id", "5", status=2).output
+    assert "give the corrected data" in tally("amend", "acme", metric, "--id", "5", status=2).output
     found = json.loads(tally("explain", "acme", metric, "--json").stdout)
     assert (found["total"], [line["total"] for line in found["lines"]]) == ("13", ["118", "105"])
     assert tally("explain", "acme", metric).stdout.split()[-3:] == ["all", "13", "2"]
@@ -416,12 +416,12 @@ def test_a_sealed_metric_has_a_metric_after_the_fact(client, metric, tally):
     client.metrics.update(msgspec.structs.replace(schema, grace_seconds=0))
     client.ingest([Event("acme", code, 9, id="new")])
     options = ("--agg", "sum", "--period", "calendar", "--grace", "0s", "--backfill-from", code)
-    assert "it has 4 earlier events" in tally("metrics", "create", f"{metric}.second", *options).output
+    assert "backfilled 4 earlier events" in tally("metrics", "create", f"{metric}.second", *options).output
     assert client.metrics.get(f"{metric}.second").grace_seconds == 0
     assert client.statement("acme", f"{metric}.second", last_month()).total == 20
     assert client.ingest([Event("acme", code, 1, timestamp=at)]).rejected[0].reason is Reason.PERIOD_SEALED
     tally("void", "acme", code, "--id", "new")
-    assert "it has 0 earlier events" in tally("metrics", "backfill", f"{metric}.second").output
+    assert "backfilled 0 earlier events" in tally("metrics", "backfill", f"{metric}.second").output
     for month, total in ((last_month(), 20), (current_month(), 0)):
         assert client.query("acme", f"{metric}.second", month).total == total
 
