@@ -1,52 +1,52 @@
 /** An account's name, such as "acme", or its number. */
 export type Account = string | number | bigint;
 
-/** An amount in the metric's units. A number is rounded to the metric's `decimals`; without them it must be whole but for the noise of floats. Text and BigInts are exact, and must fit. */
+/** An amount in the metric's units. A number is rounded to the metric's `decimals`; without `decimals`, it must be an integer apart from float noise. Strings and BigInts are exact, and must fit. */
 export type Amount = number | string | bigint;
 
-/** An amount in an answer: text such as "45.5", which is never rounded. */
+/** An amount in a response: a decimal string such as "45.5", never rounded. */
 export type Exact = string;
 
-/** A Date, or text such as "2026-11-03T10:00:00Z". */
+/** A Date, or a string such as "2026-11-03T10:00:00Z". */
 export type Instant = Date | string;
 
 export type Properties = Record<string, string | number | boolean>;
 
 export interface ClientOptions {
-  /** A key, or a customer's token. */
+  /** A key or a customer token. */
   key?: string | undefined;
-  /** For a call, with its repeats. Default: 30 seconds. */
+  /** The timeout of each call, including retries. Default: 30 seconds. */
   timeoutMs?: number | undefined;
-  /** For how long `record` tries to store an event. Default: 10 minutes. */
+  /** How long `record` keeps retrying an event. Default: 10 minutes. */
   recordTimeoutMs?: number | undefined;
-  /** For how long an event waits for others to share its request. Default: 5. */
+  /** How long an event waits to be batched with other events. Default: 5 ms. */
   lingerMs?: number | undefined;
-  /** The memory for waiting events. Default: 64 MiB, some 100,000 events. */
+  /** The memory limit for queued events. Default: 64 MiB, about 100,000 events. */
   pendingBytesMax?: number | undefined;
-  /** Gets each failure of `record`. Default: `console.error`. */
+  /** Called with each failure of `record`. Default: `console.error`. */
   onError?: ((error: IngestError) => void) | undefined;
-  /** In place of the global `fetch`. */
+  /** Used instead of the global `fetch`. */
   fetch?: typeof fetch | undefined;
 }
 
-/** One fact of usage. */
+/** A usage event. */
 export interface Event {
   account: Account;
   metric: string;
-  /** A count needs none. For distinct values it is the value itself. */
+  /** Not needed for a count metric. For `count_unique`, the value to count. */
   value?: Amount | undefined;
-  /** Default: the time of the call; for an event with an id, the time of storing. */
+  /** The event time. Default: the time of the call; for an event with an id, the time at which the server stores it. */
   time?: Instant | undefined;
-  /** An id counts once for an account and a metric, within 35 days. Without one, only the client's own repeats are recognised. */
+  /** An idempotency key: within 35 days, an id counts once per account and metric. Without an id, only the client's own retries are deduplicated. */
   id?: string | undefined;
   properties?: Properties | undefined;
   /** For metrics that count distinct values. */
   operation?: "add" | "remove" | undefined;
 }
 
-/** An event that is not stored. Sending it again can't help. */
+/** A rejected event. Sending it again won't help. */
 export interface Rejection {
-  /** Its place among the call's events. */
+  /** The event's position in the call, from 0. */
   index: number;
   /** Such as "unknown_metric", "period_sealed" or "conflict". */
   code: string;
@@ -55,13 +55,13 @@ export interface Rejection {
 }
 
 export interface Receipt {
-  /** Whether every event is on disk, from this call or an earlier one. A rejection throws nothing. */
+  /** Whether every event is durably stored, by this call or an earlier call. A rejection doesn't throw, so check this field. */
   ok: boolean;
   nEvents: number;
   rejected: Rejection[];
 }
 
-/** From `start` to `end`, which is excluded; null: for ever. */
+/** A time range from `start` (inclusive) to `end` (exclusive). A null `end` means no end. */
 export interface Period {
   start: string;
   end: string | null;
@@ -70,22 +70,22 @@ export interface Period {
 export interface Range {
   /** The "current" (default) or "last" billing period, "month", "last-month", "all", or a month such as "2026-11". */
   period?: "current" | "last" | "month" | "last-month" | "all" | `${number}-${number}` | undefined;
-  /** In place of a period: an instant, or a date in the metric's zone. */
+  /** The start of the range (inclusive), instead of `period`: an instant, or a date in the metric's time zone. */
   from?: Instant | undefined;
-  /** The end, excluded. */
+  /** The end of the range (exclusive). */
   to?: Instant | undefined;
-  /** Only events with one of these values of each dimension. */
+  /** Count only events that have one of the given values for each dimension. */
   filters?: Record<string, string | string[]> | undefined;
 }
 
 export type Unit = "minute" | "hour" | "day" | "month";
 
 export interface Totals {
-  /** Null without events, for max, min, latest and average. */
+  /** In the metric's units. Null for max, min, latest and average if there are no events. */
   total: Exact | null;
-  /** Of events. */
+  /** The number of events. */
   count: number;
-  /** Of a metric over time: the amount at the end, or now. */
+  /** For a metric over time: the level at the end of the period, or now. */
   amount?: Exact;
   average?: Exact;
 }
@@ -94,13 +94,13 @@ export interface Usage extends Totals {
   metric: string;
   account?: string;
   period: Period;
-  /** Of all accounts together: how many have usage. */
+  /** In a total over all accounts: the number of accounts with usage. */
   accounts?: number;
   lastEventAt: string | null;
 }
 
 export interface BreakdownRow extends Totals {
-  /** By dimension the value; null: the property is missing; `{other: true}`: values that the metric doesn't declare. */
+  /** The value of each dimension. Null means that the property is missing, and `{other: true}` stands for undeclared values. */
   group: Record<string, string | null | { other: true }>;
   period?: Period;
 }
@@ -108,7 +108,7 @@ export interface BreakdownRow extends Totals {
 export interface Taken {
   /** Whether the event is stored. */
   allowed: boolean;
-  /** Null: as much as the account likes. */
+  /** The remaining amount; null if unlimited. */
   left: Exact | null;
   over: Exact;
   resetsAt: string | null;
@@ -122,10 +122,10 @@ export interface Entitlement {
   account: string;
   feature: string;
   allowed: boolean;
-  /** Null: as much as the account likes. */
+  /** The remaining amount; null if unlimited. */
   left: Exact | null;
   used: Exact;
-  /** By reservations. */
+  /** The amount held by reservations. */
   held: Exact;
   overage: Exact;
   resetsAt: string | null;
@@ -135,15 +135,15 @@ export interface Entitlement {
 }
 
 export interface HoldOptions {
-  /** Any process can settle the reservation by its id. */
+  /** The reservation's id, with which any process can settle it. */
   id?: string | undefined;
-  /** After which the reservation ends by itself. Default: 600. */
+  /** How many seconds until the reservation expires. Default: 600. */
   seconds?: number | undefined;
 }
 
 export interface Held {
   id: string;
-  /** Beside the reservation. */
+  /** The amount left besides this reservation; null if unlimited. */
   left: Exact | null;
   expiresAt: string | null;
 }
@@ -153,7 +153,7 @@ export interface Reservation extends Held {
   use(used: Record<string, Amount>): void;
 }
 
-/** A total that has reached a threshold, or an account that has reached a mark of a feature. */
+/** A record that an account crossed a metric's threshold or a feature's alert threshold. */
 export interface Alert {
   id: string;
   account: string;
@@ -172,21 +172,21 @@ export interface Alert {
 export interface AlertChoice {
   account?: Account | undefined;
   metric?: string | undefined;
-  /** Only alerts that were raised from then on. */
+  /** Only alerts raised at or after this time. */
   from?: Instant | undefined;
-  /** Where an earlier page or subscription has ended. Default: at the first alert. */
+  /** The cursor of an earlier page or alert to resume from. Default: start at the first alert. */
   cursor?: string | undefined;
   signal?: AbortSignal | undefined;
 }
 
 export interface CallOptions {
-  /** For the call, with its repeats. Default: the client's. */
+  /** The timeout of this call, including retries. Default: the client's `timeoutMs`. */
   timeoutMs?: number | undefined;
   signal?: AbortSignal | undefined;
 }
 
 export interface WriteOptions extends CallOptions {
-  /** Calls with the same key and content have the effect of one, for a day. Default: a new key, which an error tells. */
+  /** For one day, calls with the same key and content take effect only once. Default: a new key, which errors expose as `idempotencyKey`. */
   idempotencyKey?: string | undefined;
 }
 
@@ -204,53 +204,53 @@ export interface StoredEvent {
   place: string;
   load?: string;
   voided?: boolean;
-  /** The correction that has voided it. */
+  /** The name of the correction that voided the event. */
   correction?: string;
-  /** It is a copy of an event of this metric. */
+  /** The source metric, if the event is a derived metric's copy. */
   copyOf?: string;
 }
 
-/** Names one event, by its `id` or its `place`. */
+/** Selects one event, by its `id` or its `place`. */
 export interface VoidOptions extends WriteOptions {
   id?: string | undefined;
   place?: string | undefined;
   reason?: string | undefined;
 }
 
-/** What is left out stays as it was. */
+/** Omitted fields keep the original event's values. */
 export interface AmendOptions extends VoidOptions {
   value?: Amount | undefined;
   time?: Instant | undefined;
-  /** Null takes a property away. */
+  /** New property values. Null removes a property. */
   properties?: Record<string, string | number | boolean | null> | undefined;
 }
 
 export interface Voided {
   event: StoredEvent;
   reason: string;
-  /** False: an earlier call had voided it. */
+  /** False if an earlier call already voided the event. */
   isNew: boolean;
-  /** Other metrics that still count their copy of the event. */
+  /** Derived metrics that still count their copy of the event. */
   keptBy?: string[];
 }
 
-/** Events of a `period`, which has no default, or of `from` and `to`. They are voided, unless `value`, `factor` or `properties` say how they are amended. */
+/** Selects events by `period` (no default), or by `from` and `to`. They are voided, unless `value`, `factor` or `properties` is given to amend them. */
 export interface EventChoice extends Omit<Range, "filters"> {
-  /** By property its value, or several values. */
+  /** Only events whose properties have these values; one value or several per key. */
   where?: Record<string, string | string[]> | undefined;
   idPrefix?: string | undefined;
-  /** Only events of this load; "": of no load. */
+  /** Only events of this load; "" selects events outside any load. */
   load?: string | undefined;
-  /** Only events that equal an earlier one in all but their ids. */
+  /** Only events that are identical to an earlier event apart from their id. */
   repeats?: boolean | undefined;
   value?: Amount | undefined;
-  /** Such as "1000" or "1/1000". No value is rounded. */
+  /** An exact multiplier for each value, such as "1000" or "1/1000". Values are never rounded. */
   factor?: string | undefined;
-  /** Null takes a property away. */
+  /** New property values. Null removes a property. */
   properties?: Record<string, string | number | boolean | null> | undefined;
 }
 
-/** An account's total in a billing period, without and with a correction. */
+/** An account's total for one billing period, before and after a correction. */
 export interface TotalChange {
   account: string;
   metric: string;
@@ -258,19 +258,19 @@ export interface TotalChange {
   before: Exact | null;
   after: Exact | null;
   difference: Exact;
-  /** By how many events the total grows. */
+  /** The change in the number of events. */
   events: number;
-  /** True: the total stays, and the change is an adjustment. */
+  /** True if the total is closed or sealed, so that the change becomes an adjustment. */
   isSealed: boolean;
 }
 
-/** A total for some dimension values. */
+/** The total for one combination of dimension values. */
 export interface GroupTotal {
   group: Record<string, string | null | { other: true }>;
   total: Exact | null;
 }
 
-/** An account's month of a feature: `included` and `over` add up to `used`. */
+/** An account's usage of a feature in one billing month: `included` and `over` add up to `used`. */
 export interface FeatureShare {
   account: string;
   period: Period;
@@ -279,54 +279,54 @@ export interface FeatureShare {
   over: Exact;
 }
 
-/** An account's quantities for one of its billing periods. `accounts` has what each of several joined accounts adds to a line. */
+/** An account's quantities for one billing period, without prices. In each line, `accounts` lists the share of each joined account. */
 export interface Bill {
   account: string;
-  /** In which the period ends, such as "2026-11". */
+  /** The month in which the period ends, such as "2026-11". */
   month: string;
   period: Period;
   state: "running" | "ended" | "closed";
   closedAt: string | null;
-  /** An operation or a recount is under way: read the bill again. */
+  /** True while an operation or a recount is in progress: read the bill again. */
   isChanging: boolean;
   usage: { metric: string; period: Period; total: Exact | null; count: number; groups: GroupTotal[] | null;
     accounts: { account: string; total: Exact | null; count: number }[] }[];
   features: (FeatureShare & { feature: string; overHardLimit: Exact; accounts: FeatureShare[] })[];
-  /** Changes of earlier bills. For a feature, the difference is that of its overage. */
+  /** Changes to earlier, closed bills. For a feature, the difference refers to its overage. */
   adjustments: (TotalChange & { id: string; feature: string | null; included: Exact; overHardLimit: Exact; groups: GroupTotal[] | null;
     correction: string; isRevert: boolean })[];
 }
 
-/** What a closing has done. */
+/** The result of `closeBills`, as numbers of bills. */
 export interface Closed {
   closed: number;
   closedBefore: number;
-  /** These stay open. */
+  /** Bills that stay open because their period has not ended. */
   running: number;
-  /** By account, why its bill can't be made and stays open. */
+  /** By account, why its bill can't be computed and stays open. */
   unanswered: Record<string, string>;
 }
 
-/** What a correction would change, or has changed. */
+/** What a correction would change, or did change. */
 export interface CorrectionEffect {
   events: number;
-  /** Of these, the events that another correction has taken out. */
+  /** How many of those events another correction already removed from the totals. */
   outAlready: number;
-  /** At most 1,000 of each partition; `changeCount` counts all. */
+  /** At most 1,000 per partition; `changeCount` counts all changes. */
   changes: TotalChange[];
   changeCount: number;
   examples: StoredEvent[];
-  /** For `repeats`: by example, the event that it repeats. */
+  /** With `repeats`: for each example, the earlier event that it duplicates. */
   firsts: StoredEvent[];
-  /** In which the chosen events are timed. */
+  /** The range of event times that the correction covers. */
   period: Period;
   /** By partition, the offset below which events are covered. */
   until: Record<string, number>;
-  /** False: an earlier call had done all the work. */
+  /** False if an earlier call already did all the work. */
   isNew: boolean;
 }
 
-/** What `apply` takes. It can be kept as JSON. */
+/** The argument of `corrections.apply`. It can be stored as JSON. */
 export interface CorrectionPreview extends CorrectionEffect {
   metric: string;
   choice: EventChoice & { account: string | null };
@@ -335,7 +335,7 @@ export interface CorrectionPreview extends CorrectionEffect {
 export interface Correction {
   name: string;
   kind: "void" | "amend";
-  /** "incomplete": it was cut off, and the same `apply` finishes it. */
+  /** "incomplete" means that the correction was interrupted; repeating the `apply` call finishes it. */
   state: "in_force" | "reverted" | "incomplete";
   ofAllAccounts: boolean;
   events: number;
@@ -358,7 +358,7 @@ export interface Metric {
   billingCycleDay?: number | undefined;
   timeZone?: string | undefined;
   uniqueType?: "uint64" | "int64" | "string" | undefined;
-  /** So long after its end a billing period is sealed. */
+  /** The grace period: how long after its end a billing period is sealed. */
   graceSeconds?: number | null | undefined;
   retainRawDays?: number | null | undefined;
   description?: string | undefined;
@@ -376,9 +376,9 @@ export interface Metric {
 
 export interface Feature {
   code: string;
-  /** The metrics whose events use the feature up. */
+  /** The metrics whose events draw on the feature. */
   draws?: { metric: string; rate?: number | undefined; by?: string | undefined; rates?: Record<string, number> | undefined; otherwise?: number | undefined }[] | undefined;
-  /** The allowance of accounts without a grant. An amount of null has no limit. */
+  /** The default allowance, for accounts without a recurring grant. A null amount is unlimited. */
   default?: { amount: Amount | null; every?: Every | null | undefined; limit?: Limit | undefined; maxOverage?: Amount | null | undefined } | null | undefined;
   timeZone?: string | undefined;
   description?: string | undefined;
@@ -387,7 +387,7 @@ export interface Feature {
 }
 
 export interface Definitions<T> {
-  /** The same definition again is no error. */
+  /** Creates the definition. Creating an identical definition again is not an error. */
   create(definition: T): Promise<T>;
   get(code: string): Promise<T>;
   list(): Promise<T[]>;
@@ -395,69 +395,69 @@ export interface Definitions<T> {
   delete(code: string): Promise<void>;
 }
 
-/** One client serves a whole process. A failed request is repeated, at the next address if there are several, and counts once. */
+/** A client for the HTTP API; one per process is enough. A failed request is retried, at the next address if there are several, and counts only once. */
 export class Client {
   /** Takes the address of the HTTP API, such as "http://localhost:7080", or several. */
   constructor(addresses: string | string[], options?: ClientOptions);
 
-  /** Stores events, and resolves once they are on disk. Throws IngestError where that is not known in time. */
+  /** Stores events, and resolves once they are on disk. Throws IngestError if that isn't confirmed within the timeout. */
   ingest(events: Event | Iterable<Event>, options?: { timeoutMs?: number | undefined }): Promise<Receipt>;
-  /** Stores events in the background. It never throws: `onError` gets the failures. */
+  /** Stores events in the background. Never throws: failures go to `onError`. */
   record(events: Event | Iterable<Event>): void;
-  /** Waits for the events that are waiting now, and tells whether they, and all that were recorded since the last flush, are stored. After `timeoutMs` it gives them up. */
+  /** Waits for the queued events, and returns whether they and all events recorded since the last flush are stored. Abandons them after `timeoutMs`. */
   flush(options?: { timeoutMs?: number | undefined }): Promise<boolean>;
-  /** Flushes, by default within 10 seconds, and takes no further events. */
+  /** Flushes, by default for up to 10 seconds, and accepts no further events. */
   close(options?: { timeoutMs?: number | undefined }): Promise<boolean>;
 
-  /** Returns the total of an account. Null stands for all accounts, or for the account of a customer's token. */
+  /** Returns an account's total. Null selects all accounts, or the account of a customer token. */
   query(account: Account | null, metric: string, range?: Range): Promise<Usage>;
-  /** Returns the total of the present billing period. */
+  /** Returns the total of the current billing period. */
   queryRealtime(account: Account | null, metric: string): Promise<Usage>;
-  /** Returns a row for each day, or other unit, empty ones included. */
+  /** Returns a time series with one row per day (or other `unit`), including empty rows. */
   series(account: Account | null, metric: string, options?: Range & { unit?: Unit | undefined; timeZone?: string | undefined }): Promise<(Totals & { period: Period })[]>;
-  /** Returns a row for each value of some dimensions. */
+  /** Returns one row for each combination of values of the `groupBy` dimensions. */
   breakdown(account: Account | null, metric: string, options: Range & { groupBy: string | string[]; unit?: Unit | undefined; timeZone?: string | undefined }): Promise<BreakdownRow[]>;
   /** Returns the accounts with the largest totals, the largest first. */
   topAccounts(metric: string, options?: Range & { limit?: number | undefined }): Promise<(Totals & { account: string })[]>;
 
-  /** Stores an event only if the account has enough left for it. */
+  /** Stores an event only if the account has enough left. A refusal doesn't throw: check `allowed`. */
   take(account: Account, metric: string, value?: Amount, options?: { id?: string | undefined; time?: Instant | undefined; properties?: Properties | undefined }): Promise<Taken>;
-  /** Returns what an account may use of a feature now. Null stands for the account of a customer's token. */
+  /** Returns whether an account may use a feature now, and how much is left. Null selects the account of a customer token. */
   entitlement(account: Account | null, feature: string): Promise<Entitlement>;
-  /** Gives an account an amount, once or again in each day, month or year. An amount of null has no limit. */
+  /** Grants an account an amount, either once or recurring `every` day, month or year. A null amount is unlimited. */
   grant(account: Account, feature: string, amount: Amount | null,
     options?: { id?: string | undefined; every?: Every | undefined; startsAt?: Instant | undefined; expiresAt?: Instant | undefined; limit?: Limit | undefined; maxOverage?: Amount | undefined }): Promise<void>;
-  /** Reserves an amount while `work` runs, and stores the usage that `work` has reported, also if it throws. Throws LimitReachedError. */
+  /** Reserves an amount while `work` runs, then stores the usage that `work` reported, even if it throws. Throws LimitReachedError if too little is left. */
   reserve<T>(account: Account, feature: string, amount: Amount, work: (reservation: Reservation) => T | Promise<T>,
     options?: HoldOptions & { properties?: Properties | undefined }): Promise<T>;
-  /** Reserves an amount until `settle` or `release`. Throws LimitReachedError. */
+  /** Reserves an amount until `settle`, `release` or expiry. Throws LimitReachedError if too little is left. */
   hold(account: Account, feature: string, amount: Amount, options?: HoldOptions): Promise<Held>;
-  /** Stores the usage under a reservation, by metric, and ends the reservation. A repeat stores nothing again. */
+  /** Stores a reservation's actual usage, by metric, and ends the reservation. The call is idempotent. */
   settle(account: Account, feature: string, id: string, used: Record<string, Amount>, options?: { properties?: Properties | undefined }): Promise<void>;
   release(account: Account, feature: string, id: string): Promise<void>;
 
-  /** Takes an event out of every total. Its id is free again, so after an UnavailableError repeat the call with the error's `idempotencyKey`: without it, newer usage with that id would be voided. */
+  /** Removes an event from every total and frees its id. After an UnavailableError, retry with the error's `idempotencyKey`; otherwise the retry could void newer usage with that id. */
   void(account: Account, metric: string, event: VoidOptions): Promise<Voided>;
-  /** Voids an event, and stores another one in its place. After an UnavailableError, repeat the call as for `void`. */
+  /** Voids an event, and stores a corrected event in its place. After an UnavailableError, retry as for `void`. */
   amend(account: Account, metric: string, event: AmendOptions): Promise<Voided>;
-  /** Returns an account's bill: of "current", "last", or the period that ends in a month such as "2026-11". It throws where none or two end in it. */
+  /** Returns an account's bill for "current", "last", or the billing period that ends in a month such as "2026-11". Throws if no period, or two, end in that month. */
   bill(account: Account, period?: string, options?: { groupBy?: string | string[] | undefined }): Promise<Bill>;
-  /** Iterates over the bills of a period. An account of null stands for all accounts; `limit` is the size of a page. */
+  /** Iterates over the bills of a period. A null account selects all accounts; `limit` is the page size. */
   bills(account: Account | null, period?: string, options?: { groupBy?: string | string[] | undefined; limit?: number | undefined }): AsyncGenerator<Bill>;
-  /** Closes the bills of a month that have ended. An account of null stands for all accounts. A closed bill never changes. */
+  /** Closes a month's bills whose periods have ended. A null account selects all accounts. A closed bill never changes. */
   closeBills(account: Account | null, month: string, options?: WriteOptions): Promise<Closed>;
 
-  /** Corrections of many events. An account of null stands for all accounts. */
+  /** Named corrections of many events. A null account selects all accounts. */
   readonly corrections: {
-    /** Says which events a correction would cover, and which totals would change. Nothing changes. Many events need a longer `timeoutMs`. */
+    /** Returns the events that a correction would cover and the totals that it would change, without changing anything. Raise `timeoutMs` for many events. */
     preview(account: Account | null, metric: string, choice: EventChoice & CallOptions): Promise<CorrectionPreview>;
     /**
-     * Puts a correction in force, for the events that were stored up to its preview. `withLoad` names a staged load that takes their place.
-     * It may take longer than `timeoutMs`: the server then goes on by itself, and the same call again, with the error's `idempotencyKey`, waits for it.
+     * Applies a correction to the events that were stored at the time of its preview. `withLoad` names a staged load that replaces them.
+     * If the call times out, the server continues in the background. Retry with the error's `idempotencyKey` to wait for the result.
      */
     apply(preview: CorrectionPreview, name: string,
       options?: WriteOptions & { reason?: string | undefined; author?: string | undefined; withLoad?: string | undefined }): Promise<CorrectionEffect>;
-    /** Ends a correction for good: its events count again, unless other corrections cover them. It may take longer than `timeoutMs`: the same call again finishes it. */
+    /** Permanently reverts a correction: its events count again, unless other corrections cover them. If the call times out, repeat it to finish. */
     revert(account: Account | null, metric: string, name: string, options?: WriteOptions): Promise<CorrectionEffect>;
     /** Returns the corrections of a metric, the oldest first. */
     list(account: Account | null, metric: string): Promise<Correction[]>;
@@ -466,37 +466,37 @@ export class Client {
   /** Returns a page of alerts, the oldest first. */
   listAlerts(choice?: AlertChoice & { to?: Instant | undefined; limit?: number | undefined }): Promise<{ alerts: Alert[]; cursor: string; more: boolean }>;
   readonly alerts: {
-    /** Yields each alert, until the signal is aborted. A subscription from the `cursor` of a handled alert misses none, and may repeat some. */
+    /** Yields each alert until the signal is aborted. Resuming from a handled alert's `cursor` misses no alert, but may redeliver some. */
     subscribe(choice?: AlertChoice): AsyncIterable<Alert & { cursor: string | undefined }>;
   };
 
   readonly metrics: Definitions<Metric>;
   readonly features: Definitions<Feature>;
   readonly keys: {
-    /** Returns a token with which a customer's browser reads one account, by default for an hour. `expiresIn` is in seconds. */
+    /** Returns a customer token, with which a customer's browser can read one account. `expiresIn` is in seconds; the default is one hour. */
     token(account: Account, options?: { expiresIn?: number | undefined }): Promise<string>;
   };
 
-  /** Makes any other request of the HTTP API. Documents have the names of JavaScript, and `query` those of the API. Writes with the same `idempotencyKey` and content have the effect of one. */
+  /** Makes any other HTTP API request. Documents use JavaScript's camelCase names, and `query` uses the API's names. Writes with the same `idempotencyKey` and content take effect only once. */
   request<T = unknown>(method: "GET" | "POST" | "PUT" | "DELETE", path: string,
     options?: { query?: Record<string, unknown> | undefined; document?: object | undefined; timeoutMs?: number | undefined; signal?: AbortSignal | undefined;
       idempotencyKey?: string | undefined }): Promise<T>;
 }
 
-/** An event of a request that is not stored. */
+/** An event that the server rejected. */
 export interface RefusedEvent {
-  /** Its place in the request, from 0. */
+  /** The event's position in the request, from 0. */
   index: number;
   code: string;
   detail: string;
-  /** The metric that it doesn't count for; null: any. */
+  /** The metric that rejected the event; null if the rejection applies to every metric. */
   metric: string | null;
-  /** Where the server could read them from the event. */
+  /** `account` and `id` are present if the server could read them from the event. */
   account?: string;
   id?: string;
 }
 
-/** The document with which the server answers an error (RFC 9457). */
+/** The body of an error response (RFC 9457). */
 export interface Problem {
   title: string;
   status: number;
@@ -505,41 +505,41 @@ export interface Problem {
   events?: RefusedEvent[];
   /** How many events of the request are stored. */
   stored?: number;
-  /** The query parameter that decides an open question, and the values that it may have. */
+  /** The query parameter that an ambiguous request must specify. `choices` lists its possible values. */
   parameter?: string;
   choices?: { value: string; meaning: string }[];
-  /** Of the loads that have the stored events, by metric. */
+  /** By metric, the version of the load that contains the stored events. */
   versions?: Record<string, string>;
 }
 
-/** A request that the server has refused, or an argument that no server would take. */
+/** The server refused a request, or an argument is invalid. */
 export class TallymarkError extends Error {
   /** Such as "unknown_metric", "not_allowed" or "invalid_argument". */
   readonly code: string;
-  /** Of HTTP, where a server has answered. */
+  /** The HTTP status, if a server responded. */
   readonly status?: number | undefined;
-  /** Where Tallymark's server has answered. */
+  /** The error document, if a Tallymark server responded. */
   readonly problem?: Problem | undefined;
-  /** The id that `take`, `grant`, `hold` or the start of `reserve` has used. A repeat with it counts once. */
+  /** The id that `take`, `grant`, `hold` or the start of `reserve` used. A retry with this id counts only once. */
   readonly id?: string;
-  /** The key that a write has used. A repeat with it, by `request` or by a method that corrects, counts once. */
+  /** The idempotency key that a write used. A retry with this key, by `request` or by a correction method, counts only once. */
   readonly idempotencyKey?: string;
-  /** Where the settlement of `reserve` has failed: the arguments for `settle`. */
+  /** If `reserve` failed to settle: the arguments to pass to `settle`. */
   readonly reservation?: { id: string; used: Record<string, Amount> };
 }
 
-/** No server has answered in time. A write may have happened, so its repeat needs the error's `id` or `idempotencyKey`. */
+/** No server responded in time. A write may have succeeded, so retry it with the error's `id` or `idempotencyKey`. */
 export class UnavailableError extends TallymarkError {}
 
-/** Events that are not known to be stored. */
+/** Some events were not confirmed as stored. */
 export class IngestError extends TallymarkError {
-  /** With their ids: sent again, each counts once. */
+  /** The unconfirmed events, with their ids, so that each counts only once if sent again. */
   readonly events: Event[];
-  /** The call's events that can't be stored. */
+  /** The call's events that were rejected. */
   readonly rejected: Rejection[];
 }
 
-/** Too many events wait in the client, which has taken none of `events`. */
+/** The client's queue is full, and it accepted none of `events`. */
 export class BackpressureError extends IngestError {}
 
 /** The account has too little left for a reservation. */

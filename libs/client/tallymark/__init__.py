@@ -1,23 +1,23 @@
-"""Tallymark's SDK: count what customers use, exactly.
+"""The Python SDK for Tallymark: record usage, query totals, enforce limits and read bills.
 
-`AsyncClient` is for code on an event loop, `Client` the same for code without one::
+Use `AsyncClient` in asyncio code, and `Client`, which has the same methods, in blocking code::
 
     async with AsyncClient(["localhost:7001"]) as client:
         receipt = await client.ingest([Event("acme", "api_calls")])
         usage = await client.query("acme", "api_calls", current_month())
 """
 
-# Each folder is a room, which imports only from rooms below it:
+# Each subpackage imports only from the subpackages listed below it:
 #
 #     blocking/      the blocking client, derived from the asynchronous one
-#     client.py      the asynchronous client: how it is put together, connected and closed
-#     history/       events that are stored already: explained, corrected, stated, counted for another metric
-#     limits/        what accounts may use
-#     cluster/       what a cluster keeps beside usage: metrics, features, loads, keys, webhooks and so on
-#     reading/       questions about usage, events and alerts
-#     events/        an event's way from a call to its receipt
-#     connections/   gateways, credentials, names of accounts, and what every call needs
-#     answers/       what users read
+#     client.py      the asynchronous client: construction, connecting and closing
+#     history/       stored events: bills, explanations, corrections, statements and backfills
+#     limits/        grants, takes, reservations and entitlements
+#     cluster/       administration: metrics, features, loads, keys, webhooks and so on
+#     reading/       queries for usage, events and alerts
+#     events/        the ingest path, from a call to its receipt
+#     connections/   gateways, credentials, account names, and the base class of all calls
+#     answers/       the result types that calls return
 
 from tallymark import _former_paths
 from tallymark.answers.bills import AdjustmentLine, Bill, Closed, FeatureLine, UsageLine

@@ -1,4 +1,4 @@
-"""The paths that modules had in earlier releases. Programs may go on importing modules by them."""
+"""Aliases for the module paths of earlier releases, so that existing imports keep working."""
 
 from __future__ import annotations
 

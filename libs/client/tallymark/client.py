@@ -1,4 +1,4 @@
-"""The asynchronous client: how it is put together, connected and closed. Its calls are those of the rooms below."""
+"""`AsyncClient`: construction, connecting, closing and fork handling. It inherits its calls from the subpackages."""
 
 from __future__ import annotations
 
@@ -43,19 +43,24 @@ _clients: weakref.WeakSet[AsyncClient] = weakref.WeakSet()
 
 
 class AsyncClient(AsyncLimitCalls, AsyncCorrectionCalls, AsyncBillCalls):
-    """A client for code that runs on an event loop.
+    """A Tallymark client for asyncio code.
 
-    Use it as `async with AsyncClient(["localhost:7001"]) as client:`, or call `connect()` and in the end `close()`.
-    It belongs to the event loop on which it was connected. Any number of tasks may use it at once; one client per
-    process is enough. After a fork the child's copy connects anew, under a new identity.
+    Use it as `async with AsyncClient(["localhost:7001"]) as client:`, or call `connect()` first and `close()` last.
+    The client is bound to the event loop on which it connected. Any number of tasks may share it, so one client per
+    process is enough. After a fork, the client in the child process reconnects with a new producer id.
+
+    Wherever a call takes an account, pass the account's name or its 64-bit number. Every `timeout` is in seconds.
 
     Args:
-        addresses: gateways, as "host:port". The client uses any that answers.
-        timeout: default for every call's `timeout`, in seconds.
-        key: where the cluster asks for one. None: the environment's `TALLYMARK_KEY`, if it is set.
-        tls: True: encrypt, and trust the system's authorities; a path: trust the authority in that file; or an
-            `ssl.SSLContext`. None: the file in the environment's `TALLYMARK_CA`, or no encryption. A key goes to another
-            machine unencrypted only with False.
+        addresses: gateway addresses, as "host:port". The client uses any gateway that responds.
+        timeout: the default `timeout` of every call, in seconds.
+        key: a key or a customer token, if the cluster requires one. None uses the environment variable `TALLYMARK_KEY`, if set.
+        tls: True encrypts and trusts the system's certificate authorities (CAs). A path encrypts and trusts the CA in
+            that file. An `ssl.SSLContext` is used as given. None uses the file named by `TALLYMARK_CA`, or else no
+            encryption. Only False allows sending a key to another machine unencrypted.
+
+    Raises:
+        InvalidRequestError: the key would leave this machine unencrypted, or the CA file can't be used.
     """
 
     def __init__(
@@ -104,10 +109,10 @@ class AsyncClient(AsyncLimitCalls, AsyncCorrectionCalls, AsyncBillCalls):
         _clients.add(self)
 
     async def connect(self, *, timeout: float | None = None) -> Self:
-        """Connect to a gateway, as entering the client does.
+        """Connect to a gateway and return the client. Entering the client as a context manager does the same.
 
         Raises:
-            UnavailableError: no gateway could be reached within `timeout` seconds.
+            UnavailableError: no gateway could be reached within `timeout` seconds, or the client is closed.
         """
         if self._closed:
             raise closed()
@@ -145,10 +150,10 @@ class AsyncClient(AsyncLimitCalls, AsyncCorrectionCalls, AsyncBillCalls):
         self._sender.link_up()
 
     async def close(self, *, timeout: float = CLOSE_SECONDS) -> None:
-        """Wait up to `timeout` seconds for unfinished calls, then close the connections.
+        """Wait up to `timeout` seconds for calls in flight, then close the connections.
 
-        Calls that are still unfinished raise `UnavailableError`; iterations over subscriptions raise it at once. A
-        closed client can't be used again.
+        Calls that are still in flight then raise `UnavailableError`. Alert subscriptions raise it immediately. A closed
+        client can't be reused.
         """
         if self._closed:
             return

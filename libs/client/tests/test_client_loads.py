@@ -107,7 +107,7 @@ async def test_a_server_of_an_early_release_applies_the_newest_version(client, s
     assert sent(service, m.LoadApply) == []
     service.answers[m.LoadList] = m.LoadsResult([info(staged="older")])
     service.answers[m.LoadApply] = m.LoadsResult([info("newest", changed=5)])
-    with pytest.raises(UnavailableError, match="go on with the upgrade") as caught:
+    with pytest.raises(UnavailableError, match="finish the upgrade") as caught:
         await client.loads.apply("cost", "aws", "older")
     assert not caught.value.retriable
     service.answers[m.LoadCreate] = m.LoadsResult([info(staged="newest")])

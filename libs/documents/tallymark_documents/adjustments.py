@@ -1,4 +1,4 @@
-"""The JSON documents of an adjustment, and of a total that a correction changes."""
+"""The JSON documents for an adjustment and for a total that a correction changes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tallymark_documents.usage import Interval
 
 
 class ChangeOut(msgspec.Struct, frozen=True, kw_only=True):
-    """An account's total in a billing period, without and with a correction."""
+    """An account's total for one billing period, before and after a correction."""
 
     account: str
     metric: str
@@ -22,21 +22,22 @@ class ChangeOut(msgspec.Struct, frozen=True, kw_only=True):
     before: str | None
     after: str | None
     difference: str
-    events: Annotated[int, Meta(description="By how many events the total grows.")]
+    events: Annotated[int, Meta(description="The change in the number of events.")]
     is_sealed: Annotated[
         bool, Meta(description="True: the line is closed or sealed, so the change is an adjustment.")
     ]
 
 
 class AdjustmentOut(ChangeOut, frozen=True, kw_only=True):
-    """A change of a closed line."""
+    """A change to a line of a closed bill."""
 
     id: str
     correction: str
     is_revert: bool
     created_at: str | None
     settled_by: Annotated[
-        str | None, Meta(description="`bill`, `sender`, `credit_note` or `invoice`; null: it is open.")
+        str | None,
+        Meta(description="`bill`, `sender`, `credit_note` or `invoice`; null while the adjustment is open."),
     ]
     reference: str | None
 

@@ -1,4 +1,4 @@
-"""The JSON document of a bill."""
+"""The JSON document for a bill and its lines."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from tallymark_documents.values import shown_group
 
 
 class GroupTotal(msgspec.Struct, frozen=True):
-    """The total for some dimension values."""
+    """The total for one combination of dimension values."""
 
     group: dict[str, Any]
     total: str | None
 
 
 class UsageShare(msgspec.Struct, frozen=True):
-    """What one of several joined accounts adds to a line."""
+    """One joined account's share of a line."""
 
     account: str
     total: str | None
@@ -37,12 +37,12 @@ class UsageLine(msgspec.Struct, frozen=True, kw_only=True):
     period: Interval
     total: str | None
     count: int
-    groups: Annotated[list[GroupTotal] | None, Meta(description="Null: not asked for, or not known.")]
-    accounts: Annotated[list[UsageShare], Meta(description="Empty: no join concerns the line.")]
+    groups: Annotated[list[GroupTotal] | None, Meta(description="Null if not requested or unknown.")]
+    accounts: Annotated[list[UsageShare], Meta(description="Empty if no join affects the line.")]
 
 
 class FeatureShare(msgspec.Struct, frozen=True, kw_only=True):
-    """An account's month of a feature: `included` and `over` add up to `used`."""
+    """An account's usage of a feature in one billing month: `included` and `over` add up to `used`."""
 
     account: str
     period: Interval
@@ -63,10 +63,11 @@ class AdjustmentLine(AdjustmentOut, frozen=True, kw_only=True):
     """A change of an earlier bill's line. For a feature, `before`, `after` and `difference` are those of its overage."""
 
     feature: str | None
-    included: Annotated[str, Meta(description="The change of what a feature's grants have covered.")]
+    included: Annotated[str, Meta(description="The change in the usage that the feature's grants covered.")]
     over_hard_limit: str
     groups: Annotated[
-        list[GroupTotal] | None, Meta(description="The differences by all dimensions; null: not known.")
+        list[GroupTotal] | None,
+        Meta(description="The difference for each combination of dimension values; null if unknown."),
     ]
 
 
@@ -74,12 +75,12 @@ class BillDocument(msgspec.Struct, frozen=True, kw_only=True):
     """An account's quantities for one of its billing periods."""
 
     account: str
-    month: Annotated[str, Meta(description="In which the period ends, such as 2026-11.")]
+    month: Annotated[str, Meta(description="The month in which the period ends, such as 2026-11.")]
     period: Interval
     state: Literal["running", "ended", "closed"]
     closed_at: str | None
     is_changing: Annotated[
-        bool, Meta(description="An operation or a recount is under way: read the bill again.")
+        bool, Meta(description="An operation or a recount is in progress: read the bill again.")
     ]
     usage: list[UsageLine]
     features: list[FeatureLine]

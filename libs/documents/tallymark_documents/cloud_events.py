@@ -1,7 +1,7 @@
-"""CloudEvents 1.0 as usage. Pure.
+"""Converts CloudEvents 1.0 into usage events, without I/O.
 
-A metric's `source` names the type of events that count, and where their data have the value and the dimensions. An event may
-count for several metrics, and its `subject` is the account.
+A metric's `source` names the CloudEvents type that counts, and the paths of the value and the dimensions in the event's data. One
+CloudEvent may count for several metrics. Its `subject` is the account.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _decoder: Final = decimal_decoder(Any)
 
 
 class CloudEvent(msgspec.Struct, frozen=True):
-    """A CloudEvent, as far as usage needs it. Further attributes are allowed, and count for nothing."""
+    """The attributes of a CloudEvent that metering needs. Other attributes are allowed and ignored."""
 
     id: str
     source: str
@@ -87,7 +87,7 @@ def _attribute(name: str, text: str) -> str:
         return unquote_to_bytes(text.encode("utf-8", "surrogateescape")).decode()
     except UnicodeDecodeError:
         raise InvalidRequestError(
-            f"the header ce-{name} has bytes that are no UTF-8: write characters beyond ASCII as percent-encoded UTF-8, such as "
+            f"the header ce-{name} has bytes that are not UTF-8: write characters beyond ASCII as percent-encoded UTF-8, such as "
             "%C3%A9"
         ) from None
 
@@ -110,7 +110,7 @@ def usage_of(event: CloudEvent, schema: MetricSchema) -> NewEvent:
     assert source is not None, "the metric names the event's type"
     assert event.subject is not None, "`check` has looked"
     if source.account:
-        raise InvalidRequestError(f"{schema.code!r} counts the points of OpenTelemetry, which go to /otlp")
+        raise InvalidRequestError(f"{schema.code!r} counts OpenTelemetry data points: send them to /otlp")
     data = _object_in(event, schema.code) if source.value is not None or source.dimensions else None
     value: Any = ABSENT
     if source.value is not None:
@@ -152,11 +152,11 @@ def _object_in(event: CloudEvent, code: str) -> dict[str, Any] | None:
             data = _decoder.decode(text)
         except (ValueError, RecursionError):  # the decoder's errors are ValueErrors as well
             raise InvalidRequestError(
-                f"its binary data are no JSON, in which {code} looks for values: send a JSON object as `data`"
+                f"its binary data is not JSON, which {code} needs to read values from: send a JSON object as `data`"
             ) from None
     if data is not None and not isinstance(data, dict):
         raise InvalidRequestError(
-            f"its data are no JSON object, in which {code} looks for values: send `data` as an object, not as text"
+            f"its data is not a JSON object, which {code} needs to read values from: send `data` as an object, not as text"
         )
     return data
 

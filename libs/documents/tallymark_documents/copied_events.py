@@ -1,4 +1,7 @@
-"""Which listed events are copies: a second metric keeps one of each event that it counts. Whoever sent a copy again would count it twice."""
+"""Identifies which listed events are copies made for a derived metric.
+
+A derived metric stores a copy of each event that it counts. A caller that sent such a copy again would count the event twice.
+"""
 
 from __future__ import annotations
 

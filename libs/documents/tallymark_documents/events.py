@@ -60,4 +60,4 @@ def event_of(item: NewEvent, schema: MetricSchema, identifier: str | None) -> Ev
 
 
 def _no_value(schema: MetricSchema) -> InvalidRequestError:
-    return InvalidRequestError(f"it needs a value: metric {schema.code} is no count of events")
+    return InvalidRequestError(f"it needs a value: metric {schema.code} is not a count of events")

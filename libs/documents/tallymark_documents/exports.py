@@ -1,4 +1,4 @@
-"""The lines of an export: the lines of a period's bills as rows, for the command and for `GET /v1/export`."""
+"""Converts the lines of a period's bills into export rows, for the `tallymark` command and for `GET /v1/export`."""
 
 from __future__ import annotations
 

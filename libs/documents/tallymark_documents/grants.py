@@ -1,4 +1,4 @@
-"""The JSON document of a grant."""
+"""The JSON document for a grant and its balance."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tallymark_protocol.periods.instants import rfc3339, to_ns
 
 
 class GrantDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A grant, and what is left of it in the present window."""
+    """A grant and its current balance."""
 
     id: str | None
     amount: str | None

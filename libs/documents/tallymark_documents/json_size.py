@@ -1,7 +1,7 @@
-"""The number of values in a body, counted before it is decoded. Pure.
+"""Counts the values in a JSON body before it is decoded, without I/O.
 
-Two or three bytes can stand for an object that takes a hundred bytes of memory and a microsecond of work. So each route bounds the values
-of its body as well as the bytes.
+Two or three bytes of JSON can decode to an object that costs a hundred bytes of memory and a microsecond of work. Each route
+therefore limits the number of values in its body, as well as the number of bytes.
 """
 
 from __future__ import annotations
@@ -22,7 +22,9 @@ def check_event_values(event: bytes) -> None:
     """Refuse the JSON of an event that has too many values to be decoded in one step. Raises ProblemError."""
     if len(event) > EVENT_VALUES_MAX and json_values(event) > EVENT_VALUES_MAX:
         raise problem(
-            413, "too_large", f"an event has over {EVENT_VALUES_MAX} values: send what counts alone"
+            413,
+            "too_large",
+            f"an event has over {EVENT_VALUES_MAX} values: send only the fields needed for metering",
         )
 
 

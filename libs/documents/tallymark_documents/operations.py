@@ -1,4 +1,4 @@
-"""The JSON document of an entry of the audit log."""
+"""The JSON document for an audit log entry."""
 
 from __future__ import annotations
 
@@ -19,13 +19,15 @@ class OperationOut(msgspec.Struct, frozen=True, kw_only=True):
     state: Literal["running", "done", "failed"]
     requested_at: str | None
     finished_at: str | None
-    key: Annotated[str | None, Meta(description="The name of the caller's key; null: there was none.")]
-    accounts: Annotated[list[str], Meta(description="Empty: no particular account.")]
+    key: Annotated[
+        str | None, Meta(description="The name of the caller's key; null if the caller sent none.")
+    ]
+    accounts: Annotated[list[str], Meta(description="Empty if no particular account is affected.")]
     metrics: list[str]
     subject: Annotated[str, Meta(description="Such as the name of a correction, a load or a key.")]
     reason: str
-    error: Annotated[str | None, Meta(description="Why the operation has failed.")]
-    done: Annotated[int, Meta(description="Of `total` units of work.")]
+    error: Annotated[str | None, Meta(description="Why the operation failed.")]
+    done: Annotated[int, Meta(description="The completed units of work, out of `total`.")]
     total: int
     waits_for: Annotated[str | None, Meta(description="Why a running operation makes no progress.")]
 

@@ -1,4 +1,4 @@
-"""The parameters by which every route names a period: `period`, `from`, `to` and `billing_day`."""
+"""Parses the query parameters that select a period on every route: `period`, `from`, `to` and `billing_day`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _CLOCK: Final = re.compile(r"\d{4}-\d\d-\d\d(?:[Tt ]\d\d:\d\d(?::\d\d)?)?", re.A
 _FIRST_DATE: Final = dt.date(1970, 1, 1)
 _LAST_DATE: Final = dt.date(2262, 1, 1)
 
-BOUND: Final = "An instant, or a date or a time without an offset in the metric's zone."
+BOUND: Final = "A timestamp. A date or a time without a UTC offset is read in the metric's time zone."
 _PERIOD: Final = (
     "The `current` or the `last` billing period, `month`, `last-month`, `all`, or a month such as 2026-11."
 )
@@ -32,10 +32,10 @@ class RangeParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     """A period by its name, or by its bounds."""
 
     period: Annotated[str | None, Meta(description=_PERIOD)] = None
-    start: Annotated[str | None, Meta(description=f"In place of a period. {BOUND}")] = msgspec.field(
-        name="from", default=None
-    )
-    end: Annotated[str | None, Meta(description="The end, excluded.")] = msgspec.field(
+    start: Annotated[
+        str | None, Meta(description=f"The start of the range (inclusive), instead of `period`. {BOUND}")
+    ] = msgspec.field(name="from", default=None)
+    end: Annotated[str | None, Meta(description="The end of the range (exclusive).")] = msgspec.field(
         name="to", default=None
     )
 

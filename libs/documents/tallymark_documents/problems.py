@@ -1,4 +1,4 @@
-"""Errors as HTTP has them: `application/problem+json` with a code, a sentence and, for events, their positions."""
+"""HTTP error responses: `application/problem+json` with a code, a message and the positions of any rejected events."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ TITLES: Final = {
 
 
 class RefusedEvent(msgspec.Struct, frozen=True):
-    """An event that is not stored; sending it again can't help."""
+    """A rejected event. Sending it again won't help."""
 
     index: int  # in the request, from 0
     code: str
@@ -57,14 +57,14 @@ def refused_event(
 
 
 class Choice(msgspec.Struct, frozen=True):
-    """An answer to a question that a request leaves open."""
+    """A possible value of a parameter that an ambiguous request must specify."""
 
     value: str
     meaning: str
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):
-    """An error, as RFC 9457 says."""
+    """An error response, as defined by RFC 9457."""
 
     title: str
     status: int

@@ -1,4 +1,7 @@
-"""The documents of requests and answers. `openapi` describes them from these very types."""
+"""The JSON request and response documents for events, metrics, usage, accounts and alerts.
+
+`tallymark_api.pages.openapi` generates the OpenAPI schemas from these types.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ Account = Annotated[
 
 
 class NewEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, gc=False):
-    """One usage fact."""
+    """A usage event to store."""
 
     account: Account
     metric: Annotated[str, Meta(description="The code of a metric.")]
@@ -33,7 +36,7 @@ class NewEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, gc=False
     properties: Annotated[
         dict[str, Any],
         Meta(
-            description="Text or numbers by key.",
+            description="The event's properties: a string or a number for each key.",
             extra_json_schema={"additionalProperties": {"type": ["string", "number", "boolean"]}},
         ),
     ] = {}
@@ -47,13 +50,14 @@ class Stored(msgspec.Struct, frozen=True):
 
     stored: int  # by this request
     duplicates: int  # events that were there already, under the same ids
-    note: Annotated[str, Meta(description="What may be a mistake all the same.")] | msgspec.UnsetType = (
-        msgspec.UNSET
-    )
+    note: (
+        Annotated[str, Meta(description="A warning about a possible mistake in the request.")]
+        | msgspec.UnsetType
+    ) = msgspec.UNSET
 
 
 class Dimension(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A property to filter and group by. Without values it takes any."""
+    """A property to filter and group by. Without `values`, it accepts any value."""
 
     key: str
     values: list[str] = []
@@ -65,9 +69,9 @@ class Threshold(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     code: str
     value: _UNIT_VALUE
     recurring: bool = False
-    retired: Annotated[bool, Meta(description="True: it raises no alert any more.")] | msgspec.UnsetType = (
-        msgspec.UNSET
-    )
+    retired: (
+        Annotated[bool, Meta(description="A retired threshold raises no more alerts.")] | msgspec.UnsetType
+    ) = msgspec.UNSET
 
 
 PeriodName = Literal["30-days", "calendar", "day", "year", "lifetime"]
@@ -75,9 +79,9 @@ UniqueName = Literal["uint64", "int64", "string"]
 
 
 class Source(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Further events that count: CloudEvents or OpenTelemetry's points of a `type`, or all events of another `metric`.
+    """Additional events that count: CloudEvents or OpenTelemetry data points of a `type`, or all events of another `metric`.
 
-    `value` and `dimensions` say where a CloudEvent's data have these: `$.usage.tokens`.
+    `value` and `dimensions` are paths into a CloudEvent's data, such as `$.usage.tokens`.
     """
 
     type: str = ""
@@ -85,14 +89,16 @@ class Source(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     dimensions: dict[str, str] = {}
     metric: str = ""
     account: (
-        Annotated[str, Meta(description="Of OpenTelemetry's points: the attribute, as in `$.customer.id`.")]
+        Annotated[
+            str, Meta(description="For OpenTelemetry: the account's attribute, such as `$.customer.id`.")
+        ]
         | msgspec.UnsetType
     ) = msgspec.UNSET
     where: (
         Annotated[
             dict[str, list[str]],
             Meta(
-                description="Of OpenTelemetry's points: by path, the values of which a point needs one to count."
+                description="For OpenTelemetry: the accepted values for each path. Only data points that match count."
             ),
         ]
         | msgspec.UnsetType
@@ -116,11 +122,13 @@ class Metric(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     description: str = ""
     source: Source | None = None
     time_unit: (
-        Annotated[TimeUnit, Meta(description="Of a `time_sum`: with `hour`, gigabytes make gigabyte-hours.")]
+        Annotated[
+            TimeUnit, Meta(description="For a `time_sum`: with `hour`, gigabytes become gigabyte-hours.")
+        ]
         | msgspec.UnsetType
     ) = msgspec.UNSET
     ends_with_period: (
-        Annotated[bool, Meta(description="True: amounts over time end with their billing period.")]
+        Annotated[bool, Meta(description="If true, levels end with their billing period.")]
         | msgspec.UnsetType
     ) = msgspec.UNSET
 
@@ -132,18 +140,22 @@ class Metrics(msgspec.Struct, frozen=True):
 
 
 class Interval(msgspec.Struct, frozen=True):
-    """From `start` to `end`, which is excluded; null: it never ends."""
+    """A time range from `start` (inclusive) to `end` (exclusive). A null `end` means no end."""
 
     start: str
     end: str | None
 
 
 _AMOUNT: TypeAlias = (
-    Annotated[str, Meta(description="Of a metric over time, in units: the amount at the end, or now.")]
+    Annotated[
+        str, Meta(description="For a metric over time: the level in units at the end of the period, or now.")
+    ]
     | msgspec.UnsetType
 )
 _AVERAGE: TypeAlias = (
-    Annotated[str, Meta(description="Of a metric over time, in units: the amount's average until then.")]
+    Annotated[
+        str, Meta(description="For a metric over time: the average level in units over the elapsed period.")
+    ]
     | msgspec.UnsetType
 )
 
@@ -153,7 +165,7 @@ class UsageRow(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
     total: Annotated[
         str | None,
-        Meta(description="In units, as text. Null: no event, for `max`, `min`, `latest` and `average`."),
+        Meta(description="In units, as text. Null for `max`, `min`, `latest` and `average` without events."),
     ]
     count: int  # of events
     amount: _AMOUNT = msgspec.UNSET
@@ -172,14 +184,16 @@ class UsageRow(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
 
 class Usage(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer to a question for usage: one total, or rows."""
+    """The result of a usage query: one total, or rows."""
 
     metric: str
     account: str | msgspec.UnsetType = msgspec.UNSET
     period: Interval | msgspec.UnsetType = msgspec.UNSET
     total: str | msgspec.UnsetType | None = msgspec.UNSET
     decimals: (
-        Annotated[int, Meta(description="With `whole`: of the total, as in 1400 for 14.00.")]
+        Annotated[
+            int, Meta(description="With `whole`: the total's decimal places. With 2, 1400 means 14.00.")
+        ]
         | msgspec.UnsetType
     ) = msgspec.UNSET
     count: int | msgspec.UnsetType = msgspec.UNSET
@@ -204,7 +218,7 @@ class NamedAccount(msgspec.Struct, frozen=True):
 
 
 class Accounts(msgspec.Struct, frozen=True):
-    """A page of accounts, by name; `cursor` goes on behind it, null: there are no more."""
+    """A page of accounts, sorted by name. `cursor` fetches the next page, and is null on the last page."""
 
     accounts: list[NamedAccount]
     cursor: str | None
@@ -222,30 +236,30 @@ class EventOut(msgspec.Struct, frozen=True, kw_only=True):
     properties: dict[str, str]
     operation: str
     place: str  # partition and offset, as in 3:17
-    load: Annotated[str | msgspec.UnsetType, Meta(description="Of an event that belongs to a load.")] = (
+    load: Annotated[str | msgspec.UnsetType, Meta(description="The load that contains the event.")] = (
         msgspec.UNSET
     )
-    voided: Annotated[bool | msgspec.UnsetType, Meta(description="True: no total has the event.")] = (
-        msgspec.UNSET
-    )
+    voided: Annotated[
+        bool | msgspec.UnsetType, Meta(description="True if the event was removed from all totals.")
+    ] = msgspec.UNSET
     correction: Annotated[
-        str | msgspec.UnsetType, Meta(description="The correction that has voided the event.")
+        str | msgspec.UnsetType, Meta(description="The correction that voided the event.")
     ] = msgspec.UNSET
     copy_of: Annotated[
         str | msgspec.UnsetType,
-        Meta(description="The event is a copy of one of this metric: don't send it again."),
+        Meta(description="The source metric, if the event is a derived metric's copy. Don't send it again."),
     ] = msgspec.UNSET
 
 
 class Events(msgspec.Struct, frozen=True):
-    """A page of events, in the order of storing; `cursor` goes on behind it, null: there are no more."""
+    """A page of events, in log order. `cursor` fetches the next page, and is null on the last page."""
 
     events: list[EventOut]
     cursor: str | None
 
 
 class AlertOut(msgspec.Struct, frozen=True, kw_only=True):
-    """A total that has reached a threshold, or an account that has reached a mark of a feature."""
+    """A record that an account crossed a metric's threshold or a feature's alert threshold."""
 
     id: str
     account: str
@@ -256,7 +270,7 @@ class AlertOut(msgspec.Struct, frozen=True, kw_only=True):
     period: Interval
     triggered_at: str
     feature: (
-        Annotated[str, Meta(description="Of a feature's alert, which has the next fields, too.")]
+        Annotated[str, Meta(description="Only in a feature's alert, with `used`, `included` and `left`.")]
         | msgspec.UnsetType
     ) = msgspec.UNSET
     used: str | msgspec.UnsetType = msgspec.UNSET
@@ -265,7 +279,7 @@ class AlertOut(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Alerts(msgspec.Struct, frozen=True):
-    """A page of alerts; `cursor` goes on behind it. `more`: there are further alerts already."""
+    """A page of alerts. `cursor` fetches the next page, and `more` is true if further alerts already exist."""
 
     alerts: list[AlertOut]
     cursor: str

@@ -1,11 +1,11 @@
-"""Values between JSON, where they are units, and the log, where they are whole numbers. Pure.
+"""Converts values between units, as in JSON, and stored integers, as in the log, without I/O.
 
-Numbers are read as decimal text, never as floats. A number with more digits than the metric has is rounded, half to even,
-because programs print floats: `1.7500000000000002e-05`. A metric without `decimals` rounds only such noise, and refuses a
-real fraction. Text was written by somebody who means it, and must fit.
+Numbers are parsed as decimal text, never as floats. A number with more decimals than the metric allows is rounded half to even,
+because programs print floats such as `1.7500000000000002e-05`. A metric without `decimals` rounds only such float noise, and
+rejects a real fraction. A value given as a string is taken to be deliberate, and must fit exactly.
 
-JavaScript rounds whole numbers beyond 2^53. So totals go out as text, and an account or a distinct value beyond 2^53 is taken
-as text only.
+JavaScript rounds integers above 2^53. Totals are therefore returned as strings, and an account number or a distinct value above
+2^53 is accepted only as a string.
 """
 
 from __future__ import annotations
@@ -25,9 +25,7 @@ from tallymark_protocol.values.scale import in_units, scale, whole_number
 
 Whole = Annotated[
     Literal["true", "false"],
-    Meta(
-        description="Whether values are whole numbers of the metric's smallest part, whatever its `decimals`."
-    ),
+    Meta(description="Whether values are stored integers (units times 10^`decimals`) rather than units."),
 ]
 
 ABSENT: Final = msgspec.UNSET  # of a field that a document lacks
@@ -95,7 +93,7 @@ def _rounded(given: Decimal, places: int) -> Decimal:
     try:
         found = given.quantize(Decimal((0, (1,), -places)), context=_CONTEXT)
     except InvalidOperation:
-        raise InvalidRequestError(f"its value {given!s:.60} is not a number of this metric") from None
+        raise InvalidRequestError(f"its value {given!s:.60} is not a valid number for this metric") from None
     if not found and given:
         raise InvalidRequestError(f"its value {given!s:.60} would become 0: the metric has {places} decimals")
     return found
@@ -104,7 +102,7 @@ def _rounded(given: Decimal, places: int) -> Decimal:
 def _distinct(given: int | Decimal | str, kind: UniqueType) -> int | str:
     if kind is UniqueType.STRING:
         if not isinstance(given, str):
-            raise InvalidRequestError("the metric counts distinct strings, so its value must be one")
+            raise InvalidRequestError("the metric counts distinct strings, so its value must be a string")
         return given
     if isinstance(given, Decimal):
         raise InvalidRequestError(f"its value {given!s:.60} is not a whole number")

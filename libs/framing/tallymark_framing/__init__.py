@@ -1,5 +1,5 @@
-"""The frame protocol over asyncio: what clients of every kind, and servers, share around the pure `Connection`.
+"""The asyncio layer of the frame protocol, shared by all clients and servers. It wraps the sans-I/O `Connection`.
 
-`connecting.open_link` makes a `link.Link`, over which a client sends requests. `endpoint.FramedProtocol` is what the
-client's end and the server's end have in common.
+`addresses.open_link` creates a `link.Link`, over which a client sends requests. `endpoint.FramedProtocol` is the common base of
+the client and server ends.
 """

@@ -1,4 +1,4 @@
-"""Addresses, and how a client connects to one."""
+"""Parses "host:port" addresses, and opens a client's link to an address."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def split_address(address: str) -> tuple[str, int]:
     """
     host, colon, port = address.rpartition(":")
     if not colon or not host or "/" in host or not (port.isascii() and port.isdigit()) or int(port) > 65_535:
-        raise ValueError(f"{address!r} is no address of the form host:port")
+        raise ValueError(f"{address!r} is not an address of the form host:port")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     return host, int(port)
@@ -69,7 +69,7 @@ async def open_link(
         if not link.is_open:  # the server has sent GOAWAY right behind its greeting
             raise UnavailableError(f"the connection to {address} was lost", code=ErrorCode.CLOSED)
     except BaseException as error:
-        link.abort("the connection was given up")
+        link.abort("the connection attempt was abandoned")
         if isinstance(error, TimeoutError):
             raise UnavailableError(
                 f"can't connect to {address}: no answer in {timeout_s:.3g} s", code=ErrorCode.TIMEOUT

@@ -1,10 +1,10 @@
-"""What both ends of a connection share: the asyncio shell around a pure protocol.
+"""The base classes for both ends of a connection: an asyncio shell around a sans-I/O protocol.
 
-`Endpoint` owns the transport, and joins the writes of one turn (`write_turns`) into one. `FramedProtocol` is the endpoint of frames:
-it feeds received bytes into the pure `Connection`. The two ends know the frames' meaning: `link.Link` and
-`tallymark_runtime.server.connection.ServerConnection`.
+`Endpoint` owns the transport, and coalesces the writes of one turn (see `write_turns`) into a single write. `FramedProtocol` is
+the endpoint for frames: it feeds received bytes into the sans-I/O `Connection`. The two subclasses interpret the frames:
+`link.Link` and `tallymark_runtime.server.connection.ServerConnection`.
 
-Roles that share a process exchange frames without bytes (`local_connections`).
+Roles in the same process exchange frames without encoding them to bytes (see `local_connections`).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _JOIN_BYTES: Final = 128 * 1024
 
 
 class Answering(Protocol):
-    """Where the answers to frames go: a server's connection."""
+    """The destination of responses to frames: a server's connection."""
 
     def respond(self, request_id: int, kind: int, body: bytes) -> None:
         """Answer a request."""

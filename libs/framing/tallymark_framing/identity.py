@@ -1,7 +1,7 @@
-"""What this side of a connection shows of itself: a key, a customer token or the cluster's secret, and how it encrypts.
+"""The credential (a key, a customer token or the cluster secret) and TLS settings for outgoing connections.
 
-A client of the SDK has an identity of its own. The roles of a process share one for each event loop, which `introduce` sets:
-their connections to other nodes are made in many places.
+Each SDK client has its own identity. The roles of a server process share one identity per event loop, set by `introduce`,
+because they open connections to other nodes in many places.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 
 
 class Identity(NamedTuple):
-    """What a side shows of itself."""
+    """The credential and TLS settings that one side of a connection presents."""
 
     credential: str = ""
     context: ssl.SSLContext | None = None  # None: the connection isn't encrypted

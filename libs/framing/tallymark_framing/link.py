@@ -1,10 +1,10 @@
-"""The client's end of a framed connection: requests out, answers back.
+"""`Link`, the client end of a framed connection: it sends requests and receives responses.
 
-A `Link` sends requests and matches answers to them, times requests out, counts what is in flight, and gives up a peer
-that is silent: a process that was stopped, or a host behind a broken network, ends no connection by itself.
+A `Link` matches responses to requests, times requests out, counts what is in flight, and disconnects from a silent peer. A
+stopped process, or a host behind a broken network, never closes the connection itself.
 
-A link never sends a request twice: its caller knows whether that is safe. A link never stops reading either: a server
-that is short of room stops reading its clients, and if both sides stopped, neither would ever go on.
+A link never resends a request, because only its caller knows whether a retry is safe. A link also never stops reading. A server
+that is short of capacity stops reading from its clients, and if both sides stopped, they would deadlock.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ _Pending = tuple[Waiter, int, int, float, float]
 
 
 class Link(FramedProtocol):
-    """The client's end of a connection; see the module's docstring. `connecting.open_link` makes one.
+    """The client's end of a connection; see the module's docstring. `addresses.open_link` makes one.
 
     Attributes:
         address: the peer's "host:port".

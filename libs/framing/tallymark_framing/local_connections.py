@@ -1,9 +1,10 @@
-"""Connections between the roles of one process, without sockets.
+"""In-process connections between roles, without sockets.
 
-A process that runs several roles on one loop lets its clients reach its own servers directly: `reachable_locally`. Both ends are
-the same protocols as over a socket. Requests and answers pass as frames, at the end of the turn in which they are sent. The
-handshake and other frames of the connection itself pass as bytes, which an end reads in the loop's next round. So no end is
-called within the other's calls, and a writer that is faster than its reader is held up in the same way.
+A process that runs several roles on one event loop lets its clients reach its own servers directly (`reachable_locally`). Both
+ends use the same protocol classes as over a socket. Requests and responses are passed as frames, at the end of the turn in which
+they are sent. The handshake and other control frames are passed as bytes, which the receiver reads in the next loop iteration.
+Neither end is therefore called from inside the other end, and a writer that outpaces its reader gets the same backpressure as
+over a socket.
 """
 
 from __future__ import annotations

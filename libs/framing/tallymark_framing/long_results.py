@@ -1,4 +1,4 @@
-"""Answers with many rows, decoded piece by piece, with other work in between."""
+"""Decodes responses with many rows in pieces, yielding to the event loop between pieces."""
 
 from __future__ import annotations
 

@@ -1,11 +1,12 @@
-"""Polling: a server's loop stays awake for a moment while requests follow each other closely.
+"""Busy polling: keeps a server's event loop awake briefly while requests arrive in quick succession.
 
-A processor that has gone to sleep takes tens of microseconds to wake up, in a virtual machine more than a running total takes to
-read. So after a turn the loop keeps looking for the next request, without sleeping, for a short **window**. It does so only if the
-last request came within the window, too: a server with a request now and then sleeps at once, as an idle server does.
+A sleeping CPU takes tens of microseconds to wake up, which in a virtual machine is longer than reading a running total. After a
+turn, the loop therefore polls for the next request without sleeping, for a short **window**. It polls only if the previous
+request also arrived within the window. A server with occasional requests sleeps immediately, like an idle server.
 
-Between two looks any other thread may have the processor. A thread that keeps it delays the next request, which would have woken
-a sleeping loop at once. So polling **rests** after such a loss. ADR 26 has the measurements.
+Between two polls the loop yields the CPU to other threads. A thread that keeps the CPU delays the next request, which would have
+woken a sleeping loop immediately. After such a delay, polling **rests** for a while. The measurements are in
+docs/internals/adr/0026-a-busy-server-stays-awake.md.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ class Polling:
 
     Args:
         loop: the server's.
-        window_ns: how long after a turn the loop looks for the next request.
+        window_ns: how long after a turn the loop polls for the next request.
         now_ns: reads a clock that never goes back.
         give_way: lets other threads and processes run, if any are ready to.
     """

@@ -1,4 +1,4 @@
-"""Long work on the event loop, done in steps, with other requests in between."""
+"""Helpers that split long work into steps and yield to the event loop between steps."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from typing import Final, TypeVar
 
 T = TypeVar("T")
 
-TURN_SECONDS: Final = 0.004  # after which others have their turn
+TURN_SECONDS: Final = 0.004  # how long work runs before it yields to the event loop
 _SORTED: Final = 5_000  # at once
-_ITEMS: Final = 128  # between two looks at the clock
+_ITEMS: Final = 128  # items between two clock checks
 
 
 class Turns:
-    """Lets others have their turn now and then, but not at each step: a turn costs more than a short step."""
+    """Yields to the event loop periodically rather than at every step, because yielding costs more than a short step."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()

@@ -1,8 +1,8 @@
-"""Turns of a loop: the work that one read causes.
+"""Coalesces writes by **turn**: all the work that one read causes on an event loop.
 
-A **turn** begins when bytes come, and ends when all work that they caused is done. Frames that are written in a turn, to any
-connection of the loop, go out at the turn's end, without another round of the loop. Frames that are written outside of a
-turn go out with the loop's next round.
+A turn begins when bytes arrive, and ends when all the work that they caused is done. Frames written during a turn, to any
+connection of the loop, are sent at the end of the turn, without another loop iteration. Frames written outside a turn are sent
+in the next loop iteration.
 """
 
 from __future__ import annotations

@@ -922,7 +922,7 @@ def test_an_address_has_a_host_and_a_port(address, parts):
 )
 def test_a_malformed_address_is_refused(address):
     """The error shows the address."""
-    with pytest.raises(ValueError, match="no address"):
+    with pytest.raises(ValueError, match="not an address"):
         split_address(address)
 
 

@@ -54,10 +54,10 @@ def test_data_count_in_every_form(api, data):
     ("data", "cause"),
     [
         ({"data": '{"model": "small"}'}, "not as text"),
-        ({"data": ["small"]}, "no JSON object"),
-        ({"data_base64": binary('"small"')}, "no JSON object"),
-        ({"data_base64": binary("<model>small</model>")}, "binary data are no JSON"),
-        ({"data_base64": "no base64"}, "binary data are no JSON"),
+        ({"data": ["small"]}, "not a JSON object"),
+        ({"data_base64": binary('"small"')}, "not a JSON object"),
+        ({"data_base64": binary("<model>small</model>")}, "binary data is not JSON"),
+        ({"data_base64": "no base64"}, "binary data is not JSON"),
         ({"data_base64": binary("{}"), "data": {}}, "leave one of them out"),
     ],
 )
@@ -109,12 +109,12 @@ def test_headers_are_read_as_the_http_binding_says(api, node, header, account):
 @pytest.mark.parametrize(
     ("attributes", "cause"),
     [
-        ({"subject": b"Jos%E9"}, "ce-subject has bytes that are no UTF-8"),
-        ({"subject": b"Jos\xe9"}, "ce-subject has bytes that are no UTF-8"),
-        ({"subject": b"%C0%A0"}, "ce-subject has bytes that are no UTF-8"),
+        ({"subject": b"Jos%E9"}, "ce-subject has bytes that are not UTF-8"),
+        ({"subject": b"Jos\xe9"}, "ce-subject has bytes that are not UTF-8"),
+        ({"subject": b"%C0%A0"}, "ce-subject has bytes that are not UTF-8"),
         ({"subject": b'5" pipe'}, "write it as %22"),
         ({"subject": [b"acme", b"rival"]}, "ce-subject is there twice"),
-        ({"subject": b"a", "id": b"%FF"}, "ce-id has bytes that are no UTF-8"),
+        ({"subject": b"a", "id": b"%FF"}, "ce-id has bytes that are not UTF-8"),
     ],
 )
 def test_headers_that_could_mean_two_accounts_are_refused(node, attributes, cause):

@@ -1,1 +1,1 @@
-"""What users read: totals, events, receipts, errors of calls, and what is left of an allowance."""
+"""The result types and exceptions of SDK calls: totals, events, receipts, entitlements, corrections and bills."""

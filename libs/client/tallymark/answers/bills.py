@@ -1,4 +1,4 @@
-"""Bills, as calls return them."""
+"""The result types for bills and their lines, and their conversion from wire messages."""
 
 from __future__ import annotations
 
@@ -23,72 +23,68 @@ from tallymark_protocol.values.scale import in_units
 
 
 class UsageLine(msgspec.Struct, frozen=True, kw_only=True):
-    """The usage of a metric on a bill."""
+    """A bill's line for the usage of one metric."""
 
     metric_code: str
-    period: Period
-    value: Totals
-    groups: (
-        list[BreakdownRow] | None
-    )  # by `group_by`; None: the metric has none of the keys, or the groups aren't known
-    accounts: list[
-        AccountTotal
-    ]  # what each of several joined accounts adds; empty: no join concerns the line
+    period: Period  # the time range that the line covers
+    value: Totals  # the totals for that range
+    # The totals by the `group_by` dimensions; None if the metric has none of them, or the groups are unknown.
+    groups: list[BreakdownRow] | None
+    accounts: list[AccountTotal]  # each joined account's share; empty if no join affects the line
 
     @property
     def total(self) -> int | Decimal | None:
-        """The total in the metric's units."""
+        """The line's total, in the metric's units. Same as `value.total`."""
         return self.value.total
 
 
 class FeatureLine(FeatureUsage, frozen=True, kw_only=True):
-    """The use of a feature on a bill. Amounts are whole numbers with `decimals`, as in `grant`."""
+    """A bill's line for the usage of one feature. Amounts are stored integers, as in `grant`: units times 10^`decimals`."""
 
-    over_hard_limit: (
-        int  # the part of `over` that came under a hard limit: the customer hasn't agreed to pay for it
-    )
-    decimals: int
-    accounts: list[FeatureUsage]  # as in `UsageLine`
+    # The part of `over` that arose under a hard limit, which the customer did not agree to pay for.
+    over_hard_limit: int
+    decimals: int  # the number of decimal places in the amounts
+    accounts: list[FeatureUsage]  # each joined account's share; empty if no join affects the line
 
 
 class AdjustmentLine(Adjustment, frozen=True, kw_only=True):
-    """An adjustment on a bill. Its `change` is that of a metric's total, or that of a feature's overage."""
+    """A bill's line for an adjustment of an earlier bill. `change` refers to a metric's total or to a feature's overage."""
 
-    feature: str  # "": a metric's line is adjusted
-    decimals: int  # of `change` and `included`
-    included: int  # the change of what a feature's grants have covered
-    over_hard_limit: int
-    # The difference, in units, for each combination of the metric's dimension values; None: they aren't known.
+    feature: str  # the feature's code; "" if a metric's line is adjusted
+    decimals: int  # the number of decimal places in `change` and `included`
+    included: int  # the change in the usage that the feature's grants covered
+    over_hard_limit: int  # the change in the overage that arose under a hard limit
+    # The difference, in units, for each combination of the metric's dimension values; None if unknown.
     groups: list[tuple[dict[str, str | Other | None], Decimal]] | None
 
     @property
     def total(self) -> Decimal:
-        """The difference in units; below 0 for a credit."""
+        """The difference in units. A negative difference is a credit."""
         return in_units(self.change.difference, self.decimals)
 
 
 class Bill(msgspec.Struct, frozen=True, kw_only=True):
-    """An account's quantities for one of its billing periods. It has no line without usage."""
+    """An account's quantities for one billing period, without prices. Lines without usage are omitted."""
 
     account_id: int
-    account: str  # the name, or the number as text
-    month: str  # in which the period ends, such as "2026-11"
+    account: str  # the account's name, or its number as text
+    month: str  # the month in which the period ends, such as "2026-11"
     period: Period
-    state: Literal["running", "ended", "closed"]
-    closed_at: dt.datetime | None
-    is_changing: bool  # an operation or a recount is under way: read the bill again
-    usage: list[UsageLine]
-    features: list[FeatureLine]
-    adjustments: list[AdjustmentLine]  # of earlier bills
+    state: Literal["running", "ended", "closed"]  # a closed bill never changes
+    closed_at: dt.datetime | None  # None unless the bill is closed
+    is_changing: bool  # True while an operation or a recount is in progress: read the bill again
+    usage: list[UsageLine]  # the lines for metrics
+    features: list[FeatureLine]  # the lines for features
+    adjustments: list[AdjustmentLine]  # changes to earlier, closed bills
 
 
 class Closed(msgspec.Struct, frozen=True, kw_only=True):
-    """What `close_bills` has done. Bills without lines aren't counted."""
+    """The result of `close_bills`. Bills without lines are not counted."""
 
-    closed: int
-    closed_before: int
-    running: int  # these stay open
-    unanswered: dict[str, str]  # by account, why its bill can't be made and stays open
+    closed: int  # the number of bills that this call closed
+    closed_before: int  # the number of bills that were already closed
+    running: int  # the number of bills that stay open because their period has not ended
+    unanswered: dict[str, str]  # by account, why its bill can't be computed and stays open
 
 
 def bills_of(page: messages.BillsPage) -> Iterator[Bill]:

@@ -1,4 +1,4 @@
-"""Corrections and adjustments, as calls return them. Totals are whole numbers with the metric's `total_decimals`."""
+"""The result types for corrections and adjustments. Totals are integers scaled by the metric's `total_decimals`."""
 
 from __future__ import annotations
 
@@ -15,74 +15,77 @@ from tallymark_protocol.periods.instants import from_ns
 
 
 class TotalChange(msgspec.Struct, frozen=True, kw_only=True):
-    """An account's total in a billing period of the metric, without and with a correction."""
+    """An account's total for one billing period, before and after a correction.
+
+    `before` and `after` are integers: the total in units times 10^`total_decimals` of the metric.
+    """
 
     account_id: int
-    account: str  # the name, or the number as text
+    account: str  # the account's name, or its number as text
     metric_code: str
     period: Period
-    before: int | None  # None: there is no total, such as the largest value of no events
-    after: int | None
-    events: int  # by how many events the total grows
-    is_sealed: bool  # the line is closed, so the change is an adjustment
+    before: int | None  # None if the total is undefined, such as the maximum of no events
+    after: int | None  # None if the total is undefined
+    events: int  # the change in the number of events; negative if events were removed
+    is_sealed: bool  # True if the line is closed or sealed, so that the change becomes an adjustment
 
     @property
     def difference(self) -> int:
-        """By how much the total grows; below 0 for a credit."""
+        """`after` minus `before`, with None counted as 0. A negative difference is a credit."""
         return (self.after or 0) - (self.before or 0)
 
 
 class CorrectionEffect(msgspec.Struct, frozen=True, kw_only=True):
-    """What a correction would change, or has changed."""
+    """What a correction would change (from `preview`), or did change (from `apply` and `revert`)."""
 
-    terms: messages.CorrectionTerms  # with the offsets up to which events are covered
-    events: int  # that it covers
-    out_already: int  # of these, the events that another correction has taken out
-    changes: list[TotalChange]  # at most 1,000 of each partition
-    change_count: int
-    examples: list[StoredEvent]
-    firsts: list[StoredEvent]  # for repeats: by example, the event that it repeats
-    uncorrected: list[
-        str
-    ]  # after a revert: metrics whose `backfill` has come since the correction, and runs again
-    is_new: bool  # False: an earlier call had done all the work
-    joined: list[str] = []  # of a preview: accounts whose events count for the chosen one, and aren't covered
+    # The correction's definition, including the offsets up to which it covers events.
+    terms: messages.CorrectionTerms
+    events: int  # the number of events that the correction covers
+    out_already: int  # how many of those events another correction already removed from the totals
+    changes: list[TotalChange]  # the totals that change; at most 1,000 per partition
+    change_count: int  # the number of totals that change, including those not listed
+    examples: list[StoredEvent]  # a sample of the covered events
+    firsts: list[StoredEvent]  # with `repeats=True`: for each example, the earlier event that it duplicates
+    # After a revert: the metrics that were backfilled without the corrected events. The server backfills them again.
+    uncorrected: list[str]
+    is_new: bool  # False if an earlier call already did all the work
+    # In a preview: the accounts that are joined into the chosen account. The correction doesn't cover their events.
+    joined: list[str] = []
 
 
 class Correction(msgspec.Struct, frozen=True, kw_only=True):
-    """A correction of a metric."""
+    """A named correction that voids or amends events of one metric."""
 
     name: str
     reason: str
     author: str
-    # "incomplete": its operation is running, or an older SDK was cut off: then call again.
+    # "incomplete" means that the operation is still running, or that an older SDK was interrupted: repeat the call.
     state: Literal["in_force", "reverted", "incomplete"]
-    events: int  # that it has covered; of the account, if the list is of one
+    events: int  # the number of events covered; only the account's events when listed for one account
     created_at: dt.datetime
-    reverted_at: dt.datetime | None
-    erased_accounts: (
-        int  # of the accounts whose events it has covered; a revert leaves their totals as they are
-    )
-    # In the list of one account, a correction of all accounts has no conditions.
+    reverted_at: dt.datetime | None  # None unless the correction was reverted
+    # How many of the affected accounts were erased; a revert leaves their totals unchanged.
+    erased_accounts: int
+    # The correction's definition. When listed for one account, a correction of all accounts omits its conditions.
     terms: messages.CorrectionTerms
 
     @property
     def period(self) -> Period:
-        """The range in which its events are timed."""
+        """The range of event times that the correction covers."""
         return Period(self.terms.choice.start_ns, self.terms.choice.end_ns)
 
 
 class Adjustment(msgspec.Struct, frozen=True, kw_only=True):
-    """A change of a closed line: a line of its own on a later bill, or on a credit note."""
+    """A change to a line of a closed bill. It is settled on a later bill, by a sender, or by a credit note or an invoice."""
 
     id: str
-    change: TotalChange  # `before` has the earlier adjustments of the total
-    correction: str  # the name of its cause; "": late usage, a load, or several changes
-    is_revert: bool  # whether the end of that correction is the cause
+    change: TotalChange  # `before` includes earlier adjustments of the same total
+    correction: str  # the name of the correction that caused it; "" for late usage, a load, or several causes
+    is_revert: bool  # True if reverting that correction caused the adjustment
     created_at: dt.datetime
-    settled_by: str | None  # "bill", "sender", "credit_note" or "invoice"; None: the adjustment is open
+    settled_by: str | None  # "bill", "sender", "credit_note" or "invoice"; None while the adjustment is open
     reference: str  # the bill's month, the sender's id, or the number of the credit note or the invoice
-    settled_at: dt.datetime | None
+    settled_at: dt.datetime | None  # None while the adjustment is open
 
 
 def change_of(change: messages.TotalChange) -> TotalChange:

@@ -1,4 +1,4 @@
-"""What an account may use of a feature, computed from its grants."""
+"""The result types for entitlements, takes and grants, computed from grant balances and receipts."""
 
 from __future__ import annotations
 
@@ -28,61 +28,64 @@ NO_ROOM = frozenset({Reason.LIMIT_REACHED, Reason.NO_FEATURE})
 
 
 class Entitlement(msgspec.Struct, frozen=True, kw_only=True):
-    """What an account may use of a feature now.
+    """Whether an account may use a feature now, and how much it has left. The object is truthy if `allowed` is.
 
-    It is true where the account may use the feature.
+    Amounts are stored integers, as in `grant`. A grant's window is its current day, month or year; a one-time grant has
+    a single window.
     """
 
-    allowed: bool
-    left: int | None  # None: as much as the account likes
-    used: int  # of the grants in force, in their present windows
-    held: int  # by reservations; it is not left
-    overage: int  # usage in these windows for which no grant had anything left
-    resets_at: dt.datetime | None  # when some amount is there anew; None: never
-    as_of: dt.datetime
-    limit: Limit = "hard"  # soft if some grant in force is
-    max_overage: int | None = None  # of a soft limit, in these windows; None: there is no highest overage
+    allowed: bool  # whether the account may use the feature now
+    left: int | None  # the remaining amount; None if unlimited
+    used: int  # the amount used from the active grants in their current windows
+    held: int  # the amount held by reservations; not included in `left`
+    overage: int  # usage in the current windows that no grant covered
+    resets_at: dt.datetime | None  # when the next recurring grant resets; None if none does
+    as_of: dt.datetime  # the server's time of the check
+    limit: Limit = "hard"  # "soft" if any active grant has a soft limit
+    # The overage cap of a soft limit in the current windows; None if there is no cap.
+    max_overage: int | None = None
 
     def __bool__(self) -> bool:
         return self.allowed
 
 
 class Taken(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer to a taking event. It is true where the event is stored, by this call or by an earlier one with its id.
+    """The result of `take`, `take_all` or `hold`. The object is truthy if `allowed` is.
 
-    `LIMIT_REACHED` and `NO_FEATURE` are the usual reasons for a refusal. `take_all` answers with any other reason, too.
+    The usual reasons for a refusal are `LIMIT_REACHED` and `NO_FEATURE`. `take_all` also reports invalid events here, with
+    other reasons. Amounts are stored integers, as in `grant`.
     """
 
-    allowed: bool
-    left: int | None  # after the event; None: as much as the account likes, or nobody knows
-    resets_at: dt.datetime | None  # when some amount is there anew; None: never
-    reason: Reason | None  # why the event was refused
-    message: str = ""  # the same for people
-    is_certain: bool = True  # False: there was no answer, and `allowed` is what the caller chose for that
-    over: int = 0  # the account's overage in the present window, after the event
+    allowed: bool  # True if the event is stored, by this call or by an earlier call with the same id
+    left: int | None  # the amount remaining after the event; None if unlimited or unknown
+    resets_at: dt.datetime | None  # when the next recurring grant resets; None if none does
+    reason: Reason | None  # why the event was refused; None if it was not
+    message: str = ""  # the reason as readable text
+    is_certain: bool = True  # False if the server didn't respond, and `allowed` is the caller's `otherwise`
+    over: int = 0  # the account's overage in the current window, after the event
 
     def __bool__(self) -> bool:
         return self.allowed
 
 
 class GrantState(msgspec.Struct, frozen=True, kw_only=True):
-    """A grant, and what is left of it."""
+    """A grant and its current balance. Amounts are stored integers, as in `grant`."""
 
-    id: EventId | None  # None: the raw event that made the grant has been dropped
-    amount: int | None  # for each window; None: as much as the account likes
-    left: int | None
-    used: int
-    overage: int
-    every: Every | None
+    id: EventId | None  # the grant's id; None if the raw event that created the grant was dropped
+    amount: int | None  # the amount per window; None if unlimited
+    left: int | None  # the remaining amount; None if unlimited, 0 if the grant is not active
+    used: int  # the amount used in the current window
+    overage: int  # usage beyond the amount in the current window
+    every: Every | None  # how often the grant resets; None for a one-time grant
     starts_at: dt.datetime
-    expires_at: dt.datetime | None
-    resets_at: dt.datetime | None
-    limit: Limit = "hard"
-    max_overage: int | None = None
+    expires_at: dt.datetime | None  # None if the grant never expires
+    resets_at: dt.datetime | None  # the next reset; None if there is none
+    limit: Limit = "hard"  # a soft limit allows overage
+    max_overage: int | None = None  # the overage cap per window; None if there is no cap
 
     @classmethod
     def of(cls, balance: GrantBalance, now_ns: int, event: StoredEvent | None) -> GrantState:
-        """Make it of a balance and the event that made the grant."""
+        """Build a `GrantState` from a balance and the event that created the grant. For internal use."""
         return cls(
             id=None if event is None else event.id,
             amount=None if balance.amount == UNLIMITED else balance.amount,
@@ -149,8 +152,8 @@ def granted(receipt: Receipt, feature: str, *, names_limit: bool = False) -> boo
         raise NotFoundError(message)
     if reason is Reason.INVALID_GRANT and names_limit:
         message = (
-            f"the grant has ended before it begins, or starts amid usage whose raw events are past retain_raw_days; or the feature {feature!r} "
-            "can't have soft limits: no metric draws on it, or an older release has created it, so that it has to be updated once"
+            f"the grant expires before it starts, or starts during usage whose raw events are past retain_raw_days; or the feature {feature!r} "
+            "can't have soft limits: no metric draws on it, or an older release created it and it must be updated once"
         )
     raise InvalidRequestError(message)
 

@@ -1,7 +1,7 @@
-"""The exceptions of an ingest call, which carry the receipt so far and can go on with the call; and two of many calls.
+"""The exceptions of ingest calls, which carry a partial receipt and can resume the call; also two shared not-found errors.
 
-Each exception of an ingest call is an `IngestError` and an error of its kind, so that both `except BackpressureError` and `except IngestError`
-catch it.
+Each ingest exception inherits from both `IngestError` and the error class of its cause, so that both
+`except BackpressureError` and `except IngestError` catch it.
 """
 
 from __future__ import annotations
@@ -33,34 +33,34 @@ def unknown_feature(code: str) -> NotFoundError:
 
 
 class IngestError(TallymarkError):
-    """The service did not settle every event of an ingest call.
+    """An ingest call ended before every event had a final outcome. Call `retry()` to resume it.
 
     Attributes:
-        receipt: what is known of each event. Events in `receipt.unknown` may be stored or not, those in
-            `receipt.not_stored` are not stored; all others are settled.
+        receipt: the partial receipt. Events in `receipt.unknown` may or may not be stored, and events in
+            `receipt.not_stored` are not stored. All other events have a final outcome.
     """
 
     receipt: Receipt
     _retry: Callable[[float | None], Any]
 
     def retry(self, timeout: float | None = None) -> Any:
-        """Resume the call's unresolved chunks under their identities, so that nothing is counted twice.
+        """Resend the call's unresolved events without counting any event twice, and return the whole call's `Receipt`.
 
-        Returns the whole call's `Receipt`; await it with `AsyncClient`. Raises as the call does. Passing the very
-        same `Event` objects to `ingest` does the same.
+        With `AsyncClient`, await the result. Raises the same errors as the original call. Passing the same `Event` objects
+        (not copies) to `ingest` has the same effect.
 
         Args:
-            timeout: seconds; None for the client's default.
+            timeout: in seconds; None uses the client's default.
         """
         return self._retry(timeout)
 
 
 class IngestBackpressureError(IngestError, BackpressureError):
-    """The service had no room for the events until the timeout."""
+    """The service had no capacity for the events before the timeout."""
 
 
 class IngestUnavailableError(IngestError, UnavailableError):
-    """The service, or a partition of it, couldn't be reached until the timeout."""
+    """The service, or one of its partitions, couldn't be reached before the timeout."""
 
 
 class IngestServerError(IngestError, ServerError):
@@ -76,10 +76,10 @@ class IngestNotAllowedError(IngestInvalidRequestError, NotAllowedError):
 
 
 class IngestOutcomeUnknownError(IngestError, OutcomeUnknownError):
-    """Events may be stored or not, and can't be retried safely any more.
+    """The events may or may not be stored, and it is too late to retry them safely.
 
-    Look for them with `list_events`, or send them as new `Event` objects: within the dedup window, events with ids
-    are still recognised as duplicates.
+    Check with `list_events`, or send them as new `Event` objects: within the deduplication window, events with ids are
+    still recognised as duplicates.
     """
 
 

@@ -1,4 +1,4 @@
-"""The months of accounts, what was used of features in them, and refusals."""
+"""The result types for billing months, monthly feature usage, and refused takes."""
 
 from __future__ import annotations
 
@@ -13,46 +13,44 @@ from tallymark_protocol.periods.instants import from_ns
 
 
 class Billing(msgspec.Struct, frozen=True, kw_only=True):
-    """An account's own month."""
+    """An account's billing day and time zone, and one of its billing months."""
 
-    day: int  # on which the month begins; in a shorter month the last day
-    time_zone: str
-    period: Period  # the month
-    next_day: (
-        int  # as it was set last, as `next_time_zone`: a change holds from the end of the running month on
-    )
-    next_time_zone: str
+    day: int  # the day of the month on which the billing month starts; the last day in shorter months
+    time_zone: str  # an IANA name
+    period: Period  # the billing month
+    next_day: int  # the most recently set day; a change takes effect when the current billing month ends
+    next_time_zone: str  # the most recently set time zone, which takes effect with `next_day`
 
 
 class FeatureUsage(msgspec.Struct, frozen=True, kw_only=True):
-    """What an account has used of a feature in one of its months: `included` and `over` add up to `used`."""
+    """An account's usage of a feature in one billing month. Amounts are stored integers, as in `grant`."""
 
     account_id: int
-    account: str  # the name, or the number as text for an account without a name
+    account: str  # the account's name, or its number as text
     feature: str
-    period: Period
-    used: int
-    included: int  # what grants and the default allowance have covered
-    over: int
+    period: Period  # the billing month
+    used: int  # `included` plus `over`
+    included: int  # the usage that grants and the default allowance covered
+    over: int  # the overage
 
 
 class Refusal(msgspec.Struct, frozen=True, kw_only=True):
-    """A take or a reservation for which too little was left."""
+    """A take or a reservation that was refused because the account had too little left."""
 
     at: dt.datetime
-    amount: int  # of the feature
-    left: int
-    over: int  # the account's overage then: a soft limit refuses at its highest overage
-    is_reservation: bool
+    amount: int  # the requested amount of the feature
+    left: int  # the amount that remained at that time
+    over: int  # the account's overage at that time; a soft limit refuses at its overage cap
+    is_reservation: bool  # False for a take
 
 
 class Refusals(msgspec.Struct, frozen=True, kw_only=True):
-    """An account's refusals of a feature."""
+    """An account's refused takes and reservations for one feature."""
 
     feature: str
-    count: int  # of all from `since` on
-    since: dt.datetime  # earlier refusals aren't known
-    last: list[Refusal]  # the newest first
+    count: int  # the number of refusals from `since` onwards
+    since: dt.datetime  # earlier refusals are unknown
+    last: list[Refusal]  # the most recent refusals, newest first
 
 
 def billing_of(result: BillingResult) -> Billing:

@@ -1,7 +1,7 @@
-"""The answer to an ingest call: for each event its outcome and its place in the log.
+"""`Receipt`, the result of an ingest call: each event's outcome and its position in the log.
 
-Every call makes a `Receipt`, so making one is cheap: it keeps the chunks' outcomes as they came, and reads them event
-by event only when more than the count is asked for.
+Every call creates a `Receipt`, so creating one must be cheap. It keeps the chunks' outcomes as received, and expands them
+per event only when the caller asks for more than a count.
 """
 
 from __future__ import annotations
@@ -26,34 +26,30 @@ NO_PARTITIONS: Final[frozenset[int]] = frozenset()
 
 
 class Rejection(msgspec.Struct, frozen=True):
-    """An event that was refused. Sending the same event again can't help.
+    """An event that was rejected. Sending the same event again won't help."""
 
-    `index` is the event's position in the call, `reason` a code and `message` a sentence. `event` is the event
-    itself; None if the call passed columns.
-    """
-
-    index: int
-    reason: Reason | int  # a plain int if a newer server sent an unknown code
-    message: str
-    event: Event | None = None
+    index: int  # the event's position in the call, from 0
+    reason: Reason | int  # a plain int if a newer server sent a code that this SDK doesn't know
+    message: str  # the reason as readable text
+    event: Event | None = None  # the rejected event; None if the call passed columns
 
     @property
     def code(self) -> Reason | int:
-        """The same as `reason`."""
+        """An alias for `reason`."""
         return self.reason
 
 
 class Original(msgspec.Struct, frozen=True):
-    """An event whose id was stored before: its `index` in the call, and where the stored event lies."""
+    """A duplicate or conflicting event, with the location of the event that is already stored under its id."""
 
-    index: int
-    partition: int
-    offset: int
-    event: Event | None = None
+    index: int  # the event's position in the call, from 0
+    partition: int  # the partition of the stored event
+    offset: int  # the offset of the stored event
+    event: Event | None = None  # the event passed to the call; None if the call passed columns
 
 
 class ChunkState:
-    """What all answers so far say about one chunk. `take` adds an answer; the sender counts the tries."""
+    """The combined outcome of all responses to one chunk. `take` adds a response; the sender counts the attempts."""
 
     __slots__ = (
         "ambiguous",
@@ -167,11 +163,13 @@ class _Details:
 
 
 class Receipt:
-    """The outcomes of a call's events.
+    """The outcome of each event of an ingest call. Check `ok`, then `rejected` and `conflicts`.
 
-    Each event is stored, a duplicate, a conflict or rejected. The receipt of an exception is partial: its remaining
-    events are in `unknown` (they may be stored or not) or in `not_stored` (they are not stored). The exception's
-    `retry()` settles them.
+    Each event is stored, a duplicate, a conflict or rejected. The receipt of an `IngestError` is partial: the remaining
+    events are in `unknown` (they may or may not be stored) or in `not_stored`. The exception's `retry()` resolves them.
+
+    Attributes:
+        n_events: the number of events in the call.
     """
 
     __slots__ = ("__dict__", "_bad", "_events", "_parts", "_simple", "_unsent", "n_events")
@@ -207,7 +205,7 @@ class Receipt:
 
     @property
     def n_stored(self) -> int:
-        """The number of events that this call stored, earlier tries of it included."""
+        """The number of events that this call stored, including its earlier attempts."""
         if self._simple:
             return self.n_events
         reasons = self._reasons
@@ -223,58 +221,58 @@ class Receipt:
 
     @property
     def n_duplicates(self) -> int:
-        """The number of events whose id was stored before with the same payload: nothing is wrong."""
+        """The number of events whose id was already stored with the same content. Duplicates are harmless."""
         return self._count(Reason.DUPLICATE, "duplicates")
 
     @property
     def n_conflicts(self) -> int:
-        """The number of events whose id was stored before with another payload: one of the two is a mistake."""
+        """The number of events whose id was already stored with different content. These events are not stored."""
         return self._count(Reason.CONFLICT, "conflicts")
 
     @property
     def n_rejected(self) -> int:
-        """The number of events that were refused for a fault of their own, without conflicts."""
+        """The number of events that were rejected, not counting conflicts."""
         return 0 if self._simple else len(self._details.rejected)
 
     @property
     def ok(self) -> bool:
-        """Whether every event is in the log: stored by this call or, for duplicates, by an earlier one."""
+        """Whether every event is stored, either by this call or, for duplicates, by an earlier call."""
         return self._simple or self.n_stored + self.n_duplicates == self.n_events
 
     @property
     def duplicates(self) -> list[Original]:
-        """The duplicates, by index, each with the place of the stored event."""
+        """The duplicates in call order, each with the partition and offset of the stored event."""
         return [] if self._simple else self._details.duplicates
 
     @property
     def conflicts(self) -> list[Original]:
-        """The conflicts, by index, each with the place of the stored event."""
+        """The conflicts in call order, each with the partition and offset of the stored event."""
         return [] if self._simple else self._details.conflicts
 
     @property
     def rejected(self) -> list[Rejection]:
-        """The refused events, by index, each with its reason. Conflicts are in `conflicts`."""
+        """The rejected events in call order, each with its reason. Conflicts are listed in `conflicts`."""
         return [] if self._simple else self._details.rejected
 
     @property
     def unknown(self) -> list[int]:
-        """The indices of events that may be stored or not. Only an exception's receipt has any."""
+        """The indices of events that may or may not be stored. Empty except in the receipt of an `IngestError`."""
         return [] if self._simple else self._details.unknown
 
     @property
     def not_stored(self) -> list[int]:
-        """The indices of events that are certainly not stored, though nothing is wrong with them."""
+        """The indices of events that were not rejected but are certainly not stored. They can be retried."""
         return [] if self._simple else self._details.not_stored
 
     @property
     def offsets(self) -> list[tuple[int, int] | None]:
-        """The place of each event as (partition, offset); None for an event that this call didn't store."""
+        """The (partition, offset) of each event, in call order; None for an event that this call didn't store."""
         found = self._details.offsets
         return [found.get(index) for index in range(self.n_events)]
 
     @property
     def partitions(self) -> list[int]:
-        """The partitions that stored events of this call, ascending."""
+        """The partitions that stored events of this call, in ascending order."""
         return sorted({partition for partition, _ in self._details.offsets.values()})
 
     def _count(self, reason: Reason, name: str) -> int:
@@ -319,7 +317,7 @@ class Receipt:
         return details
 
     def rooms(self) -> dict[int, Room]:
-        """Return by index what the events of a taking call have left."""
+        """Return, by event index, the balance that remained after each take. For internal use: see `Taken`."""
         return {
             (part.indices[position]): room
             for part in self._parts
@@ -367,7 +365,7 @@ def _read(part: ChunkPositions, details: _Details, events: Sequence[Event] | Non
             continue
         run = chunk.runs.get(partition)
         if run is None or place >= run.count:
-            raise RemoteProtocolError(f"the receipt doesn't say where event {index} lies")
+            raise RemoteProtocolError(f"the receipt has no offset for event {index}")
         details.stored += 1
         details.offsets[index] = (partition, run.base_offset + place)
 

@@ -1,4 +1,4 @@
-"""The results of queries: totals, rows, stored events and alerts, and how they are read from messages."""
+"""The result types of queries (totals, rows, stored events and alerts), and conversions to and from wire messages."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ from tallymark_protocol.values.identifiers import decode_event_id, text_of_event
 from tallymark_protocol.values.scale import in_units
 
 Filters = Mapping[str, str | Sequence[str]]
-"""The dimension values to count: by key one value or several. An event must match all keys."""
+"""A filter: for each dimension key, one accepted value or several. An event must match all keys."""
 
 PeriodLike = Period | PeriodSpec | tuple[dt.datetime | int | str, dt.datetime | int | str]
 """A period: a `Period`, a named one (`current_month()`, ...), or a pair (start, end)."""
 
 
 ConsistencyLike = Literal["leader", "stale", "quorum"]
-"""Which copy answers a read: the leader, any copy, or the leader after a majority has confirmed it. See
+"""Which replica serves a read: the leader, any replica, or the leader after a quorum confirms its leadership. See
 `AsyncClient.query`."""
 
 T = TypeVar("T")
@@ -67,129 +67,134 @@ class Other(enum.Enum):
 
 
 OTHER: Final = Other.OTHER
-"""The group of a breakdown's row for all values that the dimension doesn't declare."""
+"""In a breakdown's `group`, stands for all values that the dimension doesn't declare."""
 
 
 class Totals(msgspec.Struct, frozen=True, kw_only=True):
-    """The statistics of a set of events. All numbers are exact; values are in the events' scale."""
+    """The statistics of a set of events.
 
-    count: int = 0  # number of events; for COUNT_UNIQUE of operations
-    sum: int = 0
-    min: int | None = None  # None if there is no event; also for max and last_value
-    max: int | None = None
-    last_value: int | None = None  # of the latest event
-    # Event time of the latest event, or its append time if that was earlier. Cut to microseconds.
+    `total` is in the metric's units. `sum`, `min`, `max` and `last_value` are exact stored integers, in the same scale as
+    `Event.value`.
+    """
+
+    count: int = 0  # the number of events; for COUNT_UNIQUE, the number of add and remove operations
+    sum: int = 0  # the sum of the events' values
+    min: int | None = None  # the smallest value; None if there are no events
+    max: int | None = None  # the largest value; None if there are no events
+    last_value: int | None = None  # the latest event's value; None if there are no events
+    # The latest event's event time, or its append time if that is earlier. Truncated to microseconds.
     last_event_at: dt.datetime | None = None
-    unique: int | None = None  # number of distinct values; only for COUNT_UNIQUE metrics
-    alert_flags: int = 0  # bit i: threshold i was crossed in this period (whole billing periods only)
-    # The total by the metric's aggregation, in units if the metric has `decimals`. None for a MAX, MIN, LATEST or AVERAGE without
-    # events. Averages and amounts over time are rounded once, to six more decimals than the metric has.
+    unique: int | None = None  # the number of distinct values; None unless the metric is COUNT_UNIQUE
+    alert_flags: int = 0  # bit i is set if threshold i was crossed (whole billing periods only)
+    # The result of the metric's aggregation, in units if the metric has `decimals`. None for MAX, MIN, LATEST and AVERAGE
+    # without events. Averages and amounts over time are rounded once, to six more decimals than the metric has.
     total: int | Decimal | None = None
-    # How many accounts have events; None unless one total of all accounts was asked for.
+    # The number of accounts with events; None unless the query was for one total over all accounts.
     accounts: int | None = None
-    last_event_ns: int | None = None  # `last_event_at` in nanoseconds since the Unix epoch, exactly
-    # Only of a metric over time, whose `count` and `sum` are those of the changes that are timed in the period.
-    held: Held | None = None  # the exact numbers, before any division
-    decimals: int | None = None  # of the metric
+    last_event_ns: int | None = None  # `last_event_at` in exact nanoseconds since the Unix epoch
+    # For TIME_SUM and TIME_AVERAGE metrics only: the exact numbers before any division. For these metrics, `count` and `sum`
+    # describe the level changes in the period.
+    held: Held | None = None
+    decimals: int | None = None  # the metric's `decimals`; set only together with `held`
 
     @property
     def amount(self) -> int | Decimal | None:
-        """The amount at the period's end, or now, in units; None unless the metric is one over time."""
+        """The level in units at the end of the period, or now if it is still running; None unless TIME_SUM or TIME_AVERAGE."""
         if self.held is None:
             return None
         return self.held.amount if self.decimals is None else in_units(self.held.amount, self.decimals)
 
     @property
     def average(self) -> Decimal | None:
-        """The average of the amount over the time that has passed of the period, in units; None unless the metric is one over time."""
+        """The average level in units over the elapsed part of the period; None unless TIME_SUM or TIME_AVERAGE."""
         if self.held is None:
             return None
         return in_units(self.held.average, (self.decimals or 0) + QUOTIENT_DECIMALS)
 
     @property
     def has_usage(self) -> bool:
-        """Whether there are events, or an amount has held."""
+        """Whether the period has any events, or a level other than zero at any time."""
         return bool(self.count or (self.held is not None and self.held != NOTHING_HELD))
 
 
 class Usage(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer to a query."""
+    """The result of `query` and `query_realtime`. The properties are shortcuts to the fields of `value`."""
 
-    value: Totals
-    period: Period  # the bounds that the answer uses
-    as_of: dict[int, int]  # by partition the offset up to which (exclusive) events are counted
-    # How far copies are behind (`consistency="stale"`), by partition: `lag` in offsets, as far as the copy knows, and
-    # `silence_ms`, the milliseconds since it last heard of a leader (-1: not since it started). A missing partition
-    # is 0 behind.
+    value: Totals  # the totals
+    period: Period  # the time range that the totals cover
+    as_of: dict[int, int]  # by partition, the offset below which events are counted
+    # With `consistency="stale"`: by partition, how many offsets the replica knows that it is behind. Missing means 0.
     lag: dict[int, int] = {}
+    # With `consistency="stale"`: by partition, the milliseconds since the replica last heard from a leader, or -1 if it has
+    # not since it started. Missing means 0.
     silence_ms: dict[int, int] = {}
-    # Orders `StoredEvent`s as `last_value` does, by partition. From the first number, an offset, on, an event counts
-    # as timed at the earlier of `timestamp_ns` and `stored_at_ns`. An event before that offset counts by
-    # `timestamp_ns`, but in a comparison with an event behind the offset as timed at the second number at the latest.
-    # A partition that isn't listed has no such offset.
+    # By partition, an (offset, time in nanoseconds) pair for ordering `StoredEvent`s the way `last_value` does. Events at or
+    # after the offset are ordered by the earlier of `timestamp_ns` and `stored_at_ns`. Events before the offset are ordered
+    # by `timestamp_ns`, capped at the pair's time when compared with an event after the offset. A partition that isn't
+    # listed has no such offset.
     ordered: dict[int, tuple[int, int]] = {}
-    loads: list[str] = []  # the names of the loads that count in the answer
+    loads: list[str] = []  # the names of the loads included in the totals
 
     # Shortcuts to the totals: `usage.count` is `usage.value.count`.
 
     @property
     def total(self) -> int | Decimal | None:
-        """The total by the metric's aggregation, as in `Totals`."""
+        """The result of the metric's aggregation, in the metric's units. See `Totals.total`."""
         return self.value.total
 
     @property
     def amount(self) -> int | Decimal | None:
-        """Of a metric over time: the amount at the period's end, or now."""
+        """The level in units at the end of the period, or now if it is still running; None unless TIME_SUM or TIME_AVERAGE."""
         return self.value.amount
 
     @property
     def average(self) -> Decimal | None:
-        """Of a metric over time: the amount's average, as far as the period has passed."""
+        """The average level in units over the elapsed part of the period; None unless TIME_SUM or TIME_AVERAGE."""
         return self.value.average
 
     @property
     def count(self) -> int:
-        """The number of events; for COUNT_UNIQUE of operations."""
+        """The number of events; for COUNT_UNIQUE, the number of add and remove operations."""
         return self.value.count
 
     @property
     def sum(self) -> int:
-        """The sum of the events' values."""
+        """The sum of the events' values, as a stored integer."""
         return self.value.sum
 
     @property
     def min(self) -> int | None:
-        """The least value; None if there is no event."""
+        """The smallest value, as a stored integer; None if there are no events."""
         return self.value.min
 
     @property
     def max(self) -> int | None:
-        """The greatest value; None if there is no event."""
+        """The largest value, as a stored integer; None if there are no events."""
         return self.value.max
 
     @property
     def last_value(self) -> int | None:
-        """The value of the latest event; None if there is no event."""
+        """The latest event's value, as a stored integer; None if there are no events."""
         return self.value.last_value
 
     @property
     def last_event_at(self) -> dt.datetime | None:
-        """The time of the latest event, as in `Totals`; None if there is no event."""
+        """The latest event's time, as in `Totals`; None if there are no events."""
         return self.value.last_event_at
 
     @property
     def unique(self) -> int | None:
-        """The number of distinct values; None unless the metric is a COUNT_UNIQUE one."""
+        """The number of distinct values; None unless the metric is COUNT_UNIQUE."""
         return self.value.unique
 
     @property
     def alert_flags(self) -> int:
-        """Bit i: threshold i was crossed in this period (whole billing periods only)."""
+        """A bit mask: bit i is set if threshold i was crossed in this period (whole billing periods only)."""
         return self.value.alert_flags
 
 
 class Rows(list[T]):
-    """The rows of an answer: a list with the attributes `as_of`, `lag` and `silence_ms` of `Usage`."""
+    """A list of result rows, with the attributes `as_of`, `lag` and `silence_ms` as in `Usage`."""
 
     as_of: dict[int, int]
     lag: dict[int, int]
@@ -197,119 +202,119 @@ class Rows(list[T]):
 
 
 class BreakdownRow(msgspec.Struct, frozen=True, kw_only=True):
-    """One group of a breakdown.
+    """The totals for one combination of dimension values, returned by `breakdown`."""
 
-    `group` has by key the dimension's value, None for events without the property, or `OTHER`.
-    """
-
+    # By dimension key: the value, None for events without the property, or `OTHER` for undeclared values.
     group: dict[str, str | Other | None]
     value: Totals
-    period: Period | None = None  # the row's minute, hour, day or month, if `unit` was asked for
+    period: Period | None = None  # the row's minute, hour, day or month; None unless `unit` was given
 
 
 class AccountTotal(msgspec.Struct, frozen=True, kw_only=True):
-    """One account of `top_accounts`."""
+    """One account's totals, returned by `top_accounts`, `list_totals` and `list_billed`."""
 
     account_id: int
-    account: str  # the name, or the number as text for an account without a name
+    account: str  # the account's name, or its number as text
     value: Totals
-    group: dict[str, str | Other | None] = {}  # of `list_totals`, as in `BreakdownRow`
-    period: Period | None = None  # of a bill's line
+    group: dict[str, str | Other | None] = {}  # with `group_by`: the dimension values, as in `BreakdownRow`
+    period: Period | None = None  # the time range, if the totals come from a bill's line
 
 
 class Refused(msgspec.Struct, frozen=True, kw_only=True):
-    """How many events were sent but not stored, as far back as the log reaches."""
+    """Counts of events that were sent but not stored, as far back as the log reaches."""
 
-    duplicates: int  # events whose ids were stored before with the same payload
-    rejected: dict[Reason, int]  # by reason, conflicts included
-    since: dt.datetime | None  # events refused up to then are not counted; None: all are
+    duplicates: int  # events whose id was already stored with the same content
+    rejected: dict[Reason, int]  # rejected events by reason, including conflicts
+    since: dt.datetime | None  # events refused up to this time are not counted; None if all are counted
 
 
 class StoredEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """An event as it was stored."""
+    """An event as stored in the log."""
 
     account_id: int
-    account: str  # as in `AccountTotal`
+    account: str  # the account's name, or its number as text
     metric_code: str
-    value: int | str
-    timestamp_ns: int  # the event time
-    stored_at_ns: int  # the append time
+    value: int | str  # the stored integer, or a string for COUNT_UNIQUE of strings
+    timestamp_ns: int  # the event time, in nanoseconds since the Unix epoch
+    stored_at_ns: int  # the append time, in nanoseconds since the Unix epoch
     operation_type: OperationType
     properties: dict[str, str]
-    id: str | bytes | uuid.UUID | int | None
+    id: str | bytes | uuid.UUID | int | None  # None if the event has no id
     partition: int
-    offset: int
-    load: str = ""  # the name of the load that the event belongs to
-    correction: str = ""  # the name of a correction that has taken the event out of the totals
-    replaced_by: int = -1  # the offset of the event that this correction has stored in its place
+    offset: int  # the event's position in the partition's log
+    load: str = ""  # the name of the load that contains the event; "" if none
+    correction: str = ""  # the name of the correction that removed the event from the totals; "" if none
+    replaced_by: int = -1  # the offset of the replacement that this correction stored; -1 if none
 
     @property
     def timestamp(self) -> dt.datetime:
-        """The event time in UTC, cut to microseconds."""
+        """The event time in UTC, truncated to microseconds."""
         return from_ns(self.timestamp_ns)
 
     @property
     def stored_at(self) -> dt.datetime:
-        """The append time in UTC, cut to microseconds."""
+        """The append time in UTC, truncated to microseconds."""
         return from_ns(self.stored_at_ns)
 
     @property
     def id_text(self) -> str:
-        """The id as lists show it: bytes as hexadecimal digits, and nothing for an event without an id."""
+        """The id as text, as event lists show it. Bytes appear as hexadecimal digits; an event without an id gives ""."""
         return "" if self.id is None else text_of_event_id(self.id)
 
 
 class LatestEvent(msgspec.Struct, frozen=True):
-    """An event that has reached the log, and what became of it."""
+    """An event that reached the log, with its outcome. Returned by `latest_events`."""
 
     event: StoredEvent
-    reason: int  # a `Reason`; ACCEPTED: the event is stored
+    reason: int  # a `Reason`; ACCEPTED if the event is stored
 
     @property
     def message(self) -> str:
-        """The reason in English."""
+        """The outcome as readable text."""
         return outcome_text(self.reason)
 
 
 class StoredEvents(list[StoredEvent]):
-    """A page of events, in log order. `next` is the `cursor` that goes on after this page; "" after the last."""
+    """A page of events, in log order. Pass `next` as `cursor` to read the following page; it is "" on the last page."""
 
     next: str
 
 
 class Alert(msgspec.Struct, frozen=True, kw_only=True):
-    """A threshold crossing, or a mark of a feature that an account has reached.
+    """A record that an account crossed a metric's threshold or a feature's alert threshold.
 
-    `id` is the same at every read: keep it to notice repeats. It is made of the partition, the event's offset, the
-    threshold's place in the metric's list and the metric's uid.
+    `id` is stable across reads, so use it to detect redeliveries. It is built from the partition, the event's offset, the
+    threshold's index in the metric's list, and the metric's uid.
+
+    For a feature's alert, `threshold_code` is a percentage such as "80%", or "below" with the amount in `threshold_value`.
+    `feature`, `used`, `included` and `left` are None in a metric's alert.
     """
 
     id: str
     account_id: int
-    account: str  # as in `AccountTotal`
+    account: str  # the account's name, or its number as text
     metric_code: str
     threshold_code: str
-    threshold_value: int
-    period: Period
-    value_at_cross: int  # the total after the crossing event
-    first_multiple: int  # first multiple of threshold_value that the event passed; 1 if it doesn't recur
-    last_multiple: int
+    threshold_value: int  # as a stored integer
+    period: Period  # the period in which the threshold was crossed
+    value_at_cross: int  # the total after the event that crossed the threshold, as a stored integer
+    first_multiple: int  # the first multiple of `threshold_value` that the event crossed; 1 unless recurring
+    last_multiple: int  # the last multiple that the event crossed
     triggered_at: dt.datetime  # when the event was stored
-    event_offset: int
+    event_offset: int  # the event's offset in the partition's log
     partition: int
-    position: int  # in the partition's sequence of alerts
-    # The other fields are those of a feature's alert. Its `threshold_code` is such as "80%", or "below" with the mark as `threshold_value`.
-    feature: str | None = None
-    used: int | None = None  # of the recurring grants in force, with their overage
-    included: int | None = None  # by these grants; None: as much as the account likes
-    left: int | None = None  # of all grants in force
+    position: int  # the alert's position in the partition's sequence of alerts
+    feature: str | None = None  # the feature's code
+    used: int | None = None  # the usage of the active recurring grants, including their overage
+    included: int | None = None  # the amount of those grants; None if unlimited
+    left: int | None = None  # the amount remaining in all active grants; None if unlimited
 
 
 class Alerts(list[Alert]):
-    """A page of alerts, in order within each partition.
+    """A page of alerts, ordered within each partition.
 
-    `next` is the `since` that goes on after this page, even if the page is empty. `more` tells whether further alerts
-    exist already. `as_of`, `lag` and `silence_ms` are those of `Usage`.
+    Pass `next` as `since` to continue after this page, even if the page is empty. `more` is True if further alerts already
+    exist. `as_of`, `lag` and `silence_ms` are as in `Usage`.
     """
 
     next: dict[int, int]
@@ -544,7 +549,7 @@ def check_period_known(period: PeriodSpec | Period, refusal: InvalidRequestError
     """
     if isinstance(period, PeriodSpec) and period.kind in NEWER_KINDS:
         raise InvalidRequestError(
-            f"the server is too old to work out a {period.kind.replace('_', ' ')}: update the server, or ask for "
+            f"the server is too old to resolve a {period.kind.replace('_', ' ')}: update the server, or ask for "
             "the time between two instants, each with its offset from UTC",
             code=ErrorCode.UNSUPPORTED_VERSION,
         ) from refusal

@@ -1,4 +1,4 @@
-"""The blocking client: the asynchronous one on a thread of its own."""
+"""The blocking client, which runs an `AsyncClient` on a background thread."""
 
 from tallymark.blocking.alerts import BlockingAlerts, BlockingAlertSubscription
 from tallymark.blocking.client import Client

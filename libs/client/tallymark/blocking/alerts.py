@@ -1,7 +1,7 @@
 """Alert subscriptions of the blocking client.
 
-The client's own thread reads alerts ahead, and the caller's thread waits for them and takes them. So an interrupted
-wait loses no alert, and `close` from another thread ends the wait.
+The client's background thread reads alerts ahead, and the caller's thread waits for them and takes them from the buffer. An
+interrupted wait therefore loses no alert, and `close` from another thread ends the wait.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tallymark_protocol.messages import AlertRecord
 
 
 class BlockingAlertSubscription:
-    """An `AlertSubscription` for code without an event loop. One thread may iterate; any thread may close it."""
+    """The blocking version of `AlertSubscription`. Only one thread may iterate over it, but any thread may close it."""
 
     def __init__(self, client: BlockingCalls, asked: AlertSubscription) -> None:
         self._client = client
@@ -78,8 +78,8 @@ class BlockingAlertSubscription:
                 raise InvalidRequestError("another thread waits for this subscription's next alert")
             self._is_taking = True
             try:
-                # `_look` takes the alert under the lock that is still held here, so no interrupt comes between.
-                self._news.wait_for(self._look, timeout)
+                # `_poll` takes the alert under the lock that is still held here, so no interrupt comes between.
+                self._news.wait_for(self._poll, timeout)
                 record, self._found = self._found, None
             finally:
                 self._is_taking = False
@@ -87,7 +87,7 @@ class BlockingAlertSubscription:
                 raise again(reader.end)
         return None if record is None else alert_of(record)
 
-    def _look(self) -> bool:
+    def _poll(self) -> bool:
         """Take the next alert if there is one. Return True if there is nothing left to wait for."""
         if self._closed or (self._reader.end is not None and self._reader.at_once):
             return True
@@ -120,7 +120,7 @@ class BlockingAlertSubscription:
 
     @property
     def error(self) -> TallymarkError | None:
-        """Why no alerts can be read at present; None while all is well."""
+        """The error that currently prevents reading alerts; None if the subscription is healthy."""
         return self._reader.end or self._reader.error
 
     @like(AlertSubscription.close)
@@ -141,7 +141,7 @@ class BlockingAlertSubscription:
 
 
 class BlockingAlerts(Namespace):
-    """Subscriptions to new alerts: `client.alerts` of a `Client`."""
+    """Alert subscriptions: `client.alerts` of a `Client`. The blocking version of `AsyncAlerts`."""
 
     @like(AsyncAlerts.subscribe)
     def subscribe(self, *args: Any, **options: Any) -> BlockingAlertSubscription:

@@ -1,7 +1,7 @@
-"""The blocking client: `Client` has the methods of `AsyncClient`, for code without an event loop.
+"""`Client`, which offers the methods of `AsyncClient` to code without an event loop.
 
-The client owns a thread with an event loop, and hands each call over to it. Any number of threads may use a client at
-once; each waits for its answer itself. After a fork the child's copy starts its own thread at its first call.
+The client owns a background thread with an event loop, and submits each call to it. Any number of threads may share a client;
+each thread blocks on its own call. After a fork, the client in the child process starts a new thread on its first call.
 """
 
 from __future__ import annotations
@@ -38,16 +38,18 @@ _clients: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
 class Client(BlockingCalls):
-    """A client for code without an event loop. Any number of threads may use it at once.
+    """A blocking, thread-safe Tallymark client, for code without an event loop.
 
-    Use it as `with Client(["localhost:7001"]) as client:`, or call `connect()` and in the end `close()`. Every method
-    takes, returns and raises what the same method of `AsyncClient` does, and blocks until it is done.
+    Use it as `with Client(["localhost:7001"]) as client:`, or call `connect()` first and `close()` last. Every method has the
+    same arguments, results and errors as in `AsyncClient`, and blocks until it is done.
+
+    Wherever a call takes an account, pass the account's name or its 64-bit number. Every `timeout` is in seconds.
 
     Args:
-        addresses: gateways, as "host:port". The client uses any that answers.
-        timeout: default for every call's `timeout`, in seconds.
-        key: as in `AsyncClient`.
-        tls: as in `AsyncClient`.
+        addresses: gateway addresses, as "host:port". The client uses any gateway that responds.
+        timeout: the default `timeout` of every call, in seconds.
+        key: a key or a customer token, if the cluster requires one. None uses the environment variable `TALLYMARK_KEY`, if set.
+        tls: how to encrypt connections, as for `AsyncClient`.
     """
 
     def __init__(

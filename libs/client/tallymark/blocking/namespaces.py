@@ -1,4 +1,4 @@
-"""The parts of a blocking client: `client.metrics` and the like."""
+"""The namespaces of the blocking client, such as `client.metrics` and `client.loads`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 class Namespace(BlockingCalls):
-    """A part of a client. It makes its calls on the client's own thread."""
+    """A group of related calls of a `Client`. The calls run on the client's background thread."""
 
     def __init__(self, client: BlockingCalls, part: object) -> None:
         self._client = client
@@ -35,7 +35,7 @@ class Namespace(BlockingCalls):
 
 
 class Metrics(Namespace):
-    """The metrics of a cluster: `client.metrics` of a `Client`."""
+    """Metric definitions: `client.metrics` of a `Client`. The blocking version of `AsyncMetrics`."""
 
     create = blocking(AsyncMetrics.create)
     update = blocking(AsyncMetrics.update)
@@ -47,7 +47,7 @@ class Metrics(Namespace):
 
 
 class Features(Namespace):
-    """The features of a cluster: `client.features` of a `Client`."""
+    """Feature definitions: `client.features` of a `Client`. The blocking version of `AsyncFeatures`."""
 
     create = blocking(AsyncFeatures.create)
     update = blocking(AsyncFeatures.update)
@@ -57,7 +57,7 @@ class Features(Namespace):
 
 
 class Accounts(Namespace):
-    """The accounts with names: `client.accounts` of a `Client`."""
+    """Account names, billing days, joins and erasures: `client.accounts` of a `Client`. The blocking version of `AsyncAccounts`."""
 
     list = iterating(AsyncAccounts.list)
     page = blocking(AsyncAccounts.page)
@@ -73,7 +73,7 @@ class Accounts(Namespace):
 
 
 class BlockingLoads(Namespace):
-    """The loads of metrics: `client.loads` of a `Client`. `AsyncLoads` says what loads are."""
+    """Bulk loads: `client.loads` of a `Client`. The blocking version of `AsyncLoads`, which explains loads."""
 
     create = blocking(AsyncLoads.create)
     begin = blocking(AsyncLoads.begin)
@@ -91,7 +91,7 @@ class BlockingLoads(Namespace):
 
 
 class Corrections(Namespace):
-    """The corrections of metrics: `client.corrections` of a `Client`. `AsyncCorrections` says what corrections are."""
+    """Named corrections: `client.corrections` of a `Client`. The blocking version of `AsyncCorrections`, which explains them."""
 
     preview = blocking(AsyncCorrections.preview)
     apply = blocking(AsyncCorrections.apply)
@@ -101,20 +101,20 @@ class Corrections(Namespace):
 
 
 class Adjustments(Namespace):
-    """The changes of sealed totals: `client.adjustments` of a `Client`."""
+    """Changes to closed bills: `client.adjustments` of a `Client`. The blocking version of `AsyncAdjustments`."""
 
     list = blocking(AsyncAdjustments.list)
     settle = blocking(AsyncAdjustments.settle)
 
 
 class Operations(Namespace):
-    """The audit log of a cluster: `client.operations` of a `Client`."""
+    """The cluster's audit log: `client.operations` of a `Client`. The blocking version of `AsyncOperations`."""
 
     list = iterating(AsyncOperations.list)
 
 
 class Webhooks(Namespace):
-    """The webhooks of a cluster: `client.webhooks` of a `Client`."""
+    """Webhooks that receive alerts: `client.webhooks` of a `Client`. The blocking version of `AsyncWebhooks`."""
 
     create = blocking(AsyncWebhooks.create)
     list = blocking(AsyncWebhooks.list)
@@ -125,7 +125,7 @@ class Webhooks(Namespace):
 
 
 class Senders(Namespace):
-    """The senders of a cluster: `client.senders` of a `Client`."""
+    """Server jobs that report usage: `client.senders` of a `Client`. The blocking version of `AsyncSenders`."""
 
     create = blocking(AsyncSenders.create)
     list = blocking(AsyncSenders.list)
@@ -139,7 +139,7 @@ class Senders(Namespace):
 
 
 class BlockingKeys(Namespace):
-    """The keys of a cluster: `client.keys` of a `Client`. `AsyncKeys` says which rights the calls need."""
+    """Keys and customer tokens: `client.keys` of a `Client`. The blocking version of `AsyncKeys`, which lists the required rights."""
 
     create = blocking(AsyncKeys.create)
     list = blocking(AsyncKeys.list)

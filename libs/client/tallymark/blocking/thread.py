@@ -1,4 +1,4 @@
-"""The thread with an event loop on which a blocking client makes its calls."""
+"""The background thread whose event loop runs a blocking client's calls."""
 
 from __future__ import annotations
 

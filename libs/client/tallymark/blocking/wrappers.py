@@ -1,7 +1,7 @@
-"""Blocking methods, made of asynchronous ones.
+"""Decorators that derive blocking methods from asynchronous methods.
 
-A derived method has the name, the parameters and the docstring of the asynchronous one, for people, editors and type
-checkers alike.
+A derived method keeps the name, parameters and docstring of the asynchronous method, so that readers, editors and type checkers
+see the same signature.
 """
 
 from __future__ import annotations

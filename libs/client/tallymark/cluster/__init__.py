@@ -1,1 +1,1 @@
-"""What a cluster keeps beside usage: metrics, features, loads, names of accounts, keys, webhooks and senders."""
+"""The administrative calls: metrics, features, loads, accounts, keys, webhooks, senders and the audit log."""

@@ -1,4 +1,4 @@
-"""The accounts of a cluster: their names, and their billing days."""
+"""`client.accounts`: listing and forgetting account names, and setting billing days."""
 
 from __future__ import annotations
 
@@ -30,16 +30,17 @@ _PAGE: Final = 1_000
 
 
 class NamedAccount(msgspec.Struct, frozen=True, kw_only=True):
-    """An account with a name."""
+    """An account's name and number."""
 
-    account: str  # the name
-    account_id: int  # the number under which the account's usage lies
+    account: str  # the account's name
+    account_id: int  # the number under which the account's usage is stored
 
 
 class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
-    """The accounts: `client.accounts`. An account with a name is listed from its first event on.
+    """Account names, billing days, joins and erasures: `client.accounts`.
 
-    Every call takes `timeout`, in seconds, and raises `UnavailableError` if the service couldn't answer within it.
+    A named account is listed from its first event onwards. Every call takes `timeout`, in seconds, and raises
+    `UnavailableError` if the service doesn't respond in time.
     """
 
     def __init__(self, client: AsyncCalls, operations: AsyncOperations) -> None:
@@ -56,21 +57,22 @@ class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
         since: dt.date | str | None = None,
         timeout: float | None = None,
     ) -> Billing:
-        """Give an account months of its own, which limits, the current and the last period, and exports go by.
+        """Set an account's billing day and time zone, and return the resulting `Billing`.
 
-        An account's first billing day holds at once: its first month ends on that day. A change holds from the end of the running
-        month on. The same call again changes nothing.
+        Limits, exports, and the current and last billing period then follow the account's billing months. The first billing
+        day takes effect immediately: the first month ends on that day. A later change takes effect when the current billing
+        month ends. The call is idempotent.
 
         Args:
-            account: its number or its name.
-            day: on which its months begin at 00:00, 1 to 31; in a shorter month the last day.
-            time_zone: an IANA name.
-            since: a date in that zone from which on the first billing day holds, in place of now. This moves months that are over,
-                so it is refused once the account has used a feature in them.
-            timeout: seconds, retries included.
+            account: the account's name or number.
+            day: the day of the month, 1 to 31, on which billing months start at 00:00. Shorter months use their last day.
+            time_zone: an IANA name, such as "Europe/Berlin".
+            since: a date in that zone from which the first billing day applies, instead of now. This shifts past months, so
+                it is refused if the account used a feature in them.
+            timeout: in seconds, including retries.
 
         Raises:
-            InvalidRequestError: there is no such day or zone, or the billing day can't hold from `since` on.
+            InvalidRequestError: the day or the time zone is invalid, or the billing day can't apply from `since`.
         """
         if not isinstance(time_zone, str):
             raise InvalidRequestError(
@@ -83,7 +85,10 @@ class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
     async def billing(
         self, account: Account, *, at: Instant | None = None, timeout: float | None = None
     ) -> Billing | None:
-        """Return an account's billing day and zone with its running month, or with the month of an instant; None where it has none."""
+        """Return an account's billing day, time zone and current billing month, or None if it has no billing day.
+
+        With `at`, the result has the billing month that contains that instant.
+        """
         asked = BillingGet(
             await self._client.account_number(account, timeout=timeout),
             None if at is None else instant_of_argument(at),
@@ -92,7 +97,7 @@ class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
         return billing_of(found) if found.day else None
 
     async def list(self, *, prefix: str = "", timeout: float | None = None) -> AsyncIterator[NamedAccount]:
-        """Iterate over the accounts whose names begin with `prefix`, in the order of their names' bytes."""
+        """Iterate over the accounts whose names start with `prefix`, in byte order of the names. `timeout` applies per page."""
         after = ""
         while True:
             found = await self.page(prefix=prefix, after=after, limit=_PAGE, timeout=timeout)
@@ -105,15 +110,15 @@ class AsyncAccounts(AsyncJoinCalls, AsyncErasureCalls):
     async def page(
         self, *, prefix: str = "", after: str = "", limit: int = _PAGE, timeout: float | None = None
     ) -> Sequence[NamedAccount]:
-        """Return up to `limit` accounts whose names begin with `prefix` and come behind `after`."""
+        """Return up to `limit` accounts whose names start with `prefix` and sort after the name `after`."""
         found = await self._client._call_new(AccountList(prefix, after, limit), AccountsResult, timeout)
         return [NamedAccount(account=info.account, account_id=info.account_id) for info in found.accounts]
 
     async def forget(self, name: str, *, timeout: float | None = None) -> NamedAccount:
-        """Forget a name, and return the account that had it. Its usage stays under its number.
+        """Remove an account's name, and return the account. Its usage remains under its number.
 
-        The name is gone from the service's answers at once; and from logs, checkpoints and backups as these are replaced.
-        If events of the name come again, the account gets its number back. `erase` removes more, and for good.
+        The name disappears from responses immediately, and from logs, checkpoints and backups as they are replaced. If new
+        events arrive under the name, it maps to the same number again. `erase` removes more data, and permanently.
 
         Raises:
             NotFoundError: no account has this name.

@@ -1,4 +1,4 @@
-"""Calls that read what the cluster keeps beside usage."""
+"""The base class that gives the calls in `history` access to the client's metrics, loads and operations."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tallymark.reading.queries import AsyncQueryCalls
 
 
 class AsyncClusterCalls(AsyncQueryCalls):
-    """An `AsyncClient`, as corrections see it."""
+    """The part of `AsyncClient` that bills and corrections depend on."""
 
     metrics: AsyncMetrics
     loads: AsyncLoads

@@ -1,8 +1,8 @@
-"""Changes that rely on what was read before them.
+"""Compare-and-set updates: read the current state, send a change that is conditional on it, and retry on conflict.
 
-Such a change names the state that it was made for, and the service refuses it on any other. So a call that its caller has given up, and that
-arrives late, undoes nothing newer. While the caller waits, the change is made again for the newer state: of two changes at once, one comes
-after the other.
+The request names the state that it was based on, and the service refuses it in any other state. A request that arrives after
+its caller timed out therefore can't undo a newer change. While the caller is still waiting, the update is retried against the
+newer state, so two concurrent updates apply one after the other.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Erasing accounts: a part of `client.accounts`."""
+"""The calls of `client.accounts` that erase an account's personal data and report the progress."""
 
 from __future__ import annotations
 
@@ -20,39 +20,40 @@ _POLL_S: Final = 0.5  # between two questions while a caller waits for an erasur
 
 
 class Erasure(msgspec.Struct, frozen=True, kw_only=True):
-    """The erasure of an account."""
+    """The progress of an account's erasure."""
 
-    account_id: int  # the number under which the account's totals stay
-    requested_ns: int
-    finished_ns: int | None  # when a call found that nothing is left; None: no call has found that
-    left: tuple[str, ...]  # sentences that say where something is left
+    account_id: int  # the number under which the account's totals remain
+    requested_ns: int  # when the erasure was requested, in nanoseconds since the Unix epoch
+    finished_ns: int | None  # when a call first found the erasure complete; None until then
+    left: tuple[str, ...]  # readable descriptions of where data remains
 
     @property
     def is_finished(self) -> bool:
-        """Whether nothing is left of the account but its totals."""
+        """Whether only the account's totals remain."""
         return self.finished_ns is not None
 
 
 class AsyncErasureCalls:
-    """The calls of `client.accounts` that erase accounts. They need the right `manage`, for all accounts and metrics."""
+    """The calls of `client.accounts` that erase accounts. They need the `manage` right for all accounts and metrics."""
 
     _client: AsyncCalls
 
     async def erase(self, account: Account, *, wait: float = 0.0, timeout: float | None = None) -> Erasure:
-        """Erase an account for good: its name, and the ids and properties of its events. Its totals stay under its number.
+        """Permanently erase an account's name and the ids and properties of its events, and return the progress.
 
-        When the call returns, the account has no name and takes no events. The cluster clears its files by itself, also after a crash;
-        `is_finished` of the result says whether that is done. The same call again changes nothing.
+        The totals remain under the account's number. When the call returns, the account has no name and accepts no events.
+        The cluster cleans its files in the background, and resumes after a crash. The result's `is_finished` says whether
+        that is done. The call is idempotent, and needs the `manage` right for all accounts and metrics.
 
         Args:
-            account: its name, also a forgotten one, or its number.
-            wait: seconds for which to wait until nothing is left.
-            timeout: seconds for each call to the service, retries included.
+            account: the account's name, even a forgotten one, or its number.
+            wait: how many seconds to wait for the erasure to finish.
+            timeout: in seconds, for each request, including retries.
 
         Raises:
             NotFoundError: no account has or had this name.
-            InvalidRequestError: an account that is joined into this account has to be erased or separated first.
-            UnavailableError: the service couldn't answer in time. The erasure may have begun: call again.
+            InvalidRequestError: another account is joined into this account, and must be erased or separated first.
+            UnavailableError: the service didn't respond in time. The erasure may have started: call again.
         """
         deadline = _deadline(wait)
         try:
@@ -63,17 +64,17 @@ class AsyncErasureCalls:
         return await self._awaited(found, deadline, timeout)
 
     async def erasure(self, account: Account, *, wait: float = 0.0, timeout: float | None = None) -> Erasure:
-        """Return what is left of an erased account. The arguments are those of `erase`.
+        """Return the progress of an account's erasure. The arguments are as for `erase`.
 
         Raises:
-            NotFoundError: nobody has erased the account.
+            NotFoundError: the account was never erased.
         """
         deadline = _deadline(wait)
         (found,) = await self._erasures(ErasureGet(_text(account)), timeout)
         return await self._awaited(found, deadline, timeout)
 
     async def erasures(self, *, timeout: float | None = None) -> list[Erasure]:
-        """Return all erasures, the oldest first. The list asks no store: `erasure` says what is left of an unfinished one."""
+        """Return all erasures, oldest first. This doesn't check the stores: call `erasure` for an unfinished erasure's progress."""
         return await self._erasures(ErasureList(), timeout)
 
     async def _awaited(self, found: Erasure, deadline: float, timeout: float | None) -> Erasure:
@@ -114,5 +115,5 @@ def _text(account: Account) -> str:
 
 def _deadline(wait: float) -> float:
     if isinstance(wait, bool) or not isinstance(wait, int | float) or not wait >= 0:
-        raise InvalidRequestError(f"wait is a number of seconds from 0 on, not {wait!r:.40}")
+        raise InvalidRequestError(f"wait must be a non-negative number of seconds, not {wait!r:.40}")
     return asyncio.get_running_loop().time() + wait

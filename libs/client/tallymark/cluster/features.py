@@ -1,4 +1,4 @@
-"""The features of a cluster: what customers may use. `client.features`."""
+"""`client.features`: creating, reading, updating and deleting feature definitions."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from tallymark_protocol.model import Feature
 
 
 class AsyncFeatures:
-    """The features of a cluster: `client.features`.
+    """Feature definitions: `client.features`.
 
-    Every call takes `timeout`, in seconds, and raises `UnavailableError` if the service couldn't answer within it, or if some
-    node of the cluster runs a release that doesn't know features.
+    Every call takes `timeout`, in seconds. It raises `UnavailableError` if the service doesn't respond in time, or if a node
+    of the cluster runs a release without support for features.
     """
 
     def __init__(self, client: AsyncCalls) -> None:
@@ -31,12 +31,12 @@ class AsyncFeatures:
         self._call = client._call
 
     async def create(self, feature: Feature, *, timeout: float | None = None) -> Feature:
-        """Create a feature. Events of its metrics use it up from then on.
+        """Create a feature and return it. From then on, events of its metrics draw on it.
 
         Raises:
-            AlreadyExistsError: the code is taken. If `identical` is set, by this very feature, and nothing is left to do.
-            NotFoundError: one of its metrics doesn't exist.
-            InvalidRequestError: the feature breaks a rule.
+            AlreadyExistsError: the code is in use. If the error's `identical` is True, the existing feature equals this one.
+            NotFoundError: one of the feature's metrics doesn't exist.
+            InvalidRequestError: the definition is invalid.
         """
         check_feature(feature)
         try:
@@ -47,13 +47,14 @@ class AsyncFeatures:
             raise
 
     async def update(self, feature: Feature, *, timeout: float | None = None) -> Feature:
-        """Change which metrics draw on a feature, their rates, the default allowance, the alerts or the description.
+        """Replace a feature's definition, and return the stored feature.
 
-        A call that its caller has given up undoes no later one.
+        The metrics that draw on it, their rates, the default allowance, the alert thresholds and the description can change.
+        An update that arrives after its caller timed out never overwrites a newer update.
 
         Raises:
             NotFoundError: no feature has this code, or one of the metrics doesn't exist.
-            InvalidRequestError: the feature breaks a rule.
+            InvalidRequestError: the definition is invalid.
         """
         check_feature(feature)
 
@@ -66,21 +67,29 @@ class AsyncFeatures:
         return await change(self._client, attempt, timeout)
 
     async def get(self, code: str, *, timeout: float | None = None) -> Feature:
-        """Return a feature. Raises NotFoundError."""
+        """Return a feature's definition.
+
+        Raises:
+            NotFoundError: no feature has this code.
+        """
         for feature in await self.list(timeout=timeout):
             if feature.code == code:
                 return feature
         raise unknown_feature(code)
 
     async def list(self, *, timeout: float | None = None) -> list[Feature]:
-        """Return all features, by code."""
+        """Return all features, sorted by code."""
         found: FeaturesResult = await self._call(
             FeatureList(knows_prices=True, knows_books=True), FeaturesResult, timeout
         )
         return sorted(found.features, key=lambda feature: feature.code)
 
     async def delete(self, code: str, *, timeout: float | None = None) -> None:
-        """Delete a feature, with its grants, its overage and its accounts' months. Raises NotFoundError."""
+        """Delete a feature, together with its grants and its accounts' monthly usage and overage.
+
+        Raises:
+            NotFoundError: no feature has this code.
+        """
 
         async def attempt(ask: Ask) -> None:
             await delete(

@@ -1,4 +1,4 @@
-"""Joined accounts."""
+"""The calls of `client.accounts` that bill one account's usage to another account, and undo that."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from tallymark_protocol.wire.codec import decode
 
 
 class Join(msgspec.Struct, frozen=True, kw_only=True):
-    """The last join of an account into another one."""
+    """The most recent join of an account into another account."""
 
-    account: str  # the name, or the number as text
+    account: str  # the joined account's name, or its number as text
     account_id: int
-    into: str  # the account that stays
+    into: str  # the account that is billed for both
     into_id: int
-    is_joined: bool  # False: the accounts were separated again
-    changed_at: dt.datetime  # when they were joined, or separated
-    # By feature the credits that moved then, in stored values. None: they are still moving.
+    is_joined: bool  # False if the accounts were separated again
+    changed_at: dt.datetime  # when the accounts were joined or separated
+    # By feature, the credits that this change moved, as stored integers; None while they are still moving.
     credits: dict[str, int] | None
 
 
 class AsyncJoinCalls:
-    """The calls of `client.accounts` that join accounts. These are operations: `timeout` only ends the waiting."""
+    """The calls of `client.accounts` that join accounts. Joins are operations: they continue on the server after a timeout."""
 
     _client: AsyncCalls
     _operations: AsyncOperations
@@ -36,21 +36,22 @@ class AsyncJoinCalls:
     async def join(
         self, account: Account, *, into: Account, move_credits: bool = True, timeout: float | None = None
     ) -> Join:
-        """Have an account's usage count for another account, in all periods that aren't sealed. A repeated call changes nothing.
+        """Bill an account's usage to another account, in all periods that aren't sealed, and return the `Join`.
 
-        Events stay where they were sent. Totals, rankings, exports and statements of `into` add both accounts, and `account` has no
-        usage of its own there. Limits and alerts stay with each account.
+        Events stay stored under the account to which they were sent. Totals, rankings, exports and statements of `into` include
+        both accounts, and show no usage for `account`. Limits and alerts remain separate. The call is idempotent.
 
         Args:
-            account: the account that is joined, by number or by name.
-            into: the account that stays.
-            move_credits: whether the rest of the account's grants that come once moves to `into`.
-            timeout: seconds without progress.
+            account: the name or number of the account to join.
+            into: the account that is billed for both.
+            move_credits: whether to move the remainder of the account's one-time grants to `into`.
+            timeout: how many seconds to wait while the operation makes no progress.
 
         Raises:
-            NotFoundError: no account has one of the names.
-            InvalidRequestError: the join would make a chain, the account is joined into another one, or an account is erased.
-            UnavailableError: the server may have the operation, and then finishes it by itself.
+            NotFoundError: one of the names belongs to no account.
+            InvalidRequestError: the join would form a chain, the account is joined into a different account, or an account
+                is erased.
+            UnavailableError: the call timed out. If the server received the operation, it finishes it in the background.
         """
         number, other = [await self._client._registered_number(one, timeout) for one in (account, into)]
         return await self._run(
@@ -60,13 +61,13 @@ class AsyncJoinCalls:
     async def separate(
         self, account: Account, *, move_credits: bool = True, timeout: float | None = None
     ) -> Join:
-        """Undo the join of an account, in all periods that aren't sealed. A repeated call changes nothing.
+        """Undo an account's join, in all periods that aren't sealed, and return the updated `Join`.
 
-        With `move_credits`, the rest of the credits that came with the join moves back.
+        With `move_credits`, the remainder of the credits that the join moved is moved back. The call is idempotent.
 
         Raises:
             NotFoundError: the account was never joined.
-            UnavailableError: as `join`.
+            UnavailableError: as for `join`.
         """
         number = await self._client._registered_number(account, timeout)
         return await self._run(
@@ -74,7 +75,7 @@ class AsyncJoinCalls:
         )
 
     async def joins(self, *, timeout: float | None = None) -> list[Join]:
-        """Return the joins in force, and separations whose credits have yet to move back, by the numbers of the joined accounts."""
+        """Return the active joins, and separations whose credits are still to move back, sorted by the joined account's number."""
         found: JoinsResult = await self._client._call_new(JoinList(), JoinsResult, timeout)
         return [_join_of(info, {}) for info in found.joins if info.is_joined or info.moved is None]
 

@@ -1,4 +1,4 @@
-"""Keys: who may make which calls. `client.keys`."""
+"""`client.keys`: creating and revoking keys, requiring authentication, and issuing customer tokens."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ Seconds = float | dt.timedelta
 
 
 class Key(msgspec.Struct, frozen=True, kw_only=True):
-    """A key. Only `create` gives out its `secret`, which is what callers show."""
+    """A key and its rights."""
 
     name: str
-    allow: list[str]  # "ingest", "read", "manage", "credit", "admin"
-    accounts: list[str]  # the only accounts; empty: all
-    metric_codes: list[str]  # the only metrics; empty: all
+    allow: list[str]  # the rights: "ingest", "read", "manage", "credit", "admin"
+    accounts: list[str]  # the accounts that the key is restricted to; empty for all
+    metric_codes: list[str]  # the metrics that the key is restricted to; empty for all
     created_at: dt.datetime
-    expires_at: dt.datetime | None  # None: never
-    secret: str = ""
+    expires_at: dt.datetime | None  # None if the key never expires
+    secret: str = ""  # the value to pass as a client's `key`; "" except in the result of `create`
 
     def __repr__(self) -> str:
         """Leave the secret out, because printed objects end up in logs."""
@@ -47,15 +47,16 @@ class Key(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Keys(list[Key]):
-    """All keys. `required`: whether the cluster serves only callers with a key."""
+    """A list of keys. `required` is True if the cluster serves only callers with a key."""
 
     required: bool
 
 
 class AsyncKeys:
-    """The keys of a cluster: `client.keys`. All calls but `token` need a key with the right `admin`, once keys are required.
+    """Keys and customer tokens: `client.keys`.
 
-    Every call takes `timeout`, in seconds, and raises `UnavailableError` if the service couldn't answer within it.
+    Once keys are required, every call except `token` needs the `admin` right. Every call takes `timeout`, in seconds, and
+    raises `UnavailableError` if the service doesn't respond in time.
     """
 
     def __init__(self, client: AsyncCalls) -> None:
@@ -73,19 +74,19 @@ class AsyncKeys:
         timeout: float | None = None,
         _seed: bytes = b"",
     ) -> Key:
-        """Create a key. Its `secret` is what callers show; nobody can read it again.
+        """Create a key, and return it with its `secret`. Store the secret: it can't be read again.
 
         Args:
-            name: for people, and to revoke it.
-            allow: "ingest", "read", "manage" (metrics, webhooks, names), "credit", "admin" (keys, the cluster).
-            accounts: the only accounts that the key covers; None: all.
-            metric_codes: the only metrics that the key covers; None: all.
-            expires_in: seconds, or a `timedelta`; None: it never expires.
-            timeout: seconds, retries included.
+            name: identifies the key in lists and in `revoke`.
+            allow: the rights: "ingest", "read", "manage" (metrics, webhooks, account names), "credit", "admin" (keys, the cluster).
+            accounts: restrict the key to these accounts; None allows all.
+            metric_codes: restrict the key to these metrics; None allows all.
+            expires_in: the key's lifetime, in seconds or as a `timedelta`; None never expires.
+            timeout: in seconds, including retries.
 
         Raises:
             AlreadyExistsError: another key has this name.
-            InvalidRequestError: a right isn't known, or the call binds the key to too many accounts or metrics.
+            InvalidRequestError: a right is unknown, or there are too many accounts or metrics.
         """
         secret = key_of(_seed or randomness.token_bytes(SECRET_BYTES))
         bound = [] if accounts is None else [accounts] if isinstance(accounts, int | str) else [*accounts]
@@ -102,15 +103,15 @@ class AsyncKeys:
         return msgspec.structs.replace(_key(found.keys[0]), secret=secret)
 
     async def list(self, *, timeout: float | None = None) -> Keys:
-        """Return all keys, by name."""
+        """Return all keys, sorted by name, without their secrets."""
         return _keys(await self._call(KeyList(), KeysResult, timeout))
 
     async def revoke(self, name: str, *, timeout: float | None = None) -> Key:
-        """Revoke a key: within a second nothing can be done with it, also on connections that are open.
+        """Revoke a key and return it. The key stops working within a second, even on open connections.
 
         Raises:
             NotFoundError: no key has this name.
-            InvalidRequestError: it is the last one that may create keys, while the cluster requires them.
+            InvalidRequestError: keys are required, and this is the last key that may create keys.
         """
 
         async def attempt(ask: Ask) -> Key:
@@ -124,7 +125,7 @@ class AsyncKeys:
         return await change(self._client, attempt, timeout)
 
     async def require(self, required: bool = True, *, timeout: float | None = None) -> Keys:
-        """Serve only callers with a key from now on; or, with False, everybody who can reach the cluster."""
+        """Require a key for every call, and return all keys. With False, the cluster serves anyone who can reach it."""
 
         async def attempt(ask: Ask) -> Keys:
             known: KeysResult = await ask(KeyList(), KeysResult)
@@ -140,9 +141,10 @@ class AsyncKeys:
         timeout: float | None = None,
         _issuer: bytes = b"",
     ) -> str:
-        """Return a token by which a customer reads the totals of one account, and nothing else.
+        """Return a customer token, which can read one account's totals and nothing else.
 
-        The token is a `key` for clients and for HTTP. It ends with the key of this client.
+        Use the token like a key, in a client or over HTTP. It is valid for `expires_in` (seconds or a `timedelta`), but no
+        longer than this client's key.
         """
         number = await self._client.account_number(account, timeout=timeout)
         message = KeyToken(number, int(_seconds(expires_in)), _issuer, str(account))
@@ -150,7 +152,10 @@ class AsyncKeys:
         return found.token
 
     async def renew_tokens(self, *, ends_earlier: bool = False, timeout: float | None = None) -> None:
-        """Sign customer tokens with a new secret from now on. Earlier tokens hold as long as they say, unless `ends_earlier` is set."""
+        """Rotate the secret that signs customer tokens.
+
+        Existing tokens stay valid until they expire, unless `ends_earlier` is True, which invalidates them.
+        """
         await self._call(KeyRenewTokens(bool(ends_earlier)), KeysResult, timeout)
 
 

@@ -1,4 +1,4 @@
-"""Events of a load that its metric has from elsewhere, from programs or other loads: they count twice once the load is applied."""
+"""Finds the events of a load that the metric already has from direct ingestion or other loads, and would count twice."""
 
 from __future__ import annotations
 
@@ -21,11 +21,12 @@ _SHOWN: Final = 10
 
 
 class LoadRepeats(msgspec.Struct, frozen=True, kw_only=True):
-    """The events of a load whose ids the metric has from elsewhere."""
+    """The events of a load whose ids the metric already has from another source. Returned by `loads.repeats`."""
 
-    events: int
-    first: list[StoredEvent]  # some of them
-    # Further events that other loads have, which count: the same usage, or equal usage from elsewhere.
+    events: int  # the number of events that were also ingested outside any load
+    first: list[StoredEvent]  # up to ten of those events
+    # The number of further events whose ids are in other applied loads: either the same usage, or identical-looking usage
+    # from another source.
     in_loads: int = 0
 
 

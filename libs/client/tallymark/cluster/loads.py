@@ -1,4 +1,4 @@
-"""Loads: events that count for a metric together, once they are applied, and can be taken back together."""
+"""`client.loads`: staging a set of events, then applying it to a metric or reverting it as a whole."""
 
 from __future__ import annotations
 
@@ -30,40 +30,41 @@ _BEGUN_MAX: Final = 10_000  # loads of which a client knows the version that it 
 
 
 class LoadVersion(msgspec.Struct, frozen=True, kw_only=True):
-    """A version of a load that is staged."""
+    """A staged version of a load."""
 
-    code: str  # of its events
+    code: str  # the metric code under which to send and query this version's events
     created_at: dt.datetime
-    is_complete: bool  # False: its events are still being stored, or their sender was cut off
+    is_complete: bool  # False if its events are still being stored, or the upload was interrupted
 
 
 class Load(msgspec.Struct, frozen=True, kw_only=True):
-    """A load of a metric.
+    """A named set of events that count for a metric together.
 
-    Send its events as those of the metric `code`, with `ingest` or `ingest_columns`; queries with that code answer about this load
-    alone.
+    To add events, pass `code` as the metric code to `ingest` or `ingest_columns`. A query with that code covers only this load.
     """
 
     name: str
-    metric_code: str
+    metric_code: str  # the metric that the load counts for
     state: LoadState
-    code: str  # of the version that the call was about; from `get` and `list`: of the newest staged one, or else of the applied one
-    is_replaced: bool  # whether a staged version waits to replace the applied version
+    # The code of the version that the call acted on. From `get` and `list`: the newest staged version, or else the applied
+    # version.
+    code: str
+    is_replaced: bool  # whether a complete staged version is waiting to replace the applied version
     created_at: dt.datetime
-    changed_at: dt.datetime | None  # when it was applied or reverted last; None: never
-    applied_code: str = ""  # of the events that were applied last; "": none were
-    versions: list[LoadVersion] = []  # the staged ones, the oldest first
+    changed_at: dt.datetime | None  # when the load was last applied or reverted; None if never
+    applied_code: str = ""  # the code of the most recently applied version; "" if none
+    versions: list[LoadVersion] = []  # the staged versions, oldest first
 
 
 class AsyncLoads:
-    """The loads of metrics: `client.loads`.
+    """Bulk loads that are applied and reverted as a whole: `client.loads`.
 
-    A load's events are durable at once, but count only from `apply` on, and until `revert`. Both take the same short time for any
-    number of events. Every call takes `timeout`, in seconds, and raises `UnavailableError` if the service couldn't answer within
-    it; every call can be repeated.
+    A load's events are durable immediately, but count only between `apply` and `revert`. Both calls are fast, regardless of the
+    number of events. Every call is safe to retry, takes `timeout`, in seconds, and raises `UnavailableError` if the service
+    doesn't respond in time.
 
-    A load can have several versions, begun by several programs. They don't disturb each other, and a call that comes late, because its
-    caller gave up, changes nothing that is newer.
+    Several programs can stage versions of the same load without interfering with each other. A request that arrives after its
+    caller timed out never overwrites a newer change.
     """
 
     def __init__(self, client: AsyncQueryCalls) -> None:
@@ -80,18 +81,18 @@ class AsyncLoads:
         mark: str = "",
         timeout: float | None = None,
     ) -> Load:
-        """Begin a load, or go on with one whose events are still staged.
+        """Create a load, or resume a load that is still staged, and return it. Send the events under its `code`.
 
         Args:
-            metric_code: the metric for which the events shall count.
+            metric_code: the metric that the events count for.
             name: the load's name, such as "aws-2026-11".
-            replace: True: begin a new version. The version that was applied counts until the new one is applied. Of a load's staged
-                versions, the last eight are kept.
-            mark: as for `begin`, if the call begins the load.
-            timeout: seconds, retries included.
+            replace: start a new version. The applied version keeps counting until the new version is applied. A load keeps
+                its last eight staged versions.
+            mark: as for `begin`; used only if the call starts a version.
+            timeout: in seconds, including retries.
 
         Raises:
-            AlreadyExistsError: the load was applied already, and `replace` isn't set.
+            AlreadyExistsError: the load was already applied, and `replace` is False.
             NotFoundError: no metric has this code.
             InvalidRequestError: the metric counts distinct values, or the name is invalid.
         """
@@ -112,29 +113,32 @@ class AsyncLoads:
     async def begin(
         self, metric_code: str, name: str, *, mark: str = "", timeout: float | None = None
     ) -> Load:
-        """Begin a new version that can't be applied before `complete`, for events of which a part alone would be wrong.
+        """Start a new version that can't be applied until `complete` is called, and return the load.
+
+        Use this instead of `create` when a partial upload must never count.
 
         Args:
-            metric_code: as for `create`.
-            name: as for `create`.
-            mark: 16 hexadecimal digits, with which the version's code ends; "": random ones. The same call again returns the version.
-            timeout: seconds, retries included.
+            metric_code: the metric that the events count for.
+            name: the load's name.
+            mark: 16 hexadecimal digits that end the version's code; "" picks random digits. A retry with the same mark
+                returns the same version.
+            timeout: in seconds, including retries.
         """
         check_load_name(name)
         code = version_code(metric_code, mark or self.new_mark())
         return _single(await self._call(LoadCreate(metric_code, name, True, code), LoadsResult, timeout))
 
     def new_mark(self) -> str:
-        """Return a mark for `begin`. Versions of several metrics may share it."""
+        """Return a random `mark` for `begin`. Versions of several metrics may share a mark."""
         return f"{self._client._rng.getrandbits(64):0{MARK_DIGITS}x}"
 
     async def complete(
         self, metric_code: str, name: str, version: Load | str, *, timeout: float | None = None
     ) -> Load:
-        """Say that a version has all its events, so that it can be applied; or go on with it, to add some.
+        """Declare a version complete so that it can be applied, and return the load. Also resumes a version to add events.
 
         Raises:
-            NotFoundError: a later version took its place, or it was discarded.
+            NotFoundError: a later version replaced this version, or it was discarded.
         """
         code = _code(version)
         load = _single(await self._call(LoadCreate(metric_code, name, False, code), LoadsResult, timeout))
@@ -145,19 +149,20 @@ class AsyncLoads:
     async def apply(
         self, metric_code: str, name: str, version: Load | str | None = None, *, timeout: float | None = None
     ) -> Load:
-        """Have a load count, in place of its earlier version. Every total has it once the call returns.
+        """Make a version of a load count, replacing any earlier version, and return the load.
 
-        An event whose id the metric has already counts twice from then on: `repeats` finds such events.
+        Every total includes the load when the call returns. An event whose id the metric already has then counts twice: use
+        `repeats` to find such events first.
 
         Args:
-            metric_code: the metric.
+            metric_code: the load's metric.
             name: the load's name.
-            version: the version to apply, or its code. None: the version that this client has begun last; if it has begun none since it
-                applied one, the newest complete one.
-            timeout: seconds, retries included.
+            version: the version to apply, or its code. None selects the version that this client last started with `create`
+                and has not applied yet, or else the newest complete version.
+            timeout: in seconds, including retries.
 
         Raises:
-            NotFoundError: the metric has no such load, or a later version took the place of this one.
+            NotFoundError: the metric has no such load, or a later version replaced this version.
             InvalidRequestError: the version is incomplete.
         """
         wanted = self._begun.get((metric_code, name), "") if version is None else _code(version)
@@ -171,8 +176,8 @@ class AsyncLoads:
             found = _single(await ask(LoadApply(metric_code, name, wanted, info.changed_at_ns), LoadsResult))
             if found.applied_code != wanted:
                 raise UnavailableError(
-                    f"the server's release has applied another version of the load {name!r}: go on with the upgrade, and apply "
-                    "this one again",
+                    f"a server of an older release applied another version of the load {name!r}: finish the upgrade, and apply "
+                    "this version again",
                     retriable=False,
                 )
             return found
@@ -184,9 +189,10 @@ class AsyncLoads:
     async def repeats(
         self, metric_code: str, name: str, version: Load | str | None = None, *, timeout: float | None = None
     ) -> LoadRepeats:
-        """Return the events of a load whose ids the metric has from elsewhere, as when a file was loaded without the load, too.
+        """Find the events of a load whose ids the metric already has, for example because the file was also ingested directly.
 
-        The service knows an id for 35 days after it last came. The call reads the whole load: the version given, or else the newest one.
+        The service remembers an id for 35 days after it last arrived. The call reads all events of `version`, by default the
+        newest version.
 
         Raises:
             NotFoundError: the metric has no such load.
@@ -202,7 +208,7 @@ class AsyncLoads:
         return await load_repeats.repeats(self._client, metric_code, code, others, timeout=timeout)
 
     async def revert(self, metric_code: str, name: str, *, timeout: float | None = None) -> Load:
-        """Have a load count no more. `apply` has it count again. Sealed periods keep it.
+        """Remove a load from the totals, except in sealed periods, and return it. `apply` makes it count again.
 
         Raises:
             NotFoundError: the metric has no such load, or another version was applied during the call.
@@ -221,17 +227,18 @@ class AsyncLoads:
     async def discard(
         self, metric_code: str, name: str, version: Load | str | None = None, *, timeout: float | None = None
     ) -> None:
-        """Forget a version of a load and all earlier versions, but not the version that counts.
+        """Discard a version of a load and all earlier versions, except the version that currently counts.
 
         Args:
-            metric_code: the metric.
+            metric_code: the load's metric.
             name: the load's name.
-            version: the last version to forget, or its code. None: the version that this client has begun last, or else the newest.
-            timeout: seconds, retries included.
+            version: the newest version to discard, or its code. None selects the version that this client last started with
+                `create`, or else the newest version.
+            timeout: in seconds, including retries.
 
         Raises:
             NotFoundError: the metric has no such load.
-            InvalidRequestError: the load counts, and has no staged version: revert it first.
+            InvalidRequestError: the load is applied and has no staged version: revert it first.
         """
         last = self._begun.get((metric_code, name), "") if version is None else _code(version)
 
@@ -249,14 +256,18 @@ class AsyncLoads:
             del self._begun[metric_code, name]
 
     async def get(self, metric_code: str, name: str, *, timeout: float | None = None) -> Load:
-        """Return a load. Raises NotFoundError."""
+        """Return a load by name.
+
+        Raises:
+            NotFoundError: the metric has no such load.
+        """
         for load in await self.list(metric_code, timeout=timeout):
             if load.name == name:
                 return load
         raise _unknown(metric_code, name)
 
     async def list(self, metric_code: str, *, timeout: float | None = None) -> list[Load]:
-        """Return the loads of a metric, the oldest first."""
+        """Return a metric's loads, oldest first."""
         found: LoadsResult = await self._call(LoadList(metric_code), LoadsResult, timeout)
         return [load_of(info) for info in found.loads if info.name]
 

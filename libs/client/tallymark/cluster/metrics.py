@@ -1,4 +1,4 @@
-"""The metrics of a cluster: create, read, change and delete their schemas."""
+"""`client.metrics`: creating, reading, updating and deleting metric schemas."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ _LIST: Final = MetricList(aggregations=len(AggType))
 
 
 class AsyncMetrics:
-    """The metrics of a cluster: `client.metrics`. Every call takes `timeout`, in seconds.
+    """Metric definitions: `client.metrics`.
 
-    Every call raises `UnavailableError` or `BackpressureError` if the service couldn't answer within the timeout
-    (call again), and `InvalidRequestError` if the request can never succeed.
+    Every call takes `timeout`, in seconds. It raises `UnavailableError` or `BackpressureError` if the service doesn't respond
+    in time (call again), and `InvalidRequestError` if the request can never succeed.
     """
 
     def __init__(self, client: AsyncQueryCalls) -> None:
@@ -40,12 +40,11 @@ class AsyncMetrics:
         self._call = client._call
 
     async def create(self, schema: MetricSchema, *, timeout: float | None = None) -> MetricSchema:
-        """Create a metric; events for it are accepted from then on.
+        """Create a metric and return its stored schema. Events for the metric are accepted from then on.
 
         Raises:
-            AlreadyExistsError: the code is taken. If `identical` is set, the existing schema equals this one, and
-                nothing is left to do.
-            InvalidRequestError: the schema breaks a rule.
+            AlreadyExistsError: the code is in use. If the error's `identical` is True, the existing schema equals this one.
+            InvalidRequestError: the schema is invalid.
         """
         _check_schema(schema)
         try:
@@ -57,14 +56,15 @@ class AsyncMetrics:
         return _single(result, schema)
 
     async def update(self, schema: MetricSchema, *, timeout: float | None = None) -> MetricSchema:
-        """Change a metric: add or retire thresholds, add values to a dimension, or change the description.
+        """Replace a metric's schema, and return the stored schema.
 
-        The metric gets this whole schema. To change some of it, whatever others change at the same time, use `edit`. A call that its
-        caller has given up undoes no later one.
+        An update can add or retire thresholds, add values to a dimension, or change the description. To change part of the
+        schema without overwriting concurrent changes, use `edit`. An update that arrives after its caller timed out never
+        overwrites a newer update.
 
         Raises:
             NotFoundError: no metric has this code.
-            InvalidRequestError: any other change.
+            InvalidRequestError: the schema has a change that isn't allowed.
         """
         _check_schema(schema)
 
@@ -77,9 +77,10 @@ class AsyncMetrics:
     async def edit(
         self, code: str, edited: Callable[[MetricSchema], MetricSchema], *, timeout: float | None = None
     ) -> MetricSchema:
-        """Change a metric to what a function makes of its schema. If others change the metric meanwhile, the function is called again.
+        """Update a metric with the function `edited`, which maps the current schema to the new one. Return the stored schema.
 
-        The function runs on the client's event loop. A `Client` runs its event loop on a thread of its own.
+        If the metric changes concurrently, the function is called again with the newer schema. It runs on the client's event
+        loop, which for a `Client` is on a background thread.
 
         Raises:
             NotFoundError: no metric has this code.
@@ -110,23 +111,22 @@ class AsyncMetrics:
         raise unknown_metric(code)
 
     async def list(self, *, timeout: float | None = None) -> list[MetricSchema]:
-        """Return all metrics' schemas, by code."""
+        """Return the schemas of all metrics, sorted by code."""
         result = await self._call(_LIST, MetricsResult, timeout)
         return sorted((info.schema for info in result.metrics), key=lambda schema: schema.code)
 
     async def zones(self, codes: Iterable[str], *, timeout: float | None = None) -> dict[str, ZoneTable]:
-        """Return by metric code the clock changes that the metric's days and billing periods follow.
+        """Return, by metric code, the table of UTC offsets that the metric's days and billing periods follow.
 
-        They can differ from this machine's time zone data. A table's `offset_at(seconds)` returns by how many seconds
-        the metric's clocks are ahead of UTC. Codes without a metric are left out; an older server returns no tables
-        at all.
+        A table can differ from this machine's time zone data. Its `offset_at(seconds)` returns how many seconds the metric's
+        local time is ahead of UTC at that Unix time. Unknown codes are omitted, and an older server returns no tables.
         """
         wanted = list(codes)
         result = await self._call(MetricList(wanted, aggregations=len(AggType)), MetricsResult, timeout)
         return {info.schema.code: info.zone for info in result.metrics if info.zone is not None}
 
     async def delete(self, code: str, *, timeout: float | None = None) -> None:
-        """Delete a metric: events for it are refused from then on. Stored events stay, under the deleted metric.
+        """Delete a metric. New events for it are rejected; stored events remain under the deleted metric.
 
         Raises:
             NotFoundError: no metric has this code.
@@ -139,11 +139,11 @@ class AsyncMetrics:
 
 
 class Backfilled(msgspec.Struct, frozen=True, kw_only=True):
-    """What a metric has got of another one's earlier events."""
+    """The result of `backfill`: the earlier events that a derived metric received from its source metric."""
 
-    load: str  # the name of the load that has them
-    events: int
-    accounts: int
+    load: str  # the name of the load that contains the events
+    events: int  # the number of events
+    accounts: int  # the number of accounts that they belong to
 
 
 async def _info(ask: Ask, code: str) -> MetricInfo | None:
@@ -170,15 +170,17 @@ def _single(result: MetricsResult, sent: MetricSchema) -> MetricSchema:
         # An empty source stands for none.
         if getattr(sent, field) not in (None, EventSource()) and getattr(made, field) is None:
             raise UnavailableError(
-                f"the server's release doesn't know a metric's {field}: the metric was stored without",
+                f"the server's release doesn't know a metric's {field}: the metric was stored without it",
                 retriable=False,
             )
     for field in ("account", "where"):
         if sent.source and made.source and getattr(sent.source, field) != getattr(made.source, field):
             raise UnavailableError(
-                f"the server's release doesn't know a source's {field}: the metric was stored without",
+                f"the server's release doesn't know a source's {field}: the metric was stored without it",
                 retriable=False,
             )
     if sent.has_retired_thresholds and not made.has_retired_thresholds:
-        raise UnavailableError("the server's release retires no threshold: they stay active", retriable=False)
+        raise UnavailableError(
+            "the server's release can't retire thresholds: they stay active", retriable=False
+        )
     return made

@@ -1,4 +1,4 @@
-"""Operations, which the server finishes by itself, and the audit log: `client.operations`."""
+"""`client.operations`: reading the audit log, and submitting and awaiting operations that run on the server."""
 
 from __future__ import annotations
 
@@ -20,26 +20,26 @@ from tallymark_protocol.periods.instants import from_ns
 
 
 class Operation(msgspec.Struct, frozen=True, kw_only=True):
-    """An entry of the audit log: an operation, or a change of a definition, a grant or a key."""
+    """An audit log entry: an operation, or a change to a definition, a grant or a key."""
 
-    name: str
+    name: str  # identifies the entry
     kind: str  # such as "correct", "grant" or "key_create"
     state: Literal["running", "done", "failed"]
     requested_at: dt.datetime
-    finished_at: dt.datetime | None
-    key: str  # the name of the caller's key; "": the caller has shown none
-    accounts: list[str]  # names, or numbers as text; empty: no particular account
-    metrics: list[str]
-    subject: str  # such as the name of a correction, a load or a key
-    reason: str
-    error: str  # why it has failed
-    done: int  # of `total` units of work
+    finished_at: dt.datetime | None  # None while the operation is running
+    key: str  # the name of the caller's key; "" if the caller sent none
+    accounts: list[str]  # names, or numbers as text; empty if no particular account is affected
+    metrics: list[str]  # the codes of the affected metrics
+    subject: str  # what was changed, such as the name of a correction, a load or a key
+    reason: str  # the reason that the caller gave
+    error: str  # why the operation failed; "" if it did not
+    done: int  # the completed units of work, out of `total`
     total: int
-    waits_for: str  # "": it makes progress
+    waits_for: str  # what a running operation is blocked on; "" if it is making progress
 
 
 class AsyncOperations:
-    """The audit log of a cluster: `client.operations`. It needs the right `manage` or `admin`."""
+    """The cluster's audit log: `client.operations`. Reading it needs the `manage` or `admin` right."""
 
     def __init__(self, client: AsyncCalls) -> None:
         self._client = client
@@ -53,7 +53,17 @@ class AsyncOperations:
         running: bool = False,
         timeout: float | None = None,
     ) -> AsyncIterator[Operation]:
-        """Iterate over the entries, the newest first: of an `account`, of the `key` with a name, or of `running` operations."""
+        """Iterate over the audit log, newest first.
+
+        Args:
+            account: only entries about this account.
+            key: only entries made with the key of this name.
+            running: only operations that are still running.
+            timeout: in seconds, for each page.
+
+        Raises:
+            UnavailableError: no response within the timeout; call again.
+        """
         number = None if account is None else await self._client._number_of(account, timeout)
         asked = messages.AuditList(number, key, running)
         while True:
@@ -79,7 +89,7 @@ class AsyncOperations:
             if entry.heartbeats != heartbeats:
                 deadline, heartbeats = client._deadline(timeout), entry.heartbeats
             elif loop.time() >= deadline:
-                text = f"the operation {name} goes on by itself: {entry.waits_for or 'it is still running'}"
+                text = f"the operation {name} continues in the background: {entry.waits_for or 'it is still running'}"
                 raise UnavailableError(text, code=ErrorCode.TIMEOUT, details={"operation": name})
 
     @contextlib.asynccontextmanager

@@ -1,4 +1,4 @@
-"""Senders: usage that the cluster reports to Stripe's billing meters, or to any HTTPS address."""
+"""`client.senders`: managing the server jobs that report usage to Stripe's billing meters or to an HTTPS endpoint."""
 
 from __future__ import annotations
 
@@ -38,58 +38,57 @@ Change = TypeVar("Change", SenderCreate, SenderPause, SenderResume, SenderDelete
 
 
 class Backlog(msgspec.Struct, frozen=True, kw_only=True):
-    """Usage that wasn't reported."""
+    """Usage that a sender has not reported."""
 
     amount: int | Decimal  # in the metric's units
-    accounts: int
-    examples: list[str]  # some of the accounts, refused ones with the cause
+    accounts: int  # the number of accounts affected
+    examples: list[str]  # some of those accounts, with the cause if the endpoint refused them
 
 
 class Unclear(msgspec.Struct, frozen=True, kw_only=True):
-    """A report that the endpoint may have or not: `settle` says which."""
+    """A report that the endpoint may or may not have received. Check the endpoint, then call `senders.settle`."""
 
-    identifier: str  # under which the endpoint would have it
+    identifier: str  # the report's identifier at the endpoint
     account: str
-    period: Period
-    amount: int | Decimal
-    planned_at: dt.datetime  # shortly before the first attempt
+    period: Period  # the time range of the reported usage
+    amount: int | Decimal  # in the metric's units
+    planned_at: dt.datetime  # shortly before the first delivery attempt
 
 
 class Sender(msgspec.Struct, frozen=True, kw_only=True):
-    """A sender, and how far it was behind at `checked_at`."""
+    """A sender's configuration, and its backlog as of `checked_at`."""
 
     id: str
     kind: str  # "stripe" or "cloudevents"
     url: str
     metric_code: str
-    event_name: str
+    event_name: str  # the Stripe meter's event name, or the CloudEvents type
     name: str
-    account_ids: list[int]  # empty: all accounts
-    accounts: list[str]  # the same accounts as they were named
-    start: dt.datetime  # earlier usage isn't reported
+    account_ids: list[int]  # the accounts whose usage is reported; empty for all
+    accounts: list[str]  # the same accounts, as they were given to `create`
+    start: dt.datetime  # usage before this time isn't reported
     created_at: dt.datetime
-    ledger_code: str  # the metric that has what was reported
-    report_time: str  # which second of an hour its reports carry: "end" or "start"
-    paused: str  # why nothing is sent; "" while it is
-    last_error: str  # "" if the last report was taken
-    owner: str  # the alerts instance that sends
-    checked_at: dt.datetime | None  # None: not yet
-    behind: Backlog  # all that is still to be reported, `unknown` and `refused` included
-    unknown: Backlog  # of accounts without a customer
-    refused: Backlog  # of accounts that the endpoint refuses, or has refused after it had taken their reports
-    expired: Backlog  # too late to be reported: invoice it by hand
-    unclear: list[Unclear]  # the first of them
-    unclear_count: int
-    notes: list[
-        str
-    ]  # what to know, though reports go on: such as that the key may not ask which of them were rejected later
+    ledger_code: str  # the code of the metric that holds the sender's report log
+    report_time: str  # whether reports are stamped with the "end" or the "start" of their hour
+    paused: str  # why the sender is paused; "" if it is running
+    last_error: str  # "" if the endpoint accepted the last report
+    owner: str  # the alerts instance that runs the sender
+    checked_at: dt.datetime | None  # when the backlog was last computed; None if never
+    behind: Backlog  # all usage still to be reported, including `unknown` and `refused`
+    unknown: Backlog  # usage of accounts without a Stripe customer
+    refused: Backlog  # usage of accounts whose reports the endpoint refused, or accepted and later rejected
+    expired: Backlog  # usage that is too old to report: invoice it manually
+    unclear: list[Unclear]  # the first reports with an unknown outcome
+    unclear_count: int  # the number of all reports with an unknown outcome
+    # Warnings that don't stop reporting, such as that the Stripe key may not query which reports were rejected later.
+    notes: list[str]
 
 
 class AsyncSenders:
-    """The senders of a cluster: `client.senders`. Every call takes `timeout`, in seconds.
+    """Server jobs that report usage to Stripe or to a URL: `client.senders`.
 
-    Every call raises `UnavailableError` or `BackpressureError` if the service couldn't answer within the timeout (call again), and
-    `InvalidRequestError` if the request can never succeed.
+    Every call takes `timeout`, in seconds. It raises `UnavailableError` or `BackpressureError` if the service doesn't respond
+    in time (call again), and `InvalidRequestError` if the request can never succeed.
     """
 
     def __init__(self, client: AsyncCalls) -> None:
@@ -118,29 +117,29 @@ class AsyncSenders:
         report_time: str | None = None,
         timeout: float | None = None,
     ) -> Sender:
-        """Have a metric's usage reported, hour by hour, each unit once.
+        """Create a sender that reports a metric's usage hour by hour, each unit exactly once, and return it.
 
-        The same call again returns the existing sender; with another `secret` or `report_time` it changes these. A sender that is created again after its
-        deletion reports nothing twice; with a `start` before the deletion it leaves nothing out.
+        Repeating the call returns the existing sender, and updates its `secret` and `report_time` if they differ. A sender that
+        is deleted and created again reports nothing twice. With a `start` before the deletion, it also misses nothing.
 
         Args:
-            metric_code: a COUNT metric, of which counts are reported, or a SUM metric. Stripe takes whole numbers: of a metric with
-                decimals it gets the stored ones, 1250 for 12.5 with two decimals.
-            secret: Stripe's secret key; for another address a bearer token, or "". The service doesn't give it out again.
-            kind: "stripe" or "cloudevents"; None: CloudEvents if there is a URL, else Stripe.
-            url: where reports go; "": Stripe's address.
-            event_name: that of Stripe's meter, or the type of CloudEvents; "": the metric's code.
-            name: another name makes another sender with a ledger of its own, as for a second account at Stripe.
-            account_ids: only usage of these accounts, by number or by name; None or empty: of all.
-            start: report no earlier usage; the hour in which it lies is reported whole. None: now.
-            report_time: the time that reports carry: "end" for the last second of their hour, "start" for the first one; None: the end, or
-                as before.
-            timeout: seconds, retries included.
+            metric_code: a COUNT or SUM metric. Stripe accepts only integers, so it receives stored integers: 1250 for 12.5
+                with two decimals.
+            secret: the Stripe secret key. For another URL, a bearer token or "". The service never returns it.
+            kind: "stripe" or "cloudevents". None means CloudEvents if `url` is given, and Stripe otherwise.
+            url: where to send reports; "" uses Stripe's address.
+            event_name: the Stripe meter's event name, or the CloudEvents type; "" uses the metric's code.
+            name: a different name creates a separate sender with its own report log, for example for a second Stripe account.
+            account_ids: report only these accounts, by name or number; None or empty reports all.
+            start: report usage from the start of the hour that contains this instant; None means now.
+            report_time: "end" stamps reports with the last second of their hour, "start" with the first. None keeps an
+                existing sender's setting, and means "end" for a new sender.
+            timeout: in seconds, including retries.
 
         Raises:
-            NotFoundError: there is no such metric.
-            AlreadyExistsError: there is a sender to the same meter for other accounts.
-            ServerError: the service is of an earlier release, and has created the sender with reports of the hour's end.
+            NotFoundError: no metric has this code.
+            AlreadyExistsError: a sender to the same meter exists for different accounts.
+            ServerError: the service runs an older release, which created the sender but ignored `report_time`.
         """
         wished = accounts_of(account_ids)
         accounts = [
@@ -166,12 +165,12 @@ class AsyncSenders:
         return made
 
     async def list(self, *, timeout: float | None = None) -> list[Sender]:
-        """Return all senders, the oldest first."""
+        """Return all senders, oldest first."""
         result = await self._call(SenderList(), SendersResult, timeout)
         return [sender_of(info) for info in result.senders]
 
     async def get(self, sender_id: str, *, timeout: float | None = None) -> Sender:
-        """Return a sender.
+        """Return a sender and its backlog.
 
         Raises:
             NotFoundError: no sender has this id.
@@ -182,15 +181,20 @@ class AsyncSenders:
         raise NotFoundError(f"no sender has the id {sender_id!r:.80}")
 
     async def pause(self, sender_id: str, *, timeout: float | None = None) -> Sender:
-        """Have a sender send nothing until it is resumed; raises NotFoundError."""
+        """Stop a sender's reports until `resume` is called, and return the sender.
+
+        Raises:
+            NotFoundError: no sender has this id.
+        """
         return await self._change(SenderPause(sender_id), timeout)
 
     async def resume(
         self, sender_id: str, *, start: Instant | None = None, timeout: float | None = None
     ) -> Sender:
-        """Have a paused sender go on, and try refused accounts again at once.
+        """Resume a paused sender, retry refused accounts immediately, and return the sender.
 
-        With `start`, usage before it is left out from now on. A sender of a cluster that was restored from a backup needs one.
+        With `start`, the sender skips all usage before that instant. `start` is required after the cluster was restored from
+        a backup.
 
         Raises:
             NotFoundError: no sender has this id.
@@ -199,7 +203,7 @@ class AsyncSenders:
         return await self._change(SenderResume(sender_id, since), timeout)
 
     async def delete(self, sender_id: str, *, timeout: float | None = None) -> None:
-        """Delete a sender. Its ledger stays, as a record of what was reported.
+        """Delete a sender. Its report log remains as a record of what was reported.
 
         Raises:
             NotFoundError: no sender has this id.
@@ -213,22 +217,25 @@ class AsyncSenders:
     async def settle(
         self, sender_id: str, identifier: str, *, taken: bool, timeout: float | None = None
     ) -> Sender:
-        """Say whether the endpoint has a report. A report that the endpoint lacks is made anew.
+        """Record whether the endpoint has a report (`taken`), and return the sender. A missing report's usage is sent again.
 
-        Ask the endpoint first: a report that it has all the same counts twice then. The endpoint may lack a report that it has taken, as
-        where Stripe rejects it later.
+        Check the endpoint first: if it does have the report, `taken=False` makes the usage count twice. An accepted report can
+        also be missing, for example when Stripe rejects it later.
 
         Raises:
-            NotFoundError: there is no such sender, or no such report.
-            InvalidRequestError: the sender still finds out by itself.
-            AlreadyExistsError: the report is known to be missing.
+            NotFoundError: there is no such sender or report.
+            InvalidRequestError: the sender is still determining the outcome itself.
+            AlreadyExistsError: the report is already recorded as missing.
         """
         return _single(await self._call(SenderSettle(sender_id, identifier, taken), SendersResult, timeout))
 
     async def set_customers(self, customers: Mapping[Account, str], *, timeout: float | None = None) -> int:
-        """Store which Stripe customer accounts are, for all senders; "" for none any more. Return how many accounts have one.
+        """Map accounts to Stripe customer ids for all senders, and return how many accounts have a mapping.
 
-        An account whose name begins with `cus_` is that customer, and needs nothing stored.
+        An id of "" removes the account's mapping. An account whose name starts with `cus_` is that customer, and needs no mapping.
+
+        Raises:
+            InvalidRequestError: `customers` is empty.
         """
         if not customers:
             raise InvalidRequestError("there are no customers to store")
@@ -246,7 +253,7 @@ class AsyncSenders:
         return count
 
     async def customers(self, *, timeout: float | None = None) -> dict[int, str]:
-        """Return the stored customers by account number."""
+        """Return the stored Stripe customer ids, by account number."""
         result: CustomersResult = await self._call(SenderCustomers(), CustomersResult, timeout)
         return result.customers
 
@@ -309,5 +316,5 @@ def sender_of(info: SenderInfo) -> Sender:
 
 def _single(result: SendersResult) -> Sender:
     if not result.senders:
-        raise ServerError("the service named no sender")
+        raise ServerError("the service's response contains no sender")
     return sender_of(result.senders[0])

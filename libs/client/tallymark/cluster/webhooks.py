@@ -1,4 +1,4 @@
-"""Webhooks: endpoints to which the cluster posts alerts, and their dead letters."""
+"""`client.webhooks`: managing the URLs to which the cluster posts alerts, and their dead letters."""
 
 from __future__ import annotations
 
@@ -33,21 +33,21 @@ SECRET_BYTES: Final = 32
 
 
 class Webhook(msgspec.Struct, frozen=True, kw_only=True):
-    """An endpoint to which alerts are posted, and the state of its deliveries."""
+    """A URL to which alerts are posted, and its delivery status."""
 
     id: str
     url: str
-    account_ids: list[int]  # empty: all accounts
-    accounts: list[str]  # the same accounts by name, or by number where they have none
-    metric_codes: list[str]  # empty: all metrics
+    account_ids: list[int]  # the accounts whose alerts are posted; empty for all
+    accounts: list[str]  # the same accounts by name, or by number if they have no name
+    metric_codes: list[str]  # the metrics whose alerts are posted; empty for all
     description: str
     created_at: dt.datetime
-    secret: str  # only from `create`; "" everywhere else, because the service doesn't give it out again
-    pending: int  # failed deliveries that will be tried again
-    dead: int  # dead letters
-    paused: str  # why new alerts aren't tried; "" while they are
-    last_error: str  # of the last attempt; "" if it succeeded
-    owner: str  # the alerts instance that delivers; "" while none does
+    secret: str  # the signing secret; "" except in the result of `create`
+    pending: int  # the number of failed deliveries that will be retried
+    dead: int  # the number of dead letters
+    paused: str  # why delivery of new alerts is paused; "" if it is running
+    last_error: str  # the error of the last attempt; "" if it succeeded
+    owner: str  # the alerts instance that delivers; "" if there is none at present
 
     def __repr__(self) -> str:
         """Leave the secret out, because printed objects end up in logs."""
@@ -58,23 +58,23 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
     """An alert that could not be delivered to a webhook."""
 
     alert: Alert
-    attempts: int
-    first_at: dt.datetime  # the first attempt
-    last_at: dt.datetime
+    attempts: int  # the number of delivery attempts
+    first_at: dt.datetime  # the time of the first attempt
+    last_at: dt.datetime  # the time of the last attempt
     error: str  # the error of the last attempt
 
 
 class DeadLetters(list[DeadLetter]):
-    """Dead letters, the oldest first. `total` is the number of all dead letters."""
+    """A list of dead letters, oldest first. `total` counts all of the webhook's dead letters, including those not listed."""
 
     total: int
 
 
 class AsyncWebhooks:
-    """The webhooks of a cluster: `client.webhooks`. Every call takes `timeout`, in seconds.
+    """Webhooks that receive alerts: `client.webhooks`.
 
-    Every call raises `UnavailableError` or `BackpressureError` if the service couldn't answer within the timeout
-    (call again), and `InvalidRequestError` if the request can never succeed.
+    Every call takes `timeout`, in seconds. It raises `UnavailableError` or `BackpressureError` if the service doesn't respond
+    in time (call again), and `InvalidRequestError` if the request can never succeed.
     """
 
     def __init__(self, client: AsyncCalls) -> None:
@@ -92,20 +92,19 @@ class AsyncWebhooks:
         from_start: bool = False,
         timeout: float | None = None,
     ) -> Webhook:
-        """Create a webhook: the service posts alerts to a URL, signed as Standard Webhooks says, each at least once.
+        """Create a webhook and return it. The service posts each alert at least once, signed according to Standard Webhooks.
 
-        Only this call returns the `secret` with which a receiver verifies alerts. The same call with the same secret
-        again returns the existing webhook.
+        Only this call returns the `secret` that the receiver needs to verify alerts. Repeating the call with the same secret
+        returns the existing webhook.
 
         Args:
-            url: `https://…` or `http://…`. Its addresses must be public, unless the service's configuration allows
-                others.
-            secret: "whsec_" and the base64 of 24 to 64 bytes; None: the client makes one.
-            account_ids: only alerts of these accounts, by number or by name; None or empty: of all.
-            metric_codes: only alerts of these metrics; None or empty: of all.
-            description: a note for people.
-            from_start: True: post all alerts from the first one on; False: only those raised from now on.
-            timeout: seconds, retries included.
+            url: `https://…` or `http://…`. It must resolve to public addresses, unless the service is configured to allow others.
+            secret: "whsec_" followed by the base64 of 24 to 64 bytes; None generates a secret.
+            account_ids: post only alerts of these accounts, by name or number; None or empty posts all.
+            metric_codes: post only alerts of these metrics; None or empty posts all.
+            description: free text.
+            from_start: also post all existing alerts, not only new alerts.
+            timeout: in seconds, including retries.
 
         Raises:
             InvalidRequestError: the URL or the secret is invalid, or there are too many webhooks.
@@ -129,12 +128,12 @@ class AsyncWebhooks:
         return _single(await self._call(message, WebhooksResult, timeout))
 
     async def list(self, *, timeout: float | None = None) -> list[Webhook]:
-        """Return all webhooks, the oldest first."""
+        """Return all webhooks, oldest first, without their secrets."""
         result = await self._call(WebhookList(), WebhooksResult, timeout)
         return [webhook_of(info) for info in result.webhooks]
 
     async def get(self, webhook_id: str, *, timeout: float | None = None) -> Webhook:
-        """Return a webhook.
+        """Return a webhook and its delivery status.
 
         Raises:
             NotFoundError: no webhook has this id.
@@ -161,7 +160,7 @@ class AsyncWebhooks:
     async def dead_letters(
         self, webhook_id: str, *, limit: int = 100, timeout: float | None = None
     ) -> DeadLetters:
-        """Return the alerts that could not be delivered to a webhook, the oldest first.
+        """Return up to `limit` alerts that could not be delivered to a webhook, oldest first.
 
         Raises:
             NotFoundError: no webhook has this id.
@@ -172,10 +171,13 @@ class AsyncWebhooks:
     async def redeliver(
         self, webhook_id: str, alert_ids: Iterable[str] | str | None = None, *, timeout: float | None = None
     ) -> Webhook:
-        """Try dead letters again as new deliveries: those of `alert_ids`, or (None) all. Also resume a paused webhook.
+        """Queue dead letters for delivery again, resume the webhook if it is paused, and return it.
+
+        `alert_ids` selects the dead letters; None selects all.
 
         Raises:
             NotFoundError: no webhook has this id.
+            InvalidRequestError: `alert_ids` is empty.
         """
         if alert_ids is None:
             listed = []
@@ -241,5 +243,5 @@ def _id(webhook_id: str) -> str:
 
 def _single(result: WebhooksResult) -> Webhook:
     if not result.webhooks:
-        raise ServerError("the service named no webhook")
+        raise ServerError("the service's response contains no webhook")
     return webhook_of(result.webhooks[0])

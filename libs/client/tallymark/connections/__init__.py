@@ -1,1 +1,1 @@
-"""Connections to the gateways of a cluster, what the client shows of itself, and the names that it has learned."""
+"""A client's connections to the cluster, its credentials, and its cache of account numbers."""

@@ -1,8 +1,8 @@
-"""The numbers of accounts by name, as a client has learned them.
+"""Resolves account names to numbers, and caches the results.
 
-A name keeps its number for ever, so the client doesn't ask for each event. But the cluster may lack a name that the client knows:
-somebody has the name forgotten, or the cluster is restored to an earlier state. Only a question registers the name again. So the
-client forgets all names when it connects to another gateway, and after `KEPT_SECONDS`.
+A name's number never changes, so the client doesn't look it up for each event. But the cluster can lose a name that the client
+has cached, when a caller forgets the name or the cluster is restored to an earlier state. Only a lookup registers the name
+again. The client therefore clears its cache when it connects to another gateway, and after `KEPT_SECONDS`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What every call of a client needs: a connection to the cluster, a deadline, and the numbers of accounts.
+"""`AsyncCalls`, the base class of all client calls: connection checks, deadlines and account number lookup.
 
-Each room above adds its calls to the class of a room below it, up to `AsyncClient`, which makes the objects that the
-classes refer to.
+Each higher subpackage adds its calls by subclassing a class of a lower subpackage. `AsyncClient` is the final subclass, and
+creates the objects that these classes use.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Follower(Protocol):
 
 
 class AsyncCalls:
-    """A client, as its calls see it."""
+    """The client state and helpers that every call uses."""
 
     _gateways: Gateways
     _names: NameCache
@@ -86,16 +86,16 @@ class AsyncCalls:
     async def account_number(
         self, account: Account, *, timeout: float | None = None, registers: bool = False
     ) -> int:
-        """Return the number under which an account's usage lies. A name that has no usage has one, too.
+        """Return the number under which an account's usage is stored. A name without usage also has a number.
 
         Args:
-            account: a number, which is returned, or a name.
-            timeout: seconds, retries included.
-            registers: whether to register a new name, so that it is listed.
+            account: an account name. A number is returned unchanged.
+            timeout: in seconds, including retries.
+            registers: whether to register a new name, so that `accounts.list` includes it.
 
         Raises:
-            InvalidRequestError: the account is neither a number nor a name.
-            UnavailableError: no answer within the timeout; call again.
+            InvalidRequestError: the account is neither a valid number nor a valid name.
+            UnavailableError: no response within the timeout; call again.
         """
         if not isinstance(account, str):
             return check_account_id(account)

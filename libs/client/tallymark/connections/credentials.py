@@ -1,4 +1,4 @@
-"""The key of a client, and the encryption of its connections, from arguments and the environment."""
+"""Builds a client's key and TLS settings from its arguments and environment variables."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ def identity_for(addresses: Sequence[str], key: str | None, tls: Tls | None) -> 
     if tls is None:
         tls = os.environ.get(AUTHORITY_VARIABLE) or None
     if not isinstance(key, str) or len(key) > CREDENTIAL_BYTES_MAX:
-        raise InvalidRequestError("a key is a text that begins with tm_")
+        raise InvalidRequestError("a key must be a string that begins with tm_")
     if key and tls is None:
         for address in addresses:
             host = _host_of(address)
             if host and not is_loopback(host):
                 raise InvalidRequestError(
-                    f"the key would go to {address} unencrypted: pass tls=True or the file of an authority, "
+                    f"the key would go to {address} unencrypted: pass tls=True or the path of a CA certificate, "
                     "or tls=False if the network is your own"
                 )
     return Identity(key.strip(), _context(tls))
@@ -64,4 +64,4 @@ def _context(tls: Tls | None) -> ssl.SSLContext | None:
     try:
         return ssl.create_default_context(cafile=str(tls))
     except (OSError, ValueError) as error:
-        raise InvalidRequestError(f"the authority in {tls} can't be used: {error}") from None
+        raise InvalidRequestError(f"the certificate authority in {tls} can't be used: {error}") from None

@@ -1,4 +1,7 @@
-"""The check of a node's client that works for other callers. The cluster sees the node's rights, and not theirs."""
+"""The permission check for a node's client that acts on behalf of other callers.
+
+The cluster sees only the node's rights, so the client must check each caller's rights itself.
+"""
 
 from __future__ import annotations
 

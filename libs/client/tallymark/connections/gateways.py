@@ -1,9 +1,8 @@
-"""Which node to talk to, in each role: links, topology, server time, and calls over them.
+"""Chooses the node to call for each role, and owns a client's links, the cluster topology and the server time.
 
-Owns every link of a client. Chunks go over one gateway link at a time; where it is lost or drains, a connector
-takes the next address, with jittered backoff, until a gateway answers. Links to query nodes and alerts instances are
-opened on demand and kept. The topology comes with the handshake. The client asks for it again every `refresh_seconds`,
-and when none of a role's nodes answers.
+Chunks go over one gateway link at a time. When that link is lost or draining, a connector tries the next address, with jittered
+backoff, until a gateway responds. Links to query nodes and alerts instances are opened on demand and kept open. The topology
+arrives with the handshake. The client refreshes it every `refresh_seconds`, and when no node of a role responds.
 """
 
 from __future__ import annotations

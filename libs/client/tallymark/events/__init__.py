@@ -1,1 +1,1 @@
-"""An event's way from a call to its receipt."""
+"""The SDK's ingest path: from an ingest call, through chunks and retries, to the receipt."""

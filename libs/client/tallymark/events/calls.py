@@ -1,7 +1,7 @@
-"""The calls that store events.
+"""The client calls that store events: `ingest`, `ingest_columns`, `check_columns` and `take_all`.
 
-An ingest call decides which of its events go into new chunks and which resume unresolved chunks, and builds its
-receipt or its exception. `sender` carries the chunks.
+An ingest call decides which of its events go into new chunks and which resume unresolved chunks, and builds the
+receipt or the exception. The `sender` module sends and retries the chunks.
 """
 
 from __future__ import annotations
@@ -197,31 +197,29 @@ class AsyncIngestCalls(AsyncCalls):
         delivery: DeliveryMode | None = None,
         timeout: float | None = None,
     ) -> Receipt:
-        """Store events, and return what became of each.
+        """Store events, and return a `Receipt` with each event's outcome.
 
-        A bad event doesn't fail the others: it is in `receipt.rejected`. If the outcome of some events stays unknown,
-        the call raises an `IngestError`. Then pass the very same `Event` objects again, or call the exception's
-        `retry()`. Both resume the unresolved chunks under their identities, so that nothing is counted twice; this
-        also works after a timeout or a cancelled call. A resumed chunk keeps the delivery mode of its first sending.
+        An invalid event doesn't fail the call: it appears in `receipt.rejected`. If the outcome of some events is unknown, the
+        call raises an `IngestError`. Then call the exception's `retry()`, or pass the same `Event` objects (not copies) again.
+        Both resume the original requests, so nothing is counted twice. This also works after a timeout or a cancellation. A
+        resumed request keeps its original delivery mode.
 
-        The client remembers unresolved events for half an hour, up to 4,096 chunks or 128 MiB, by their identity as
-        objects; beyond that, only event ids protect. To send a second event with the same content, make a new
-        `Event`.
+        The client remembers unresolved events by object identity for 30 minutes, up to 4,096 chunks or 128 MiB. Beyond that,
+        only event ids prevent double counting. To send a second event with the same content, create a new `Event`.
 
         Args:
-            events: one event or many; the client splits them into several requests where needed.
-            delivery: SYNC (the default): answer when the events are on a majority's disks. ASYNC: answer when a
-                leader has them in memory, where a crash can lose them. One event that says SYNC makes the whole call
-                SYNC.
-            timeout: seconds for the whole call, retries included.
+            events: one event or many. The client splits them into several requests if necessary.
+            delivery: SYNC (the default) returns when the events are on the disks of a quorum. ASYNC returns when the leader has
+                them in memory, where a crash can lose them. If any event specifies SYNC, the whole call is SYNC.
+            timeout: in seconds, for the whole call, including retries.
 
         Raises:
-            BackpressureError: the service had no room for the events until the timeout; wait and call again.
-            UnavailableError: the service, or a partition of it, couldn't be reached; call again.
-            OutcomeUnknownError: events may be stored or not, and can't be retried safely any more.
-            ServerError: the service failed; call again, or look at its logs.
-            InvalidRequestError: `events` has something else than events, or the service refused a whole chunk.
-            (All are `IngestError`s, with `receipt` and `retry()`, unless an argument is invalid.)
+            BackpressureError: the service had no capacity for the events before the timeout; wait and call again.
+            UnavailableError: the service, or one of its partitions, couldn't be reached; call again.
+            OutcomeUnknownError: the events may or may not be stored, and it is too late to retry them safely.
+            ServerError: the service failed; call again, or check its logs.
+            InvalidRequestError: `events` contains something that isn't an `Event`, or the service refused a whole chunk.
+            IngestError: each error above is also an `IngestError`, with `receipt` and `retry()`, unless an argument is invalid.
         """
         if isinstance(events, list):
             listed = list(events)
@@ -334,23 +332,23 @@ class AsyncIngestCalls(AsyncCalls):
         delivery: DeliveryMode | None = None,
         timeout: float | None = None,
     ) -> Receipt:
-        """Store many events of one metric, given as columns: several times faster than `Event` objects.
+        """Store many events of one metric, given as columns, and return a `Receipt`. Several times faster than `ingest`.
 
-        Each column is a numpy array of integers, an `array.array`, a list, or one value for all events. All columns
-        have the same length. Receipt, errors and `delivery` are as with `ingest`, but there are no `Event` objects to
-        pass again: after an exception, call its `retry()`.
+        Each column is a numpy array of integers, an `array.array`, a list, or a single value for all events. All columns must
+        have the same length. The errors are as for `ingest`. There are no `Event` objects to pass again, so after an
+        `IngestError`, call its `retry()`.
 
         Args:
             metric_code: the metric of all events.
-            account_ids: numbers, 0 to 2^64-1, or names.
+            account_ids: account names, or numbers from 0 to 2^64-1.
             values: integers (use `scale` for decimals), or strings for COUNT_UNIQUE of strings.
-            timestamps_ns: nanoseconds since the Unix epoch; None: the time when the event is stored.
-            ids: event ids; None: no event has one. A numpy array of bytes with two dimensions has an id in each row.
-            properties: by key one string for all events, or a list with a string or None (missing) for each. Faster for many
-                events: `PropertySets`.
-            operations: of `OperationType`, for COUNT_UNIQUE metrics.
-            delivery: as with `ingest`.
-            timeout: seconds for everything, retries included.
+            timestamps_ns: event times in nanoseconds since the Unix epoch; None uses the append time.
+            ids: event ids; None sends the events without ids. A two-dimensional numpy array of bytes holds one id per row.
+            properties: for each key, one string for all events, or a list with a string or None (missing) per event.
+                `PropertySets` is faster for many events.
+            operations: `OperationType` values, for COUNT_UNIQUE metrics.
+            delivery: as for `ingest`.
+            timeout: in seconds, for the whole call, including retries.
         """
         return await self._send_columns(
             FrameType.INGEST,
@@ -371,10 +369,10 @@ class AsyncIngestCalls(AsyncCalls):
         operations: Any = None,
         timeout: float | None = None,
     ) -> Receipt:
-        """Return what `ingest_columns` would answer, and store nothing.
+        """Return the `Receipt` that `ingest_columns` would return, without storing any events.
 
-        The receipt's duplicates and conflicts are the events whose ids are stored already. The arguments are those of
-        `ingest_columns`. New names of accounts are registered.
+        The receipt's duplicates and conflicts are the events whose ids are already stored. Arguments and errors are as for
+        `ingest_columns`. New account names are still registered.
         """
         columns = (metric_code, account_ids, values, timestamps_ns, ids, properties, operations)
         return await self._send_columns(FrameType.LOOK_UP, columns, 0, timeout)
@@ -410,12 +408,12 @@ class AsyncIngestCalls(AsyncCalls):
         return await self._settle(call, deadline)
 
     async def take_all(self, events: Iterable[Event], *, timeout: float | None = None) -> list[Taken]:
-        """Do what `take` does for each event, one after the other, and return an answer for each.
+        """Perform a `take` for each event, in order, and return one `Taken` per event.
 
-        An event with a fault has its answer as well: `reason` and `message` say what is wrong.
+        An invalid event doesn't raise an error: its result's `reason` and `message` say what is wrong.
 
         Raises:
-            UnavailableError, OutcomeUnknownError: as `ingest`; with ids the call can be repeated.
+            UnavailableError, OutcomeUnknownError: as for `ingest`. The call is safe to retry if the events have ids.
         """
         return await self._take(list(events), timeout)
 
@@ -578,7 +576,7 @@ class AsyncIngestCalls(AsyncCalls):
         return await self._settle(call, deadline)
 
     def keep(self, receipt: Receipt) -> None:
-        """Remember the events of a finished call whose caller was interrupted before it got the receipt."""
+        """Remember the events of a finished call whose caller was interrupted before it got the receipt. For internal use."""
         call = _Call(receipt.n_events, receipt._events, Prepared([], []))
         call.flights = [Flight.done(part.chunk) for part in receipt._parts]
         call.parts = receipt._parts

@@ -1,8 +1,8 @@
-"""Events of accounts whose numbers the client doesn't know yet.
+"""Holds events whose account numbers the client has not resolved yet.
 
-Such an event has no chunk. Several calls may stand for it all the same: a failed call's `retry()`, and a call that was passed the
-event again. These calls share one `Newcomers`, as they would share a flight, so the event gets one flight whichever call learns
-its number.
+Such an event is not in a chunk yet, but several calls may refer to it: a failed call's `retry()`, and a call that was passed
+the same event again. These calls share one `Newcomers` object, as they would share a flight. The event therefore gets exactly
+one flight, whichever call resolves the account number.
 """
 
 from __future__ import annotations
@@ -20,13 +20,7 @@ _EVENT_BYTES: Final = 32  # of an event in a chunk, roughly
 
 
 class Newcomers:
-    """The unnamed events of one call. An event's **position** is its index in that call.
-
-    Attributes:
-        size: roughly the bytes that the events will have in chunks.
-        flights: each with the positions of its chunk's events.
-        bad: the events that no chunk can hold, by position.
-    """
+    """The events of one call whose account numbers are unknown. An event's **position** is its index in that call."""
 
     __slots__ = ("_waiting", "bad", "flights", "size")
 

@@ -1,22 +1,21 @@
-"""The chunks that a client is sending: their identities, retries and outcomes, and the window of sequences.
+"""Sends a client's chunks: assigns producer ids and sequence numbers, retries, and tracks outcomes.
 
-The sender owns every **flight**: one chunk from the moment it is made to the moment its outcome is known. A flight's
-states::
+The sender owns every **flight**: one chunk, from its creation until its outcome is known. A flight has these states::
 
     NEW       the sender has not admitted it                    -> SENT | WAITING
-    SENT      a gateway has it and will answer                  -> DONE | FAILED | WAITING | PARKED
+    SENT      a gateway has it and will respond                 -> DONE | FAILED | WAITING | PARKED
     WAITING   for a link, or for the end of its backoff         -> SENT | PARKED | FAILED
     PARKED    its caller stopped waiting; it is unresolved      -> DONE | FAILED | SENT | WAITING (resumed)
     DONE      every event's outcome is known                    end
     FAILED    its outcome can never be known                    end
 
-A flight that was sent under its identity (producer id, sequence) keeps its bytes: each retry sends the same ones, and
-the store counts them once. A parked flight keeps its identity, so that a later call can resume it. Flights have no
-tasks: links and timers call them, and the calls that wait for them hear when they are no longer under way (`Landing`).
+Once a flight is sent under its identity (producer id, sequence), its bytes never change: each retry sends the same bytes, and
+the store counts them once. A parked flight keeps its identity, so that a later call can resume it. Flights have no tasks of
+their own. Links and timers drive them, and a waiting call is notified through a `Landing` when they finish or are parked.
 
-**The window.** A partition remembers `PRODUCER_WINDOW` sequences of a producer. The sender keeps the span from its
-oldest unresolved sequence to its newest below half of that. Beyond it the sender goes on under a new producer id, so
-that chunks for a partition that has no leader for a moment don't hold up the other partitions.
+**The window.** A partition remembers `PRODUCER_WINDOW` sequences per producer. The sender keeps the span from its oldest
+unresolved sequence to its newest below half of that window. When the span would grow larger, the sender continues under a new
+producer id, so that chunks for a partition that briefly has no leader don't block the other partitions.
 """
 
 from __future__ import annotations
@@ -143,7 +142,7 @@ class Landing(Waiter):
 
 
 class _Admission(Waiter):
-    """Waits for room for a flight, which `landing` is to wait for then."""
+    """Waits for capacity to send a flight. `landing` then waits for that flight."""
 
     __slots__ = ("deadline", "flight", "landing")
 
@@ -161,11 +160,7 @@ class _Admission(Waiter):
 
 
 class Flight:
-    """One chunk on its way. It waits for the answers of the links it is sent over.
-
-    Attributes:
-        sender: of the client that sends the chunk; set when the flight is admitted.
-    """
+    """One chunk in flight. It waits for the responses of the links over which it is sent."""
 
     __slots__ = (
         "attempts",
@@ -246,7 +241,7 @@ class Flight:
             chunk.take(receipt)
         except RemoteProtocolError as error:
             chunk.ambiguous = True
-            self.sender.park(self, ServerError(f"the answer can't be read: {error.message}"))
+            self.sender.park(self, ServerError(f"the response can't be read: {error.message}"))
             return
         if chunk.unresolved:
             self.sender.answered_in_part(self, receipt.failures)
@@ -268,7 +263,7 @@ class Flight:
 
 
 class HeldChunk(NamedTuple):
-    """A chunk that was sent, and whose caller has decided without an answer."""
+    """A chunk that was sent, and whose caller continued without a response."""
 
     data: bytes
     expires: float  # on the loop's clock: from when on its partition may have forgotten it
@@ -603,7 +598,7 @@ def _refuse_room(admission: _Admission) -> None:
     """Refuse a flight that found no room until its deadline."""
     if not admission.done():
         error = BackpressureError(
-            "too many chunks await their receipts: there was no room for another until the timeout"
+            "too many chunks await their receipts: no capacity for another became free before the timeout"
         )
         error.__cause__ = admission.flight.error
         admission.set_exception(error)

@@ -1,12 +1,12 @@
-"""The events of ingest calls that are not resolved yet.
+"""Tracks the events of failed ingest calls, so that passing them again resumes their chunks.
 
-When an ingest call fails, callers naturally call it again with the same events. This table finds an event by its
-identity as an object, and keeps the object alive so that no other can take its place. It gives the flight that the
-event was part of, so that the flight is resumed instead of the event being counted twice. The call's flights that are
-done are in the table, too, because their outcome is known. An event that has no flight yet is found among its `Newcomers`.
+When an ingest call fails, callers naturally retry it with the same events. This table looks an event up by object identity,
+and keeps the object alive so that no other object can reuse its identity. The lookup returns the event's flight, which is
+resumed instead of counting the event twice. The call's finished flights are also in the table, because their outcome is known.
+An event that has no flight yet is found through its `Newcomers`.
 
-An object may stand for several events: each occurrence is an entry of its own and is claimed once. The table is
-bounded in chunks, bytes and age, and forgets the oldest entries first.
+One object may stand for several events: each occurrence is a separate entry, and is claimed once. The table is limited in
+chunks, bytes and age, and evicts the oldest entries first.
 """
 
 from __future__ import annotations

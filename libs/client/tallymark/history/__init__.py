@@ -1,1 +1,1 @@
-"""Events that are stored already: what a total is made of, corrections, statements, and earlier events for new metrics."""
+"""Calls about stored events: bills, explanations of totals, corrections, adjustments, statements and backfills."""

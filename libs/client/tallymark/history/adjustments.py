@@ -1,4 +1,4 @@
-"""Adjustments, the changes of closed lines: `client.adjustments`."""
+"""`client.adjustments`: listing and settling changes to the lines of closed bills."""
 
 from __future__ import annotations
 
@@ -26,10 +26,11 @@ SETTLED_MAX: Final = 10_000  # adjustments in one operation
 
 
 class AsyncAdjustments:
-    """The adjustments of metrics: `client.adjustments`.
+    """Changes to closed bills: `client.adjustments`.
 
-    Whatever reaches into a closed line leaves it as it is, and makes an adjustment. An adjustment never changes, and is settled once: by
-    the closing of the next bill, or here by a credit note or an invoice. Every call can be repeated, and takes `timeout`, in seconds for each step.
+    A closed line never changes. Anything that would change it creates an adjustment instead. An adjustment is immutable and is
+    settled once, for example by closing the next bill, or by a credit note or an invoice recorded with `settle`. Every call is
+    safe to retry, and takes `timeout`, in seconds per step.
     """
 
     def __init__(self, client: AsyncClusterCalls) -> None:
@@ -43,7 +44,10 @@ class AsyncAdjustments:
         settled: bool = False,
         timeout: float | None = None,
     ) -> Sequence[Adjustment]:
-        """Return a metric's open adjustments, of one account or of all, the oldest first; with `settled`, the settled ones as well."""
+        """Return a metric's open adjustments, oldest first.
+
+        `account` restricts the list to one account. `settled=True` also includes settled adjustments.
+        """
         found = await self._lines(metric_code, account, timeout)
         return [adjustment_of(one) for one in found if settled or one.settlement is None]
 
@@ -76,19 +80,23 @@ class AsyncAdjustments:
         account: Account | None = None,
         timeout: float | None = None,
     ) -> Sequence[Adjustment]:
-        """Note that a credit note or an invoice has some adjustments, and return them. Write the document once this call has returned.
+        """Record that a credit note or an invoice settles some adjustments, and return those adjustments.
+
+        Issue the document only after this call returns. Pass exactly one of `credit_note` and `invoice`.
 
         Args:
-            metric_code: the metric.
-            ids: of the adjustments. None: all open ones; the call then returns all that the document has.
-            credit_note: the number of the credit note; or
-            invoice: that of the invoice.
-            account: whose adjustments these are. A key that is bound to accounts names it.
-            timeout: seconds for each step.
+            metric_code: the adjustments' metric.
+            ids: the adjustments' ids. None settles all open adjustments, and returns all that this document settles.
+            credit_note: the credit note's number.
+            invoice: the invoice's number.
+            account: the account that the adjustments belong to. Required if the key is restricted to accounts.
+            timeout: in seconds, for each step.
 
         Raises:
-            AlreadyExistsError: another document has settled one of them. Adjustments of other accounts may be settled all the same.
-            NotFoundError: the metric has no such adjustment; or, without `ids`, the document would have none.
+            AlreadyExistsError: another document settled one of the adjustments. Adjustments of other accounts may still have
+                been settled.
+            NotFoundError: the metric has no such adjustment, or `ids` is None and there is nothing to settle.
+            InvalidRequestError: both or neither of `credit_note` and `invoice` are given.
         """
         if (credit_note is None) == (invoice is None):
             raise InvalidRequestError("name a credit note or an invoice that settles the adjustments")

@@ -1,4 +1,4 @@
-"""Bills of the asynchronous client."""
+"""The client calls that read and close bills."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tallymark_protocol.wire.codec import decode
 
 
 class AsyncBillCalls(AsyncClusterCalls):
-    """The calls of an `AsyncClient` about what accounts are billed for."""
+    """The calls of `AsyncClient` that read and close bills."""
 
     async def bill(
         self,
@@ -27,17 +27,18 @@ class AsyncBillCalls(AsyncClusterCalls):
         group_by: Sequence[str] | str = (),
         timeout: float | None = None,
     ) -> Bill:
-        """Return an account's bill: its usage by metric, its use of features, and adjustments of earlier bills.
+        """Return an account's `Bill` for one billing period: usage by metric and feature, and adjustments of earlier bills.
 
         Args:
-            account: its number or its name.
-            period: "current" or "last", or a month such as "2026-11": the account's period whose last instant lies in it.
-            group_by: keys of dimensions. The line of each metric has groups by those that the metric has.
-            timeout: seconds, retries included.
+            account: the account's name or number.
+            period: "current", "last", or a month such as "2026-11", which selects the billing period whose last instant is in
+                that month.
+            group_by: dimension keys. Each metric's line is broken down by those keys that the metric has.
+            timeout: in seconds, including retries.
 
         Raises:
-            NotFoundError: no account has the name.
-            InvalidRequestError: no period of the account ends in the month, or two do: `bills` returns both.
+            NotFoundError: no account has this name.
+            InvalidRequestError: no billing period of the account ends in that month, or two do. `bills` returns both.
         """
         number = await self._registered_number(account, timeout)
         asked = QueryBills(months_of_argument(period), number, group_by=_listed(group_by))
@@ -63,13 +64,20 @@ class AsyncBillCalls(AsyncClusterCalls):
         group_by: Sequence[str] | str = (),
         timeout: float | None = None,
     ) -> AsyncIterator[Bill]:
-        """Iterate over the bills whose last instants lie in a period: those of an `account`, or all that have a line or an adjustment.
+        """Iterate over the bills whose last instant is in `period`.
 
-        `metrics` and `features` choose lines; None stands for all. `timeout` is for each page.
+        Args:
+            period: as for `bill`, or any period that `query` accepts.
+            account: only this account's bills. None selects every bill that has a line or an adjustment.
+            metrics: only the lines of these metrics; None includes all.
+            features: only the lines of these features; None includes all.
+            group_by: as for `bill`.
+            timeout: in seconds, for each page.
 
         Raises:
-            UnavailableError: with the code `CHANGED`: a load was applied or reverted meanwhile, or accounts were joined, so begin again.
-            InvalidRequestError: after all other bills, where the bills of some accounts can't be made. The message names them.
+            UnavailableError: with the code `CHANGED`, if a load was applied or reverted or accounts were joined during the
+                iteration. Start again.
+            InvalidRequestError: some accounts' bills can't be computed. Raised after all other bills, and names the accounts.
         """
         asked = QueryBills(
             months_of_argument(period),
@@ -85,13 +93,18 @@ class AsyncBillCalls(AsyncClusterCalls):
     async def close_bills(
         self, month: str, *, account: Account | None = None, timeout: float | None = None
     ) -> Closed:
-        """Close the bills of a month, such as "2026-11" or "last-month", that have ended: those of all accounts, or of one.
+        """Close a month's bills whose periods have ended, and return how many were closed.
 
-        A closed bill never changes: whatever comes later is an adjustment on a later bill. This is an operation: it goes on after a
-        timeout, and can be repeated.
+        A closed bill never changes: later changes become adjustments on a later bill. Closing is an operation, so it continues
+        on the server after a timeout, and is safe to retry.
+
+        Args:
+            month: such as "2026-11" or "last-month".
+            account: close only this account's bills; None closes those of all accounts.
+            timeout: how many seconds to wait while the operation makes no progress.
 
         Raises:
-            InvalidRequestError: no bill of the month has ended, or that of the `account` hasn't.
+            InvalidRequestError: no bill of the month has ended, or the bill of `account` has not.
         """
         number = None if account is None else await self._registered_number(account, timeout)
         await self._partitions(None, timeout)  # the server's clock is known then
@@ -118,9 +131,10 @@ class AsyncBillCalls(AsyncClusterCalls):
         group_by: Sequence[str] | str = (),
         timeout: float | None = None,
     ) -> AsyncIterator[AccountTotal]:
-        """Iterate over one metric's lines on the bills of a period, without adjustments. It waits for operations on the metric.
+        """Iterate over one metric's lines on the bills of a period, without adjustments.
 
-        A line whose groups aren't known is one total without a `group`. Raises as `bills`.
+        The call first waits for running operations on the metric. With `group_by`, there is one `AccountTotal` per group; a
+        line whose groups are unknown yields one total with an empty `group`. Raises the same errors as `bills`.
         """
         asked = QueryBills(
             months_of_argument(period), None, [metric_code], [], _listed(group_by), by_line=True

@@ -1,4 +1,4 @@
-"""Corrections, explanations and statements of the asynchronous client."""
+"""The client calls that set levels, void and amend events, explain totals, backfill metrics and issue statements."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tallymark_protocol.wire.codec import decode
 
 
 class AsyncCorrectionCalls(AsyncClusterCalls):
-    """The calls of an `AsyncClient` that correct events, and say what totals are made of."""
+    """The calls of `AsyncClient` that correct events and explain totals."""
 
     async def set_level(
         self,
@@ -35,23 +35,25 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         properties: Mapping[str, str] | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Set the amount of a metric over time, for callers that know the amount and not its change. Return the change.
+        """Set an account's level, such as stored gigabytes, and return the resulting change as a stored integer.
 
-        The level holds until the next level of the account with the same dimension values; other changes count on top. Of two levels at one
-        instant the later call counts, so the call can be repeated, and a wrong level is corrected by setting the right one. The key needs the
-        rights to send and to read.
+        Use this when you know the new level rather than the change. The level applies until the account's next level with the
+        same dimension values; changes sent as events count on top of it. If two levels have the same time, the later call wins.
+        The call is therefore safe to retry, and setting the right level corrects a wrong level. The key needs the `ingest` and
+        `read` rights.
 
         Args:
-            account_id: the account, by number or by name.
+            account_id: the account's name or number.
             metric_code: a TIME_SUM or TIME_AVERAGE metric.
-            level: a whole number, as an event's value: 120.5 is 120_500 for a metric with three decimals.
-            timestamp: from when on; None: now.
-            properties: each combination of dimension values has a level of its own.
-            timeout: seconds, retries included.
+            level: a stored integer, like an event's value: 120_500 for 120.5 with three decimals.
+            timestamp: when the level takes effect; None means now.
+            properties: dimension values. Each combination has its own level.
+            timeout: in seconds, including retries.
 
         Raises:
             NotFoundError: no metric has this code.
-            InvalidRequestError: the metric has no levels, a property is no declared dimension value, or the time lies in a sealed period.
+            InvalidRequestError: the metric has no levels, a property isn't a declared dimension value, or the time is in a
+                sealed period.
             UnavailableError, OutcomeUnknownError: call again.
         """
         if isinstance(level, bool) or not isinstance(level, int):
@@ -73,20 +75,22 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         reason: str = "",
         timeout: float | None = None,
     ) -> Voided:
-        """Take an event out of every total of its metric. It stays stored, and is voided once, however often this is called.
+        """Remove an event from every total of its metric, and return it as `Voided`.
 
-        The account's grants are as if the event had never come. Thresholds go by what was stored, and keep the event.
+        The event stays stored, and the call is idempotent. The account's grants are restored as if the event had never arrived.
+        Thresholds still count the event. Pass exactly one of `id` and `place`.
 
         Args:
-            account_id: the account, by number or by name.
-            metric_code: a metric that is no count and no sum is counted again, by a correction that is named after the event's place.
-            id: the event's id; or
-            place: its partition and offset, as in `StoredEvent`.
-            reason: why, for those who read the account's history.
-            timeout: seconds, retries included; a recount goes on after that.
+            account_id: the account's name or number.
+            metric_code: the event's metric. Metrics other than COUNT and SUM are recounted, by a correction named after the
+                event's partition and offset.
+            id: the event's id.
+            place: the event's (partition, offset), as in `StoredEvent`.
+            reason: free text, shown in the account's history.
+            timeout: in seconds, including retries. A recount continues on the server after a timeout.
 
         Raises:
-            NotFoundError: the account has no such event, or its raw data was dropped.
+            NotFoundError: the account has no such event, or the raw event was dropped.
             InvalidRequestError: the event belongs to a load, or its billing period is sealed.
         """
         return await corrections.void(
@@ -106,10 +110,11 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         reason: str = "",
         timeout: float | None = None,
     ) -> Voided:
-        """Void an event and store another one in its place, both in one record of the log.
+        """Atomically void an event and store a corrected event in its place. Return the original as `Voided`.
 
-        What isn't given is as the voided event has it, also among the properties; None takes a property away. Arguments and errors
-        are otherwise those of `void`. An event that was voided can't be amended: send a new one.
+        The new event keeps the original's `value`, `timestamp` and `properties` unless they are given. `value` is a stored
+        integer. `properties` is merged into the original's, and a value of None removes that property. The other arguments and
+        the errors are as for `void`. A voided event can't be amended: send a new event instead.
         """
         named = {"id": id, "place": place, "reason": reason, "timeout": timeout}
         return await corrections.amend(
@@ -125,7 +130,11 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         *,
         timeout: float | None = None,
     ) -> AsyncIterator[Voided]:
-        """Return an account's voided events timed in `[start, end)`, with the reasons."""
+        """List an account's voided events with event times in `[start, end)`, each with its reason.
+
+        This includes events that a correction removed. `start` and `end` are as for `list_events`. `AsyncClient` returns an
+        asynchronous iterator, and `Client` returns a list.
+        """
         return corrections.all_voided(self, account_id, metric_code, start, end, timeout=timeout)
 
     async def explain(
@@ -136,20 +145,21 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         *,
         timeout: float | None = None,
     ) -> Explanation:
-        """Say what an account's total is made of: events, loads, and what was voided; beside it what was refused.
+        """Return an `Explanation` of an account's total: its events, loads and voided events, and what was refused.
 
-        A month, such as "2026-11", stands for the metric's line on the account's bill. Raises as `query` does.
+        A month such as "2026-11" selects the range of the metric's line on the account's bill. Raises the same errors as `query`.
         """
         return await explanations.explain(self, account_id, metric_code, period, timeout=timeout)
 
     async def backfill(self, metric_code: str, *, timeout: float | None = None) -> Backfilled:
-        """Have a metric count the earlier events of the metric that its `source` names, as far back as there are raw events.
+        """Make a derived metric count the earlier events of its `source` metric, and return how many it received.
 
-        They become a load of the metric, which is applied once it is whole. This is an operation: it goes on after a timeout.
+        The backfill reaches as far back as raw events exist. The events become a load, which is applied once it is complete.
+        A backfill is an operation, so it continues on the server after a timeout. It also raises the errors of `query`,
+        including when raw events were dropped.
 
         Raises:
-            InvalidRequestError: the metric's source names no other metric.
-            (Otherwise as `query` does, also where raw events were dropped.)
+            InvalidRequestError: the metric's `source` doesn't name another metric.
         """
         found = decode(
             BackfillResult, (await self.operations._run(BackfillRequest(metric_code), timeout)).result
@@ -164,23 +174,25 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
         *,
         timeout: float | None = None,
     ) -> Statement:
-        """Return a closed line of a bill as a document with a digest. The same call returns the same text for ever.
+        """Return a closed bill's line, or a sealed total, as a `Statement` with a digest. The same call always returns the same text.
 
-        The period is a month such as "2026-11", the line's range, or any range that the metric's grace time has sealed.
+        `period` is a month such as "2026-11", the line's time range, or any range that is sealed because the metric's grace
+        period has passed. The call also raises the errors of `query`.
 
         Raises:
-            InvalidRequestError: the bill isn't closed, and no grace time has sealed the period.
-            (Otherwise as `query` does.)
+            InvalidRequestError: the bill isn't closed, and the period isn't sealed.
         """
         return await statements.make(self, account_id, metric_code, period, timeout=timeout)
 
     async def verify_statement(
         self, statement: Statement | str | bytes, *, timeout: float | None = None
     ) -> list[str]:
-        """Compare a statement with the totals, and return the entries that differ: none, unless its text or the totals are wrong.
+        """Compare a statement, or its text, with the server's totals, and return the names of the fields that differ.
+
+        An empty list means that the statement is correct.
 
         Raises:
-            InvalidRequestError: the text is no statement, or doesn't have its SHA-256.
+            InvalidRequestError: the text isn't a statement, or doesn't match its SHA-256 digest.
         """
         if not isinstance(statement, Statement):
             statement = statements.read(statement)

@@ -1,4 +1,4 @@
-"""Voided and amended events. The leader of their account makes the change, and says when it needs an operation."""
+"""Voiding and amending single events. The account's partition leader makes the change, or reports that it needs an operation."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from tallymark_protocol.wire.codec import decode
 
 
 class Voided(msgspec.Struct, frozen=True, kw_only=True):
-    """An event that was voided."""
+    """A voided event, with the reason."""
 
-    event: StoredEvent  # as it was stored
+    event: StoredEvent  # the event as originally stored
     reason: str
-    is_new: bool = False  # whether this call has voided it; False: an earlier one had
-    counted_before: list[str] = []  # always empty: a void reaches the copies that a `backfill` has made
-    kept_by: list[str] = []  # second metrics that can't be counted again, and so keep the event
+    is_new: bool = False  # True if this call voided the event, False if an earlier call did
+    counted_before: list[str] = []  # always empty, because a void also applies to backfilled copies
+    kept_by: list[str] = []  # derived metrics that can't be recounted, and still count the event
 
 
 async def void(

@@ -1,4 +1,4 @@
-"""What a total is made of: events, loads, and what was voided."""
+"""Implements `explain`: splits a total into directly ingested events, loads and voided events."""
 
 from __future__ import annotations
 
@@ -31,27 +31,26 @@ _KINDS: Final = ("events", "voided", "load")
 
 
 class Line(msgspec.Struct, frozen=True, kw_only=True):
-    """A part of a total."""
+    """One component of an explained total."""
 
-    kind: str  # "events": what came one by one; "load"; "voided": what was voided, which is subtracted
-    load: str  # the load's name
+    kind: str  # "events" (ingested directly), "load", or "voided" (subtracted from the total)
+    load: str  # the load's name; "" if the line isn't about a load
     value: Totals
-    account: str = ""  # the joined account to which the events were sent; "": the account that is explained
+    account: str = ""  # the joined account to which the events were sent; "" for the explained account
 
 
 class Explanation(msgspec.Struct, frozen=True, kw_only=True):
-    """What a total is made of at one moment. The lines add up to it, the voided ones subtracted."""
+    """The components of a total at one moment. The lines add up to `value`, with voided lines subtracted."""
 
     account: str
     metric_code: str
     period: Period
-    value: Totals
+    value: Totals  # the explained total
     lines: list[Line]
-    refused: Refused  # events that are not in the total
-    refusals: Refusals | None = (
-        None  # of the feature that the metric draws on, whatever the period; None: there is no such feature
-    )
-    closed: Totals | None = None  # the line on the closed bill; what has changed since then is in adjustments
+    refused: Refused  # events that were sent but are not in the total
+    # Refused takes of the feature that the metric draws on, in any period; None if there is no such feature.
+    refusals: Refusals | None = None
+    closed: Totals | None = None  # the line on the closed bill, if any; later changes are adjustments
 
 
 async def explain(

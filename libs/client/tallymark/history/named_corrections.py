@@ -1,4 +1,4 @@
-"""Corrections with a name, which void or amend many events in one step: `client.corrections`."""
+"""`client.corrections`: named corrections, which void or amend many events in one step and can be reverted."""
 
 from __future__ import annotations
 
@@ -27,12 +27,14 @@ T = TypeVar("T")
 
 
 class AsyncCorrections:
-    """The corrections of metrics: `client.corrections`.
+    """Named corrections of many events: `client.corrections`.
 
-    `preview` says what would change, and `apply` changes exactly the events that were stored by then. An event is out of the totals while
-    at least one correction in force covers it. A sealed total stays: `client.adjustments` has its change.
+    `preview` shows what would change, and `apply` corrects exactly the events that were stored at the time of the preview. An
+    event is excluded from the totals while at least one active correction covers it. A sealed total doesn't change: the
+    difference appears in `client.adjustments`.
 
-    Every call can be repeated. `apply` and `revert` are operations: `timeout` only ends the waiting, once the work makes no progress.
+    Every call is safe to retry. `apply` and `revert` are operations: they time out only when the work stops making progress, and
+    they continue on the server after a timeout.
     """
 
     def __init__(self, client: AsyncClusterCalls) -> None:
@@ -53,26 +55,27 @@ class AsyncCorrections:
         properties: Mapping[str, str | None] | None = None,
         timeout: float | None = None,
     ) -> CorrectionEffect:
-        """Say which events a correction would cover, and which totals would change. Nothing changes.
+        """Return the events that a correction would cover and the totals that it would change, without changing anything.
 
-        The events are voided, unless `value`, `factor` or `properties` say how they are amended.
+        The correction voids the events, unless `value`, `factor` or `properties` is given to amend them. Pass the result to `apply`.
 
         Args:
             metric_code: the metric, of any aggregation.
-            period: in which the events are timed; or a single event, as `list_events` has it.
-            account: whose events; None: everybody's.
-            where: by property the value that the events have, or several values.
-            id_prefix: with which their ids begin.
-            load: the name of the load that has them; "": no load has them.
-            repeats: only events that equal an earlier one of the period in account, time, value and properties.
-            value: the right value of each event.
-            factor: by which each value is multiplied, such as "1/1000". No value is rounded.
-            properties: the right values of some properties; None takes a property away.
-            timeout: seconds for each step.
+            period: the range of event times, or a single event from `list_events`.
+            account: only this account's events; None selects all accounts.
+            where: only events whose properties have these values; one value or several per key.
+            id_prefix: only events whose ids start with this text.
+            load: only events of the load with this name; "" selects events outside any load.
+            repeats: only events with the same account, time, value and properties as an earlier event in the period.
+            value: the new value of each event, as a stored integer.
+            factor: an exact multiplier for each value, such as "1/1000". Values are never rounded.
+            properties: new values for some properties; a value of None removes the property.
+            timeout: in seconds, for each step.
 
         Raises:
-            InvalidRequestError: the events can't be amended so, there are too many, or raw events of their periods are gone.
-            NotFoundError: there is no such metric, or no such load.
+            InvalidRequestError: the amendment is impossible for these events, there are too many events, or raw events of
+                their periods were dropped.
+            NotFoundError: there is no such metric or load.
         """
         choice = await self._choice(metric_code, period, account, load, timeout)
         choice = msgspec.structs.replace(choice, id_prefix=id_prefix, repeats=bool(repeats))
@@ -111,21 +114,22 @@ class AsyncCorrections:
         with_load: str = "",
         timeout: float | None = None,
     ) -> CorrectionEffect:
-        """Put a correction in force: each account's totals change in one step, and all have changed once the call returns.
+        """Apply a previewed correction, and return its effect.
 
-        The accounts' grants are as if the events had never come. No alert is taken back or raised again.
+        Each account's totals change atomically, and all have changed when the call returns. Grants are restored as if the
+        covered events had never arrived. No alert is withdrawn or raised again.
 
         Args:
-            preview: as `preview` has returned it, or its `terms`.
-            name: among the metric's corrections. A call with the name of the same correction changes nothing.
-            reason: why, for those who read the history.
-            author: who is responsible.
-            with_load: a staged load of the metric, whose events take the place of the voided ones. It is applied in the same operation.
-            timeout: seconds without progress.
+            preview: the result of `preview`, or its `terms`.
+            name: unique among the metric's corrections. Applying the same correction under the same name again changes nothing.
+            reason: free text, shown in the history.
+            author: who is responsible for the correction.
+            with_load: the name of a staged load that replaces the voided events. It is applied in the same operation.
+            timeout: how many seconds to wait while the operation makes no progress.
 
         Raises:
-            AlreadyExistsError: another correction has the name, or this one was reverted.
-            InvalidRequestError: the preview has found no event; or as `preview`.
+            AlreadyExistsError: another correction has this name, or this correction was reverted.
+            InvalidRequestError: the preview found no events, or as for `preview`.
         """
         terms = preview.terms if isinstance(preview, CorrectionEffect) else preview
         terms = msgspec.structs.replace(terms, name=name, reason=reason, author=author, with_load=with_load)
@@ -140,13 +144,14 @@ class AsyncCorrections:
     async def revert(
         self, metric_code: str, name: str, *, account: Account | None = None, timeout: float | None = None
     ) -> CorrectionEffect:
-        """End a correction for good, with the load that it has applied. Its events count again, unless other corrections cover them.
+        """Permanently revert a correction and any load that it applied, and return the effect.
 
-        A key that is bound to accounts names the correction's `account`.
+        The events count again, unless other corrections cover them. A key that is restricted to accounts must pass the
+        correction's `account`.
 
         Raises:
             NotFoundError: the metric has no such correction.
-            InvalidRequestError: raw events of the periods concerned are gone, or the correction isn't of that `account` alone.
+            InvalidRequestError: raw events of the affected periods were dropped, or the correction isn't limited to `account`.
         """
         number = None if account is None else await self._client._number_of(account, timeout)
         request = checked(messages.RevertRequest(metric_code, name, number), "a correction")
@@ -169,7 +174,12 @@ class AsyncCorrections:
     async def get(
         self, metric_code: str, name: str, *, account: Account | None = None, timeout: float | None = None
     ) -> Correction:
-        """Return a correction. Raises NotFoundError; InvalidRequestError where several accounts have a correction of that name."""
+        """Return a correction by name.
+
+        Raises:
+            NotFoundError: the metric has no such correction.
+            InvalidRequestError: several accounts have a correction with this name: pass `account`.
+        """
         number = None if account is None else await self._client._number_of(account, timeout)
         found = await self._find(metric_code, number, name, timeout) if name else ()
         found = [one for one in found if one.terms.choice.account_id == number] or found
@@ -182,7 +192,7 @@ class AsyncCorrections:
     async def list(
         self, metric_code: str, *, account: Account | None = None, timeout: float | None = None
     ) -> Sequence[Correction]:
-        """Return a metric's corrections, the oldest first; with `account`, only those of its events."""
+        """Return a metric's corrections, oldest first. With `account`, return only those that cover the account's events."""
         number = None if account is None else await self._client._number_of(account, timeout)
         return await self._find(metric_code, number, "", timeout)
 
@@ -250,7 +260,7 @@ def checked(message: T, what: str) -> T:
         return msgspec.msgpack.decode(encode(message), type=type(message))
     except (msgspec.MsgspecError, TypeError, ValueError, OverflowError) as error:
         raise InvalidRequestError(
-            f"the texts of {what} are strings, and its numbers have 64 bits: {error}"
+            f"text fields of {what} must be strings, and numbers must fit in 64 bits: {error}"
         ) from None
 
 

@@ -1,4 +1,4 @@
-"""The instants between which a named period lies, for a metric and perhaps an account."""
+"""Resolves a named period to its start and end, for a metric and optionally an account."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Statements: documents with the totals of sealed periods, which never change.
+"""Creates, parses and verifies statements: immutable documents with the totals of a sealed period.
 
-A statement is text in a canonical form, with its SHA-256. So whoever keeps one can show what was invoiced, and anybody can compare it
-with the totals.
+A statement is canonical JSON text that includes its SHA-256 digest. Its holder can show what was invoiced, and anyone can
+compare it with the server's totals.
 """
 
 from __future__ import annotations
@@ -27,22 +27,22 @@ _NOT_COMPARED: Final = frozenset({_DIGEST, "account", "decimals"})
 
 
 class Statement(msgspec.Struct, frozen=True):
-    """The totals of a sealed period.
+    """An immutable document with the totals of a closed line or a sealed period.
 
-    Amounts are whole numbers, as text, with the document's `decimals`.
+    Amounts in the document are integers written as text: units times 10^`decimals`, which the document also contains.
     """
 
-    document: dict[str, Any]  # as in the text
-    text: str  # the canonical form; keep it as it is
+    document: dict[str, Any]  # the parsed content of `text`
+    text: str  # the canonical JSON; store it unchanged
 
     @property
     def digest(self) -> str:
-        """The SHA-256 of the document without this entry, in hexadecimal."""
+        """The hexadecimal SHA-256 of the document without its `sha256` field."""
         return str(self.document[_DIGEST])
 
     @property
     def total(self) -> int | None:
-        """The total; None where there is none, such as the largest value of no events."""
+        """The total as an integer scaled by the document's `decimals`; None if undefined, such as the maximum of no events."""
         total = self.document["total"]
         return None if total is None else int(total)
 
@@ -74,10 +74,10 @@ def read(text: str | bytes) -> Statement:
     except ValueError:
         document = None
     if not isinstance(document, dict) or document.get("tallymark_statement") != FORMAT:
-        raise InvalidRequestError("the file is no statement of a version that this release knows")
+        raise InvalidRequestError("the file is not a statement in a format that this release supports")
     made = _signed({key: value for key, value in document.items() if key != _DIGEST})
     if made.document[_DIGEST] != document.get(_DIGEST):
-        raise InvalidRequestError("the statement was changed: its text doesn't have its SHA-256")
+        raise InvalidRequestError("the statement was changed: its text doesn't match its SHA-256")
     return made
 
 

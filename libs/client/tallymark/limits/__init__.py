@@ -1,1 +1,1 @@
-"""What accounts may use: grants, reservations and events that are stored only if there is room."""
+"""The calls that enforce usage limits: grants, takes, reservations and entitlements."""

@@ -1,4 +1,4 @@
-"""Grants, reservations and entitlements of the asynchronous client: what accounts may use."""
+"""The client calls for grants, takes, reservations, entitlements and feature usage."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 
 
 class AsyncLimitCalls(AsyncQueryCalls):
-    """The calls of an `AsyncClient` about what accounts may use."""
+    """The calls of `AsyncClient` that grant, check and enforce usage limits."""
 
     _unanswered: UnansweredTakes
     _aggregations: Aggregations
@@ -71,27 +71,27 @@ class AsyncLimitCalls(AsyncQueryCalls):
         max_overage: int | None = None,
         timeout: float | None = None,
     ) -> bool:
-        """Let an account use an amount of a feature. Return False if an earlier call has made this very grant.
+        """Grant an account an amount of a feature. Return True, or False if an earlier call already made this grant.
 
         Args:
-            account: its number or its name.
+            account: the account's name or number.
             feature: the feature's code.
-            amount: in the stored values of the metrics that draw on the feature (use `scale` for decimals); None: as much
-                as the account likes.
-            id: a grant with this id is made once, however often and however late the call is repeated. None: each call
-                makes a grant.
-            every: "day", "month" or "year": the amount is there anew in each, counted from the grant's start, or
-                by the account's billing day. None: once.
-            starts_at: None: now.
-            expires_at: None: never.
-            limit: "soft": once nothing is left, `take` goes on as overage.
-            max_overage: up to which a soft limit does so in each window; None: without an end.
-            timeout: seconds, retries included.
+            amount: a stored integer, in the scale of the metrics that draw on the feature (use `scale` for decimals). None
+                means unlimited.
+            id: an idempotency key that never expires: the grant is made only once. With None, each call makes a new grant.
+            every: "day", "month" or "year" makes the grant recurring. It resets relative to its start, or according to the
+                account's billing day. None makes a one-time grant.
+            starts_at: when the grant becomes active; None means now.
+            expires_at: when the grant expires; None means never.
+            limit: "hard" refuses a `take` when too little is left. "soft" allows it and records overage.
+            max_overage: the overage cap of a soft limit between two resets; None means no cap.
+            timeout: in seconds, including retries.
 
         Raises:
-            AlreadyExistsError: the account has a grant with this id on other terms; `change_grant` changes those.
-            NotFoundError: there is no such feature.
-            UnavailableError, OutcomeUnknownError: as `ingest`; with an `id` the call can be repeated.
+            AlreadyExistsError: the account has a grant with this id and different terms; use `change_grant`.
+            NotFoundError: no feature has this code.
+            InvalidRequestError: the terms are invalid.
+            UnavailableError, OutcomeUnknownError: as for `ingest`. The call is safe to retry if it has an `id`.
         """
         event = grant_event(
             account,
@@ -118,13 +118,14 @@ class AsyncLimitCalls(AsyncQueryCalls):
         max_overage: int | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Change a grant from now on. A term that isn't given stays as it is, and usage in the present window stays granted.
+        """Change the terms of the grant with this `id`, effective now.
 
-        `limit` and `max_overage` are one term, as in `grant`; `max_overage` alone means a soft limit.
+        The arguments are as for `grant`, and omitted terms are unchanged. Usage that the grant already covered since its last
+        reset stays covered. `limit` and `max_overage` are set together; `max_overage` alone implies a soft limit.
 
         Raises:
             NotFoundError: there is no such feature, or the account has no grant with this id.
-            UnavailableError, OutcomeUnknownError: as `ingest`; call again.
+            UnavailableError, OutcomeUnknownError: as for `ingest`; call again.
         """
         event = change_event(
             account,
@@ -155,27 +156,27 @@ class AsyncLimitCalls(AsyncQueryCalls):
         timeout: float | None = None,
         otherwise: bool | None = None,
     ) -> Taken:
-        """Store an event if its account has enough left of the feature that the metric draws on.
+        """Store an event only if the account has enough left of the feature that the metric draws on.
 
-        The answer is true where the event is stored. Of calls at the same time no more are told yes than there is room for.
-        Under a soft limit the room goes on as overage, which the answer has as `over`.
+        Returns a `Taken`, which is truthy if the event is stored. A refusal is a result, not an exception. The check is atomic,
+        so concurrent takes never exceed the limit. A soft limit also allows overage, which the result reports as `over`.
 
         Args:
-            account: its number or its name.
-            metric_code: a COUNT or a SUM metric that draws on a feature.
-            value: of the event; of a SUM metric not below 0.
-            id: the event's id. A repeated call with the id of a stored event is told yes, and takes nothing.
-            timestamp: as in `Event`. Give the job's own time if a queue may deliver the job again.
-            properties: of the event.
-            timeout: seconds, retries included.
-            otherwise: the answer where none comes within the timeout; None: raise. After a True the client stores the event
-                later, under the same id, whatever is left then. After a False the event doesn't count: where the service has stored
-                it after all, the client takes it back as soon as the service answers.
+            account: the account's name or number.
+            metric_code: a COUNT or SUM metric that draws on a feature.
+            value: the event's value, as a non-negative stored integer.
+            id: the event's id. A retry with the id of a stored event is allowed, and takes nothing more.
+            timestamp: as in `Event`. If a queue may redeliver the job, pass the job's own time.
+            properties: the event's properties.
+            timeout: in seconds, including retries.
+            otherwise: the result to return if the server doesn't respond in time; None raises an error instead. True fails
+                open: the client stores the event later under the same id, regardless of what is left. False fails closed: if
+                the server did store the event, the client withdraws it as soon as the server responds.
 
         Raises:
-            UnavailableError, OutcomeUnknownError: as `ingest`; with an `id` the call can be repeated.
-            NotFoundError: there is no such metric.
-            InvalidRequestError: the event is refused for another fault than a lack of room.
+            UnavailableError, OutcomeUnknownError: as for `ingest`. The call is safe to retry if it has an `id`.
+            NotFoundError: no metric has this code.
+            InvalidRequestError: the event was rejected for a reason other than the limit.
         """
         event = Event(
             account,
@@ -187,7 +188,7 @@ class AsyncLimitCalls(AsyncQueryCalls):
             id=f"{self._rng.getrandbits(128):032x}" if id is None and otherwise else id,
         )
         if type(value) is int and value < 0:
-            raise InvalidRequestError("nobody can take less than 0")
+            raise InvalidRequestError("the value of a take can't be less than 0")
         sent: list[Flight] = []
         name = (account, metric_code, event.id)
         unanswered = self._unanswered
@@ -224,20 +225,22 @@ class AsyncLimitCalls(AsyncQueryCalls):
         seconds: float = RESERVED_SECONDS,
         timeout: float | None = None,
     ) -> AsyncReservation:
-        """Reserve an amount of a feature for the block that enters the answer, and settle at its end: see `AsyncReservation`.
+        """Return a context manager that reserves an amount of a feature on entry, and settles the actual usage on exit.
+
+        Report the usage inside the block with `AsyncReservation.use`. The errors below are raised on entering the block.
 
         Args:
-            account: its number or its name.
+            account: the account's name or number.
             feature: the feature's code.
-            amount: the most that the block may use.
-            id: of the reservation; None: the client makes one.
-            seconds: after which the reservation ends by itself.
-            timeout: seconds for each of the calls that the block makes, retries included.
+            amount: the most that the block expects to use, as a stored integer.
+            id: the reservation's id; None generates an id.
+            seconds: how long until the reservation expires.
+            timeout: in seconds, for each request, including retries.
 
-        Raises (at the beginning of the block):
-            LimitReachedError: the account has less than that left, which others may have reserved.
-            NotFoundError: there is no such feature.
-            AlreadyExistsError: a reservation with this id has ended, or was made on other terms.
+        Raises:
+            LimitReachedError: the account has less than `amount` left, after other reservations.
+            NotFoundError: no feature has this code.
+            AlreadyExistsError: a reservation with this id has ended, or has different terms.
         """
         name = f"{self._rng.getrandbits(128):032x}" if id is None else id
         return AsyncReservation(
@@ -256,9 +259,9 @@ class AsyncLimitCalls(AsyncQueryCalls):
         seconds: float = RESERVED_SECONDS,
         timeout: float | None = None,
     ) -> Taken:
-        """Reserve an amount without a block: call `settle` or `release` with the same id later, from any process.
+        """Reserve an amount without a context manager. Later, call `settle` or `release` with the same id, from any process.
 
-        The answer's `resets_at` is when the reservation ends by itself. Raises as `reserve`.
+        Returns a `Taken` whose `resets_at` is the reservation's expiry time. Arguments and errors are as for `reserve`.
         """
         event = reserve_event(account, feature, amount, seconds, id=f"{name_of(id)}/held")
         (answer,) = await self.take_all([event], timeout=timeout)
@@ -274,23 +277,23 @@ class AsyncLimitCalls(AsyncQueryCalls):
         properties: Mapping[str, str] | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Store what was used under a reservation, by metric, and end it. A repeated call stores nothing again.
+        """Atomically store a reservation's actual usage and end the reservation. The call is idempotent.
 
-        The usage counts also where it is more than was reserved, or where the reservation has expired or never was.
+        The usage counts even if it exceeds the reserved amount, or if the reservation expired or never existed.
 
         Args:
-            account: its number or its name.
+            account: the account's name or number.
             feature: the feature's code.
-            id: of the reservation.
-            used: for a SUM metric the value, for a COUNT metric the number of events.
-            properties: of the events that store the usage, such as the model on which its rate depends.
-            timeout: seconds, retries included.
+            id: the reservation's id.
+            used: by metric code, the stored integer value for a SUM metric, or the number of events for a COUNT metric.
+            properties: the properties of the usage events, such as the model that determines the rate.
+            timeout: in seconds, including retries.
 
         Raises:
             NotFoundError: there is no such feature or metric.
-            InvalidRequestError: a metric can't have this value.
-            AlreadyExistsError: the reservation was settled with other usage, and this one isn't stored.
-            UnavailableError, OutcomeUnknownError: as `ingest`; call again.
+            InvalidRequestError: a value is invalid for its metric.
+            AlreadyExistsError: the reservation was already settled with different usage. This usage isn't stored.
+            UnavailableError, OutcomeUnknownError: as for `ingest`; call again.
         """
         await self._settle_usage(account, feature, id, usage_of(used, properties), timeout=timeout)
 
@@ -315,11 +318,11 @@ class AsyncLimitCalls(AsyncQueryCalls):
         *,
         timeout: float | None = None,
     ) -> None:
-        """End a reservation under which nothing was used. Nothing happens if the reservation has ended.
+        """End a reservation without storing any usage. Does nothing if the reservation already ended.
 
         Raises:
-            NotFoundError: there is no such feature.
-            UnavailableError, OutcomeUnknownError: as `ingest`; call again.
+            NotFoundError: no feature has this code.
+            UnavailableError, OutcomeUnknownError: as for `ingest`; call again.
         """
         name = name_of(id)
         event = end_event(account, feature, f"{name}/held", id=self._rng.getrandbits(128))
@@ -341,19 +344,21 @@ class AsyncLimitCalls(AsyncQueryCalls):
         period: PeriodLike | str | None = None,
         timeout: float | None = None,
     ) -> Entitlement | FeatureUsage:
-        """Return whether an account may use a feature now, and how much is left; with a period, what it has used in one month.
+        """Return an `Entitlement`: whether an account may use a feature now, and how much it has left.
+
+        With `period`, return the account's `FeatureUsage` for one billing month instead.
 
         Args:
-            account: its number or its name.
+            account: the account's name or number.
             feature: the feature's code.
-            period: "current" or "last": the account's running month, or the one before. A month such as "2026-11", or any period
-                of `query`, stands for the account's month whose last instant lies in it.
-            timeout: seconds, retries included.
+            period: "current" or "last" selects the current or the previous billing month. A month such as "2026-11", or any
+                period that `query` accepts, selects the billing month whose last instant is in it.
+            timeout: in seconds, including retries.
 
         Raises:
-            NotFoundError: there is no such feature.
-            InvalidRequestError: no month of the account ends in the period, or several do: `feature_usage` returns all of them.
-            UnavailableError: no answer within the timeout; call again.
+            NotFoundError: no feature has this code.
+            InvalidRequestError: no billing month ends in the period, or several do. `feature_usage` returns all of them.
+            UnavailableError: no response within the timeout; call again.
         """
         if period is None:
             return entitlement_of(await self._balances(account, feature, timeout))
@@ -368,7 +373,14 @@ class AsyncLimitCalls(AsyncQueryCalls):
     async def feature_usage(
         self, account: Account, feature: str, period: PeriodLike | str, *, timeout: float | None = None
     ) -> list[FeatureUsage]:
-        """Return a feature's lines on the account's bills that a period stands for, as in `entitlement`; also those without usage."""
+        """Return an account's usage of a feature for each billing month that ends in `period`, including months without usage.
+
+        The arguments are as for `entitlement`.
+
+        Raises:
+            NotFoundError: no feature has this code.
+            UnavailableError: no response within the timeout; call again.
+        """
         number = await self._number_of(account, timeout)
         page = await bill_page(
             self, QueryBills(months_of_argument(period), number, [], [feature], by_line=True), timeout
@@ -378,7 +390,7 @@ class AsyncLimitCalls(AsyncQueryCalls):
     async def list_feature_usage(
         self, feature: str, period: PeriodLike | str, *, timeout: float | None = None
     ) -> AsyncIterator[FeatureUsage]:
-        """Iterate over one feature's lines on the bills of a period, without adjustments. Raises as `bills`."""
+        """Iterate over one feature's lines on all bills of a period, without adjustments. Raises the same errors as `bills`."""
         asked = QueryBills(months_of_argument(period), None, [], [feature], by_line=True)
         async with self.operations._reading([grants_metric(feature)], timeout):
             async for page in bill_pages(self, asked, timeout):
@@ -387,9 +399,10 @@ class AsyncLimitCalls(AsyncQueryCalls):
                         yield feature_usage_of(bill, line, feature)
 
     async def refusals(self, account: Account, feature: str, *, timeout: float | None = None) -> Refusals:
-        """Return an account's last takes and reservations for which too little was left, and the count of all.
+        """Return an account's most recent refused takes and reservations of a feature, and their total count.
 
-        The partition's leader has them in memory, so they reach back to `since`. Raises as `entitlement`.
+        The partition's leader keeps refusals in memory, so they reach back only to the result's `since`. Raises the same errors
+        as `entitlement`.
         """
         asked = RefusalList(await self._number_of(account, timeout), feature)
         return refusals_of(await self._call(asked, RefusalsResult, timeout))
@@ -397,7 +410,10 @@ class AsyncLimitCalls(AsyncQueryCalls):
     async def grants(
         self, account: Account, feature: str, *, timeout: float | None = None
     ) -> list[GrantState]:
-        """Return an account's grants of a feature, the oldest first, expired and future ones included. Raises as `entitlement`."""
+        """Return an account's grants of a feature with their balances, oldest first, including expired and future grants.
+
+        Raises the same errors as `entitlement`.
+        """
         found = await self._balances(account, feature, timeout)
         made = {
             event.offset: event

@@ -1,4 +1,4 @@
-"""Reservations: an amount of a feature that nobody else takes until the work is done, and its real usage known."""
+"""Reservations, which hold an amount of a feature until the work is done and its actual usage is known."""
 
 from __future__ import annotations
 
@@ -38,15 +38,15 @@ Usage = Mapping[str | tuple[str, Properties], int]
 
 
 class AsyncReservation:
-    """An amount that an account reserves for a block: `async with client.reserve(…) as reservation`, or `with` in a `Client`.
+    """An amount held for the duration of a block: `async with client.reserve(…) as reservation`, or `with` for a `Client`.
 
-    The block reports what was really used by `use`. At its end that is stored and the reservation ends, also after an exception or a
-    cancellation; then often nothing was used. If the process dies in the block, the reservation expires.
+    Report the actual usage with `use`. When the block exits, even by an exception or a cancellation, the reported usage is
+    stored and the reservation ends. If the process dies inside the block, the reservation expires.
 
     Attributes:
-        id: of the reservation. Any process can settle or release it by that.
-        left: what the account has left beside the reservation; None: as much as it likes.
-        expires_at: when the reservation ends by itself.
+        id: the reservation's id, with which any process can settle or release it.
+        left: the amount that the account has left besides this reservation; None if unlimited.
+        expires_at: when the reservation expires.
     """
 
     def __init__(
@@ -63,10 +63,14 @@ class AsyncReservation:
         self._used: Counter[str | tuple[str, Properties]] = Counter()
 
     def use(self, used: Mapping[str, int], properties: Mapping[str, str] | None = None) -> None:
-        """Report usage by metric, with the properties of its events. Several reports add up.
+        """Report usage, which is stored when the block exits. Several reports add up.
+
+        Args:
+            used: by metric code, the stored integer value for a SUM metric, or the number of events for a COUNT metric.
+            properties: the properties of the usage events.
 
         Raises:
-            InvalidRequestError: the usage is impossible, or no event can have the properties.
+            InvalidRequestError: an amount isn't a non-negative integer, or the properties are invalid.
         """
         self._used.update(usage_of(used, properties))
 
@@ -117,7 +121,9 @@ def usage_of(used: Mapping[str, int], properties: Mapping[str, str] | None) -> U
         items = tuple(sorted((properties or {}).items()))
         property_set(items)
     except GIVE_UP:
-        raise InvalidRequestError(f"properties are short texts by key, not {properties!r:.80}") from None
+        raise InvalidRequestError(
+            f"properties must map keys to short strings, not {properties!r:.80}"
+        ) from None
     return {(metric, items) if items else metric: value for metric, value in amounts.items()}
 
 
@@ -185,7 +191,7 @@ def check_settled(receipt: Receipt, feature: str) -> None:
 
 
 class Aggregations:
-    """How metrics add events up, as a client has read it lately. A metric's aggregation never changes."""
+    """A short-lived cache of each metric's aggregation. A metric's aggregation never changes."""
 
     def __init__(self, read: Callable[..., Awaitable[list[MetricSchema]]]) -> None:
         self._read = read
@@ -214,7 +220,7 @@ def held_or_refused(answer: Taken, feature: str) -> Taken:
             raise unknown_feature(feature)
         if answer.reason is Reason.CONFLICT:
             raise AlreadyExistsError(
-                "a reservation with this id was made on other terms", code=ErrorCode.ID_USED
+                "a reservation with this id was made with different terms", code=ErrorCode.ID_USED
             )
         if answer.reason not in NO_ROOM:
             raise InvalidRequestError(answer.message)

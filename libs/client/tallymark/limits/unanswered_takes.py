@@ -1,17 +1,18 @@
-"""What becomes of `take` calls that got no answer, and whose callers decided for themselves.
+"""Reconciles `take` calls that got no response with the result that the SDK reported to the caller.
 
-**Yes**: the event is stored later. The client sends the call's own chunk again, so it learns whether the event is stored already, also where
-the event was voided since. Otherwise the client stores the event as usage that happened, whatever is left.
+**Reported as allowed**: the event is stored later. The client resends the call's original chunk to learn whether the event is
+already stored, which works even if the event was voided in the meantime. If it is not stored, the client ingests it as ordinary
+usage, regardless of what is left.
 
-**No**: the event mustn't count. No leader stores its chunk after `LATE_S`, because the chunk says that it is too old then. From there on
-the client asks the leader to take back what the chunk has stored, until an answer comes. Meanwhile the client uses the chunk's identity
-up no further, so the partition can tell the chunk from others.
+**Reported as refused**: the event must not count. No leader stores the chunk after `LATE_S`, because the chunk carries its own
+expiry. From then on, the client asks the leader to withdraw whatever the chunk stored, until it gets a response. Meanwhile the
+client keeps the chunk's sequence inside the producer window, so that the partition can still identify the chunk.
 
-Another process may have taken with the same id, and was told yes: then the event counts for that caller. The client asks a few times more,
-as the other caller may be refused as well.
+Another process may have made an allowed take with the same id, and then the event counts for that caller. The client retries
+the withdrawal a few more times, because the other caller may end up refused as well.
 
-**No answer, and the caller asks again** under the same id: if that call is told no, the first one mustn't count either, though it may
-come late.
+**Raised an error, and the caller retries** with the same id: if the retry is refused, the first call must not count either,
+even if it arrives late.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ _TOGETHER: Final = 64  # chunks that are taken back at the same time
 
 
 class _Refused(msgspec.Struct, eq=False):
-    """A chunk whose caller was told no."""
+    """A chunk whose take was reported as refused."""
 
     held: HeldChunk
     due: float  # on the loop's clock: when to ask the leader; not before the chunk is too old to be stored
@@ -56,14 +57,14 @@ class _Refused(msgspec.Struct, eq=False):
 
 
 class _Allowed(msgspec.Struct, eq=False):
-    """An event whose caller was told yes."""
+    """An event whose take was reported as allowed."""
 
     event: Event
     call: IngestError | None  # goes on with the call that had no answer; None: that call has stored nothing
 
 
 class UnansweredTakes:
-    """Stores or takes back, as soon as the service answers again, what callers were told. Each client has one."""
+    """Stores or withdraws the events of unanswered takes as soon as the service responds again. Each client has one."""
 
     def __init__(self, client: AsyncIngestCalls) -> None:
         self._client = client
@@ -189,7 +190,9 @@ class UnansweredTakes:
             is_final = isinstance(error, InvalidRequestError | NotAllowedError)
             if not is_final and asyncio.get_running_loop().time() < refused.held.expires:
                 return False
-            _log.warning("an event may count though its `take` call was told no: %s", error.message)
+            _log.warning(
+                "an event may count though its `take` call was reported as refused: %s", error.message
+            )
         refused.held.release()
         self._refused.pop(refused, None)
         return True
@@ -212,4 +215,4 @@ class UnansweredTakes:
             _log.warning("%d events of unanswered `take` calls were not stored", len(self._allowed))
         doubtful = sum(not one.is_needed for one in self._refused)
         if doubtful:
-            _log.warning("%d events may count though their `take` calls were told no", doubtful)
+            _log.warning("%d events may count though their `take` calls were reported as refused", doubtful)

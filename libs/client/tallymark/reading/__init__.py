@@ -1,1 +1,1 @@
-"""Questions about usage, events and alerts, and subscriptions to new alerts."""
+"""Queries for usage, events and alerts, and subscriptions to new alerts."""

@@ -1,8 +1,8 @@
-"""Alert subscriptions of the asynchronous client, and the checks of their arguments.
+"""Alert subscriptions of the asynchronous client, and validation of their arguments.
 
-A subscription gives every matching alert from its position on, in order within each partition, **at least once**:
-`offsets()` covers an alert only after the next one was asked for, so a consumer that dies while it handles an alert
-gets it again. `reader` and `feed` read ahead.
+A subscription delivers every matching alert from its start position, in order within each partition, **at least once**.
+`offsets()` moves past an alert only when the consumer requests the next alert, so a consumer that dies while handling an alert
+receives it again. The `reader` and `feed` modules implement the read-ahead.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _CODE: Final = re.compile(limits.METRIC_CODE_PATTERN)
 
 
 class AsyncAlerts:
-    """Subscriptions to new alerts: `client.alerts`. For earlier alerts see `client.list_alerts`."""
+    """Alert subscriptions: `client.alerts`. To read past alerts page by page, use `client.list_alerts`."""
 
     def __init__(self, client: AsyncCalls) -> None:
         self._client = client
@@ -47,16 +47,17 @@ class AsyncAlerts:
         since: Positions | None = None,
         buffer: int = BUFFER,
     ) -> AlertSubscription:
-        """Subscribe to alerts: enter the subscription by `with`, and iterate over it by `for alert in sub:`.
+        """Return a subscription to alerts. Enter it using `with`, and iterate over it using `for alert in sub:`.
 
-        With an `AsyncClient` these are `async with` and `async for`.
+        With an `AsyncClient`, use `async with` and `async for`. Each alert is delivered at least once, in order within its
+        partition.
 
         Args:
-            account_ids: only alerts of these accounts, by number or by name; None or empty: of all.
-            metric_codes: only alerts of these metrics; None or empty: of all.
-            since: None: alerts raised from now on; `{}`: all alerts from the first one on; `offsets()` of an earlier
-                subscription: the alerts after it.
-            buffer: how many alerts to read ahead.
+            account_ids: only alerts of these accounts, by name or number; None or empty selects all.
+            metric_codes: only alerts of these metrics; None or empty selects all.
+            since: where to start. None delivers only new alerts, `{}` starts at the first alert, and the `offsets()` of an
+                earlier subscription resumes from there.
+            buffer: how many alerts to read ahead, 1 to 100,000.
 
         Raises:
             InvalidRequestError: an argument is invalid.
@@ -66,11 +67,11 @@ class AsyncAlerts:
 
 
 class AlertSubscription:
-    """A standing request for alerts, made by `client.alerts.subscribe`. One task may iterate over it.
+    """A stream of alerts, returned by `client.alerts.subscribe`. Only one task may iterate over it.
 
-    It begins when it is entered (`async with`), or else when the first alert is asked for. With `since=None` its
-    position is fixed at that moment, and every later alert is delivered. It survives the loss of a connection or an
-    instance, however long that takes; `error` tells why it waits. A repeated alert has the same `id`.
+    The subscription starts when it is entered (`async with`), or else when the first alert is requested. With `since=None`, it
+    delivers every alert raised after that moment. It reconnects indefinitely after losing a connection or an alerts instance;
+    meanwhile `error` has the cause. A redelivered alert has the same `id`.
     """
 
     def __init__(self, client: AsyncCalls, feed: Feed, accounts: list[Account], metrics: list[str]) -> None:
@@ -105,14 +106,13 @@ class AlertSubscription:
         return alert
 
     async def next(self, *, timeout: float | None = None) -> Alert | None:
-        """Return the next alert, or None if there was none within `timeout` seconds (None: wait for one).
+        """Return the next alert, or None if none arrives within `timeout` seconds. A timeout of None waits indefinitely.
 
-        Asking for the next alert says that the one before has been dealt with, as it does in an iteration.
+        As in iteration, requesting the next alert acknowledges the previous alert.
 
         Raises:
-            UnavailableError: the subscription or its client was closed, or no instance gave the position to begin at.
-            InvalidRequestError, NotFoundError, ServerError: the service refused the subscription; asking again can't
-            help.
+            UnavailableError: the subscription or its client is closed, or no alerts instance returned the start position.
+            InvalidRequestError, NotFoundError, ServerError: the service refused the subscription; retrying won't help.
         """
         check_timeout(timeout)
         try:
@@ -190,26 +190,26 @@ class AlertSubscription:
             self._waiter.set_result(None)
 
     def offsets(self) -> dict[str, int]:
-        """Return by partition the position after this subscription, for `since=`. It can be written as JSON.
+        """Return the cursor to pass as `since` to resume later: the next position in each partition. It is JSON-serialisable.
 
-        An alert is covered after the next one was asked for.
+        The cursor moves past an alert only when the next alert is requested.
 
         Raises:
-            InvalidRequestError: the subscription hasn't begun, and has no position yet.
+            InvalidRequestError: the subscription has not started, so it has no position yet.
         """
         return offsets_of(self._feed)
 
     def dropped(self) -> int:
-        """Return how often an alert came while the buffer was full and was dropped, to be read again later."""
+        """Return how many times an alert didn't fit in the buffer. Such alerts are fetched again later, not lost."""
         return self._feed.dropped
 
     @property
     def error(self) -> TallymarkError | None:
-        """Why no alerts can be read at present; None while all is well."""
+        """The error that currently prevents reading alerts; None if the subscription is healthy."""
         return self._reader.end or self._reader.error
 
     async def close(self) -> None:
-        """End the subscription and iterations over it. `offsets()` doesn't cover alerts that were not taken."""
+        """Close the subscription and end any iteration over it. Resuming from `offsets()` delivers the unread alerts."""
         if self._reader.is_inherited:
             return  # the subscription belongs to the parent process
         self._closed = True
@@ -251,7 +251,7 @@ def metrics_of(given: Iterable[str] | str | None) -> list[str]:
     for code in listed:
         if not isinstance(code, str) or not _CODE.fullmatch(code):
             raise InvalidRequestError(
-                f"metric_codes: {code!r:.80} is no metric code: 1 to 64 characters of a-z A-Z 0-9 _ . : -"
+                f"metric_codes: {code!r:.80} is not a metric code: 1 to 64 characters of a-z A-Z 0-9 _ . : -"
             )
     metrics = sorted(set(listed))
     if len(metrics) > limits.SUBSCRIPTION_METRICS_MAX:

@@ -1,4 +1,4 @@
-"""Reading bills from a query node, for all calls that show their lines."""
+"""Fetches pages of bills from a query node, for every call that returns bill lines."""
 
 from __future__ import annotations
 

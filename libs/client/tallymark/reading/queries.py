@@ -1,4 +1,4 @@
-"""Queries of the asynchronous client: totals, rankings, raw events, alerts."""
+"""The client calls that query totals, rankings, raw events and alerts."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class TotalsPage(NamedTuple):
 
 
 class AsyncQueryCalls(AsyncIngestCalls):
-    """The calls of an `AsyncClient` that ask for usage, events and alerts."""
+    """The calls of `AsyncClient` that query usage, events and alerts."""
 
     async def _query(self, message: Message, kind: type[Any], timeout: float | None) -> Any:
         deadline = self._deadline(timeout)
@@ -103,7 +103,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
         asked = metric_code, period_of_argument(period), filters_of(filters), list(group_by), unit
         if account is None:
             if alone:
-                raise InvalidRequestError("alone is about the events of one account: name the account")
+                raise InvalidRequestError("`alone` applies to one account: name the account")
             return QuerySums(*asked, consistency_of(consistency), zone=zone)
         number = await self._number_of(account, timeout)
         return QueryTotals(number, *asked, consistency_of(consistency), zone=zone, alone=bool(alone))
@@ -112,7 +112,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
         result: QueryResult = await self._query(message, QueryResult, timeout)
         if result.buckets and message.unit is not None and result.zone != message.zone:
             raise UnavailableError(
-                "a query node runs an older release, which knows no `time_zone` of a series"
+                "a query node runs an older release, which doesn't support `time_zone` in a series"
             )
         return result
 
@@ -127,28 +127,27 @@ class AsyncQueryCalls(AsyncIngestCalls):
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
     ) -> Usage:
-        """Return an account's usage of a metric: exactly the events timed in the period.
+        """Return an account's exact `Usage` of a metric, over the events whose event time is in the period.
 
-        The answer counts every event that a receipt confirmed before the call, unless `consistency` is "stale".
+        The result includes every event that a receipt confirmed before the call, unless `consistency` is "stale".
 
         Args:
-            account_id: the account, by number or by name. None: all accounts. Then `total` is the sum of their totals, also
-                of greatest, least and latest values and of distinct ones; an AVERAGE is that of all events. `value.accounts` is the
-                number of accounts with usage, and the other figures are those of all events, without a last one.
-            metric_code: the metric.
-            period: `current_month()`, `current_billing_period(15)` and the like, a `Period`, or (start, end).
-            filters: by dimension the value, or values, to count; an event must match all of them.
-            alone: count the events that were sent to the account, whichever accounts are joined (`accounts.join`).
-            consistency: "leader": the partition's leader answers while its lease lasts. "quorum": the leader first
-                has a majority confirm that it still leads. "stale": any copy may answer, even while there is no
-                leader. Then confirmed events may be missing, an answer may be older than the one before, and `lag`
-                and `silence_ms` say how far the copy is behind.
-            timeout: seconds, retries included.
+            account_id: the account's name or number, or None for all accounts. With None, `total` is the sum of the accounts'
+                totals, even for MAX, MIN, LATEST and COUNT_UNIQUE; an AVERAGE is taken over all events. `value.accounts` is
+                then the number of accounts with usage, and the other statistics cover all events, with no latest event.
+            metric_code: the metric's code.
+            period: a named period such as `current_month()` or `current_billing_period(15)`, a `Period`, or (start, end).
+            filters: for each dimension, the value or values to count. An event must match every dimension.
+            alone: ignore joins (`accounts.join`), and count exactly the events that were sent to this account.
+            consistency: "leader" reads from the partition's leader while its lease is valid. "quorum" also has a majority
+                confirm the leadership first. "stale" reads from any replica, even if there is no leader. A stale result may
+                miss confirmed events or be older than the previous result; `lag` and `silence_ms` say how far it is behind.
+            timeout: in seconds, including retries.
 
         Raises:
             NotFoundError: no metric has this code.
-            InvalidRequestError: a filter names no dimension of the metric, or the period is impossible.
-            UnavailableError: no answer within the timeout; call again.
+            InvalidRequestError: a filter key isn't a dimension of the metric, or the period is invalid.
+            UnavailableError: no response within the timeout; call again.
         """
         message = await self._totals_message(
             account_id, metric_code, period, filters, alone=alone, consistency=consistency, timeout=timeout
@@ -163,12 +162,10 @@ class AsyncQueryCalls(AsyncIngestCalls):
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
     ) -> Usage:
-        """Return an account's running total in the metric's current billing period. This is the cheapest query.
+        """Return an account's running `Usage` in the metric's current billing period. This is the cheapest query.
 
-        For an account with a billing day, the period of a metric with months or with 30 days is the account's own month.
-
-        The answer has the attributes `count`, `sum`, `min`, `max`, `last_value`, `last_event_at`, `unique`, and
-        `alert_flags`, whose bit i says that threshold i was crossed. Raises as `query` does.
+        If the account has a billing day and the metric's period is a month or 30 days, the period is the account's billing
+        month. Arguments and errors are as for `query`.
         """
         if isinstance(account_id, str):
             account_id = await self._number_of(account_id, timeout)
@@ -190,11 +187,11 @@ class AsyncQueryCalls(AsyncIngestCalls):
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
     ) -> Rows[BreakdownRow]:
-        """Return the usage of an account, or of all (None), by dimension values. Counts and sums add up to the total.
+        """Return usage grouped by the dimensions in `group_by`, one row per group. Counts and sums add up to the total.
 
-        A row's `group` has None for events without the property, and `OTHER` for undeclared values. With `unit`, as in `series`,
-        and `time_zone`, there is a row for each group of each minute, hour, day or month with events, and `period` says which. Raises
-        as `query` does.
+        In a row's `group`, None stands for events without the property, and `OTHER` for undeclared values. With `unit` and
+        optionally `time_zone`, as in `series`, there is one row per group and time bucket that has events; the row's `period`
+        is the bucket. The other arguments and the errors are as for `query`.
         """
         keys = [group_by] if isinstance(group_by, str) else list(group_by)
         message = await self._totals_message(
@@ -225,9 +222,10 @@ class AsyncQueryCalls(AsyncIngestCalls):
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
     ) -> Rows[tuple[Period, Totals]]:
-        """Return the usage of an account, or of all (None), in each minute, hour, day or month (`unit`) of a period.
+        """Return usage as a time series: a (period, totals) pair for each "minute", "hour", "day" or "month" (`unit`).
 
-        They are those of `time_zone`, or else of the metric's zone, whose days are answered faster. The first and last buckets are cut to the period. Buckets without events are included. Raises as `query` does.
+        Buckets follow `time_zone`, by default the metric's time zone, whose days are faster to query. The first and last buckets
+        are clipped to the period, and empty buckets are included. The other arguments and the errors are as for `query`.
         """
         message = await self._totals_message(
             account_id,
@@ -253,7 +251,10 @@ class AsyncQueryCalls(AsyncIngestCalls):
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
     ) -> Rows[AccountTotal]:
-        """Return the accounts with the highest usage of a metric, the highest first. Raises as `query` does."""
+        """Return up to `limit` accounts with the highest usage of a metric, highest first.
+
+        The other arguments and the errors are as for `query`.
+        """
         message = QueryTop(
             metric_code, period_of_argument(period), limit, filters_of(filters), consistency_of(consistency)
         )
@@ -271,16 +272,15 @@ class AsyncQueryCalls(AsyncIngestCalls):
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
     ) -> AsyncIterator[AccountTotal]:
-        """Iterate over the usage of every account with events in a period, for invoices and exports.
+        """Iterate over the totals of every account with events in a period, for invoices and exports.
 
-        With `group_by` there is an `AccountTotal` for each group of an account, whose `group` is that of `breakdown`. Accounts
-        come in an order of their own; each counts as of the moment when its page is read, and all of them with the same loads
-        and joins. With `alone` each account has the events that were sent to it, as in `query`.
+        With `group_by`, there is one `AccountTotal` per account and group, with `group` as in `breakdown`. The order of accounts
+        is unspecified. Each total is as of the moment its page is read, but all totals reflect the same loads and joins.
+        `timeout` applies per page. The other arguments and errors are as for `query`.
 
         Raises:
-            UnavailableError: with the code `CHANGED`: a load was applied or reverted meanwhile, or accounts were joined or separated, so
-                begin again.
-            (Otherwise as `query` does.)
+            UnavailableError: with the code `CHANGED`, if a load was applied or reverted, or accounts were joined or separated,
+                during the iteration. Start again.
         """
         counting, joins = 0, None
         async for page in self._pages_of_totals(
@@ -345,19 +345,19 @@ class AsyncQueryCalls(AsyncIngestCalls):
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
     ) -> AsyncIterator[StoredEvent]:
-        """Iterate over an account's stored events timed in `[start, end)`, page by page, in log order.
+        """Iterate over an account's stored events with event times in `[start, end)`, in log order.
+
+        Events are fetched page by page. Any page can raise the errors of `query`.
 
         Args:
-            account_id: the account, by number or by name.
-            start: inclusive; an aware datetime, nanoseconds, or RFC 3339 text.
-            end: exclusive.
-            metric_code: None for all metrics.
-            page_size: events to fetch per request, 1 to 10,000.
-            corrected: also the events that corrections have taken out; each names its `correction`.
-            consistency: as with `query`. With "stale" the last events may be missing.
-            timeout: seconds for each page.
-
-        Raises as `query` does, also between pages.
+            account_id: the account's name or number.
+            start: inclusive; a timezone-aware datetime, nanoseconds since the Unix epoch, or RFC 3339 text.
+            end: exclusive; the same types as `start`.
+            metric_code: only events of this metric; None selects all metrics.
+            page_size: the number of events per request, 1 to 10,000.
+            corrected: also include events that corrections removed; their `correction` field is set.
+            consistency: as for `query`. With "stale", the newest events may be missing.
+            timeout: in seconds, for each page.
         """
         asked = await self._events_message(
             account_id, start, end, metric_code, "", page_size, consistency, timeout
@@ -378,7 +378,10 @@ class AsyncQueryCalls(AsyncIngestCalls):
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
     ) -> StoredEvents:
-        """Return one page of what `list_events` iterates over; pass its `next` as `cursor` to go on."""
+        """Return one page of up to `limit` stored events. Pass the page's `next` as `cursor` to continue.
+
+        The other arguments and the errors are as for `list_events`.
+        """
         asked = await self._events_message(
             account_id, start, end, metric_code, cursor, limit, consistency, timeout
         )
@@ -394,18 +397,22 @@ class AsyncQueryCalls(AsyncIngestCalls):
         limit: int = 100,
         timeout: float | None = None,
     ) -> list[LatestEvent]:
-        """Return the events that have reached the log last, the newest first, with duplicates and refused events among them.
+        """Return the events that most recently reached the log, newest first, including duplicates and rejected events.
 
-        The list is chosen from the last 262,144 events of each partition, and is for people who look whether events arrive. It lacks
-        the events that an SDK has refused before it sent them.
+        Use this to check that events arrive. It searches only the last 262,144 events of each partition. Events that an SDK
+        rejected before sending are not listed.
 
         Args:
-            account_id: only events that were sent to this account.
-            metric_code: only events that were sent with this code, which need not be a metric's.
-            only_refused: leave out the stored events.
-            id: only events with this id, or with one that lists of events show as this text.
-            limit: 1 to 200.
-            timeout: seconds.
+            account_id: only events sent to this account.
+            metric_code: only events sent with this code, even if no metric has the code.
+            only_refused: omit the events that were stored.
+            id: only events with this id, or whose `id_text` is this text.
+            limit: the maximum number of events, 1 to 200.
+            timeout: in seconds.
+
+        Raises:
+            InvalidRequestError: `id` isn't a valid event id.
+            UnavailableError: no response within the timeout; call again.
         """
         number = None if account_id is None else await self._number_of(account_id, timeout)
         ids = [] if id is None else event_ids_named(id)
@@ -460,10 +467,10 @@ class AsyncQueryCalls(AsyncIngestCalls):
     async def refused(
         self, account_id: Account, metric_code: str, start: Any, end: Any, *, timeout: float | None = None
     ) -> Refused:
-        """Count an account's events timed in `[start, end)` that the store refused, duplicates among them.
+        """Count an account's duplicate and rejected events with event times in `[start, end)`.
 
-        The counts come from the log, and reach back as far as the log does: see `Refused.since`. Events that the SDK
-        or a gateway refused are in no log. The call takes as long as reading the log, and raises as `query` does.
+        The counts come from the log, so they reach back only to `Refused.since`, and omit events that the SDK or a gateway
+        rejected. The call scans the log, which can be slow. Raises the same errors as `query`.
         """
         message = QueryEvents(
             await self._number_of(account_id, timeout),
@@ -486,21 +493,20 @@ class AsyncQueryCalls(AsyncIngestCalls):
         consistency: ConsistencyLike = "leader",
         timeout: float | None = None,
     ) -> Alerts:
-        """Return a page of alerts, by default of all accounts and metrics.
+        """Return a page of alerts, by default for all accounts and metrics.
+
+        To continue after the page, pass its `next` as `since`. Raises the same errors as `query`.
 
         Args:
             account_id: only alerts of this account.
-            since: by partition the position to start from (a missing partition starts at its first alert): an earlier
-                page's `next`, or a subscription's `offsets()`. Positions stay valid over restarts and failovers.
+            since: the start position in each partition: an earlier page's `next`, or a subscription's `offsets()`. A missing
+                partition starts at its first alert. Positions stay valid across restarts and failovers.
             metric_code: only alerts of this metric.
-            start: only alerts raised from then on, inclusive: the time when the crossing event was stored. Takes the
-                same kinds of value as `list_events`.
-            end: only alerts raised before then.
-            limit: the largest number of alerts to return, 1 to 10,000.
-            consistency: as with `query`.
-            timeout: seconds, retries included.
-
-        To go on where the page ended, pass its `next` as `since`. Raises as `query` does.
+            start: only alerts whose triggering event was stored at or after this time. The types are as for `list_events`.
+            end: only alerts raised before this time.
+            limit: the maximum number of alerts, 1 to 10,000.
+            consistency: as for `query`.
+            timeout: in seconds, including retries.
         """
         account = None if account_id is None else await self._number_of(account_id, timeout)
         start_ns = 0 if start is None else instant_of_argument(start)
@@ -517,7 +523,7 @@ class AsyncQueryCalls(AsyncIngestCalls):
         return alerts_of(await self._query(message, AlertsPage, timeout))
 
     async def latest_alerts(self, *, limit: int = 100, timeout: float | None = None) -> list[Alert]:
-        """Return the alerts that were raised last, of all accounts, the newest first. Raises as `query` does."""
+        """Return up to `limit` of the most recent alerts of all accounts, newest first. Raises the same errors as `query`."""
         page = alerts_of(await self._query(QueryAlerts(limit=limit, newest=True), AlertsPage, timeout))
         if page.more:
             raise InvalidRequestError(

@@ -1,9 +1,8 @@
-"""The task that reads alerts ahead for one subscription: it long-polls an alerts instance and fills the feed.
+"""The read-ahead task of one subscription: it long-polls an alerts instance and fills the feed.
 
-The task runs on the client's event loop. The consumer may run there or on another thread, so both touch the
-feed only under `guard`. Any instance can answer any request, because the request carries the cursor. After a
-retriable error the reader asks the next instance, with backoff, for as long as it takes. Any other error ends
-the reading.
+The task runs on the client's event loop. The consumer may run on that loop or on another thread, so both access the feed only
+under `guard`. Any instance can serve any request, because the request carries the cursor. After a retriable error, the reader
+tries the next instance, with backoff, indefinitely. Any other error stops the reader.
 """
 
 from __future__ import annotations
@@ -126,7 +125,7 @@ class Reader:
         """Refuse use in another process than the one that made the reader."""
         if self.is_inherited:
             raise UnavailableError(
-                "the subscription is the parent process's: subscribe anew, since its offsets()",
+                "the subscription belongs to the parent process: subscribe again, with its offsets() as `since`",
                 code=ErrorCode.CLOSED,
                 retriable=False,
             )
