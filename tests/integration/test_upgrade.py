@@ -69,9 +69,9 @@ async def test_a_cluster_is_upgraded_under_load(earlier: str, tmp_path: Path) ->
                 await upgrade(role)
                 await world.wait_acknowledged()
             async with AsyncClient(cluster.addresses) as client:
-                with pytest.raises(UnavailableError, match="go on with the upgrade"):
+                with pytest.raises(UnavailableError, match="finish the upgrade"):
                     await client.ingest(Event("acme", "calls"), timeout=5)
-                with pytest.raises(UnavailableError, match="doesn't know features"):
+                with pytest.raises(UnavailableError, match="doesn't support features"):
                     await client.features.create(Feature("calls", draws=[Draw("calls")]), timeout=2)
                 with pytest.raises(UnavailableError, match="has no MIN metrics"):
                     await client.metrics.create(MetricSchema(code="least", agg_type=AggType.MIN), timeout=2)

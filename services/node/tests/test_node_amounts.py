@@ -369,7 +369,7 @@ def test_a_files_sum_of_changes_is_no_account(client, create, code, tally, tmp_p
     (tmp_path / "disks.csv").write_text("\n".join(["customer,date,gb", *rows]))
     arguments = "ingest", tmp_path / "disks.csv", "--metric", code, "--value", "gb"
     preview = tally(*arguments, "--dry-run").output
-    assert "is a change that adds to the amount" in preview
+    assert "is a change that is added to the amount" in preview
     assert "a change of 37" in preview
     tally(*arguments, "--yes")
     assert client.query(None, code, day(0)).amount == 37
@@ -380,7 +380,7 @@ def test_the_source_of_an_amount_keeps_taking_late_changes(client, create, code)
     client.metrics.create(
         MetricSchema(code=f"{code}.held", agg_type=AggType.TIME_AVERAGE, source=EventSource(metric=code))
     )
-    with pytest.raises(InvalidRequestError, match="stay for ever"):
+    with pytest.raises(InvalidRequestError, match="stay in effect forever"):
         seal_before(client, code, 2)
 
 
@@ -512,7 +512,9 @@ def test_levels_are_set_by_http_and_the_command(client, create, code, api, tally
     assert totals(client, "acme", code, range(2)) == [2_892, 2_400]
     status, problem, _ = api("POST", "/v1/levels", level | {"properties": {"disk": "tape"}})
     assert (status, "doesn't declare 'tape'" in problem["detail"]) == (400, True)
-    assert "no dimension" in api("POST", "/v1/levels", level | {"properties": {"dsik": "ssd"}})[1]["detail"]
+    assert (
+        "not a dimension" in api("POST", "/v1/levels", level | {"properties": {"dsik": "ssd"}})[1]["detail"]
+    )
     seal_before(client, code, 2)
     assert "sealed period" in api("POST", "/v1/levels", level)[1]["detail"]
 

@@ -342,7 +342,7 @@ def test_an_amendment_changes_what_it_names(client, metric):
     assert event.properties == {"region": "us", "plan": "pro"}
     client.ingest([Event("acme", metric, 7, id="y")])
     client.void("acme", metric, id="y", reason="a test")
-    with pytest.raises(InvalidRequestError, match="voided before, because of 'a test'"):
+    with pytest.raises(InvalidRequestError, match="already voided, because of 'a test'"):
         client.amend("acme", metric, id="y", value=6)
     assert client.query_realtime("acme", metric).total == 5
 

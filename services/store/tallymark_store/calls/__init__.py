@@ -1,1 +1,1 @@
-"""Answers to the calls of gateways, query nodes and operators."""
+"""Handlers for the calls that gateways, query nodes and operators make to a store."""

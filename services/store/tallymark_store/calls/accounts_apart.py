@@ -1,4 +1,4 @@
-"""Accounts that a question about all accounts leaves out, and that are read one by one."""
+"""Adds accounts that have to be read individually to the result of an all-accounts query that left them out."""
 
 from __future__ import annotations
 

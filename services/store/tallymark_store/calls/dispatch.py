@@ -1,4 +1,4 @@
-"""The calls that a store answers."""
+"""Routes each call that a store receives to its handler."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Whether an account has usage in the months that a billing day is about to give it: their cells would lack that usage."""
+"""Checks whether an account already has usage in the billing months that a new billing day would create.
+
+The cells of those months would lack that usage.
+"""
 
 from __future__ import annotations
 

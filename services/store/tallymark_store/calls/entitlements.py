@@ -1,6 +1,6 @@
-"""What accounts may use and have used, their billing days and their refusals, answered by the leader of their partition.
+"""Handles calls about entitlements, feature usage, billing days and refusals at the partition's leader.
 
-Each answer is of the log's end, and is told once that is committed.
+Each response reflects the end of the log, and is sent once the log is committed up to there.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class EntitlementCalls:
         found = await (
             self._entitlement(partition, call)
             if isinstance(call, StoreEntitlement)
-            else self._books(partition, call.call)
+            else self._feature_usage(partition, call.call)
         )
         await store.wait_committed(partition, partition.judged.end, generation)
         store.serving(number)
@@ -118,7 +118,7 @@ class EntitlementCalls:
     def _now_ns(self, partition: Partition) -> int:
         return partition.judged.stamp(self._store.clock.now_ns())
 
-    async def _books(self, partition: Partition, call: FeatureUsageCall) -> Message:
+    async def _feature_usage(self, partition: Partition, call: FeatureUsageCall) -> Message:
         match call:
             case BillingSet():
                 await self._store.features.catch_up()
@@ -144,7 +144,9 @@ class EntitlementCalls:
         if partition.judged.rules.version < PLANS:
             store.raise_rules(partition)
         if partition.judged.rules.version < PLANS:
-            raise UnavailableError("a store of the cluster knows no billing days yet: go on with the upgrade")
+            raise UnavailableError(
+                "a store in the cluster doesn't support billing days yet: finish the upgrade"
+            )
         if partition.schemas_stale:
             store.control_records.refresh_schemas(partition)
         ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
@@ -191,7 +193,7 @@ class EntitlementCalls:
 
         if len(naming(NO_BILLINGS)) > _MONTHS_MAX:
             raise InvalidRequestError(
-                f"the months of accounts are listed for up to {_MONTHS_MAX} calendar months at a time"
+                f"billing months can be listed for at most {_MONTHS_MAX} calendar months at a time"
             )
         return billed_months(partition.judged.ledger, naming, call.cursor, call.account_id)
 
@@ -273,7 +275,7 @@ class EntitlementCalls:
             place = partition.judged.ledger.place_of(uid)
         if place < 0:
             raise UnavailableError(
-                "features are usable once all stores of the cluster run a release that knows them: go on with the upgrade"
+                "features require all stores in the cluster to run a release that supports them: finish the upgrade"
             )
         return place
 
@@ -283,7 +285,7 @@ def _check_unclosed(partition: Partition, change: SetBilling, sealing_ns: int) -
     fold, account = partition.fold, change.account
     if sealed_ns := sealed_usage_until(partition, account, change.from_ns, sealing_ns):
         raise InvalidRequestError(
-            f"the account has sealed usage until {rfc3339(sealed_ns)}, which since would move: name a later date, or give no since"
+            f"the account has sealed usage until {rfc3339(sealed_ns)}, which `since` would move: give a later date, or omit `since`"
         )
     if change.from_ns >= fold.bills.marks.until_ns:
         return
@@ -297,7 +299,7 @@ def _check_unclosed(partition: Partition, change: SetBilling, sealing_ns: int) -
     ends += [one.end_ns for one in changes if one.account_id == account]
     if change.from_ns < max(ends, default=0):
         raise InvalidRequestError(
-            f"the account has a closed bill until {rfc3339(max(ends))}, which since would move: name a later date, or give no since"
+            f"the account has a closed bill until {rfc3339(max(ends))}, which `since` would move: give a later date, or omit `since`"
         )
 
 

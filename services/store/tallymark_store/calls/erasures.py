@@ -1,4 +1,4 @@
-"""Erasures at a store: a leader logs those that the coordinator has, and every store says what is left of them."""
+"""Handles erasures at a store: a leader logs the erasures registered at the coordinator, and every store reports what remains to erase."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _ERASED_MAX: Final = 10_000  # accounts in one record
 
 
 class ErasureCalls:
-    """Answers calls about erasures, and logs erasures whose gateway has died, or that a restore repeats.
+    """Handles calls about erasures, and logs erasures whose gateway died or that must be reapplied after a restore.
 
     Args:
         store: whose partitions.
@@ -67,7 +67,7 @@ class ErasureCalls:
         if account not in self._catalog.found:
             await self._catalog.renew()
         if account not in self._catalog.found:
-            raise UnavailableError(f"this store knows of no erasure of account {account}")
+            raise UnavailableError(f"this store has no record of an erasure of account {account}")
         match call:
             case StoreErase():
                 await self._erase(number, [account])
@@ -93,7 +93,7 @@ class ErasureCalls:
             self._store.raise_rules(partition)
         if partition.judged.rules.version < ERASURES:
             raise UnavailableError(
-                "the cluster erases accounts once all of its stores run a release that knows erasures: go on with the upgrade"
+                "erasing accounts requires all stores in the cluster to run a release that supports erasures: finish the upgrade"
             )
         return partition
 
@@ -127,7 +127,7 @@ class ErasureCalls:
                         await self._erase(number, due)
                 self._logged[number] = epoch, count
             except (TallymarkError, TimeoutError) as error:
-                _log.info("partition %d: erasures wait to be written: %r", number, error)
+                _log.info("partition %d: writing erasures is delayed: %r", number, error)
 
     async def run(self) -> None:
         """Log erasures for ever. Begin to run it with the store's first erasure."""

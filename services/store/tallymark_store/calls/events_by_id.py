@@ -1,7 +1,7 @@
-"""A question for events with certain ids, narrowed to the offsets at which such events can lie.
+"""Narrows a query for events by id to the offsets at which those events can be.
 
-A leader remembers the id of every event from some offset on. So a remembered id needs one record to be read, and any other id
-only the events below that offset.
+A leader remembers the id of every event from some offset on. A remembered id therefore requires reading one record, and any other
+id requires scanning only the events below that offset.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def narrowed(partition: Partition, call: StoreEvents) -> StoreEvents:
 def check_event_ids(event_ids: list[bytes]) -> None:
     """Refuse too many ids, and bytes that are no id. Raises InvalidRequestError."""
     if len(event_ids) > _IDS_MAX:
-        raise InvalidRequestError(f"a question names at most {_IDS_MAX} event ids, not {len(event_ids)}")
+        raise InvalidRequestError(f"a query can name at most {_IDS_MAX} event ids, not {len(event_ids)}")
     for event_id in event_ids:
         try:
             decode_event_id(event_id)

@@ -1,7 +1,7 @@
-"""Calls about the names of accounts, answered by the leader of the names' home.
+"""Handles calls about account names at the leader of the partition that owns the names.
 
-A number is answered only once the record that registered its name is committed: a client keeps the answer, and sends events
-under the number for ever.
+An account number is returned only after the record that registered its name is committed, because a client caches the number and
+sends events under it indefinitely.
 """
 
 from __future__ import annotations
@@ -144,7 +144,7 @@ class NameCalls:
             self._store.raise_rules(partition)
         if partition.judged.rules.version < NAMES:
             raise UnavailableError(
-                "the cluster takes accounts by name once all of its stores run a release that knows names: go on with the upgrade"
+                "account names require all stores in the cluster to run a release that supports them: finish the upgrade"
             )
 
     def _check_leads(self, number: int, generation: int) -> None:

@@ -1,6 +1,6 @@
-"""Answers to reads, computed from a partition's cells, its log and its archive as they are in this store.
+"""Computes the results of reads from this store's cells, log and archive of a partition.
 
-A long read goes step by step, with the event loop running in between; steps that read files run in a thread.
+A long read runs in steps and yields to the event loop between them. Steps that read files run in a thread.
 """
 
 from __future__ import annotations

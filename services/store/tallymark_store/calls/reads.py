@@ -1,8 +1,8 @@
-"""Reads of a partition at the consistency that the caller asks for.
+"""Serves reads of a partition at the consistency level that the caller requests.
 
-leader   the leader answers while its lease lasts; the lease is checked once the answer is computed
-quorum   the leader answers once a majority has confirmed its epoch
-stale    any undamaged copy answers, and says how far it is behind
+leader   the leader responds while its lease is valid; the lease is checked after the result is computed
+quorum   the leader responds after a majority confirms its epoch
+stale    any undamaged replica responds, and reports its lag
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class ReadCalls:
 
     def _check_lease(self) -> None:
         if not self._lease.is_valid:
-            raise UnavailableError("the lease of this store has run out", code=ErrorCode.NOT_LEADER)
+            raise UnavailableError("this store's lease has expired", code=ErrorCode.NOT_LEADER)
 
     # ------------------------------------------------------------ as leader
 
@@ -153,12 +153,12 @@ class ReadCalls:
         replica = store.replicas.get(call.partition)
         if partition is None or replica is None:
             raise UnavailableError(
-                f"this store has no copy of partition {call.partition}", code=ErrorCode.NOT_LEADER
+                f"this store has no replica of partition {call.partition}", code=ErrorCode.NOT_LEADER
             )
         if partition.error is None and replica.role is not Role.DAMAGED:
             store.folding.catch_up(partition)  # the answer has all that is known to be committed here
         if partition.error is not None or replica.role is Role.DAMAGED:
-            raise UnavailableError(f"this copy of partition {call.partition} is damaged")
+            raise UnavailableError(f"this replica of partition {call.partition} is damaged")
         silence_ms = 0 if replica.role is Role.LEADER else self._silence_ms(call.partition)
         known = partition.high_watermark
         try:
@@ -169,7 +169,7 @@ class ReadCalls:
         store.folding.check_kept(partition)
         assert isinstance(answer, TotalsResult | RealtimeResult | EventsResult | AlertsResult)
         if partition.error is not None:
-            raise UnavailableError(f"this copy of partition {call.partition} is damaged")
+            raise UnavailableError(f"this replica of partition {call.partition} is damaged")
         return msgspec.structs.replace(answer, lag=max(known - answer.as_of, 0), silence_ms=silence_ms)
 
     def _silence_ms(self, number: int) -> int:

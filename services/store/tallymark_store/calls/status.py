@@ -1,4 +1,4 @@
-"""Calls about a store's copies: their status, their digests, and the end of a restore."""
+"""Handles calls about a store's replicas: their status, their digests, and ending a restore."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tallymark_store.wal import DamagedError
 
 
 class StatusCalls:
-    """Answers calls about copies.
+    """Handles calls about replicas.
 
     Args:
         store: whose copies.
@@ -138,7 +138,7 @@ class StatusCalls:
         partition = store.partitions.get(call.partition)
         if partition is None or (call.partition not in store.replicas and partition.error is None):
             raise UnavailableError(
-                f"this store has no copy of partition {call.partition}", code=ErrorCode.NOT_LEADER
+                f"this store has no replica of partition {call.partition}", code=ErrorCode.NOT_LEADER
             )
         if partition.error is not None:
             error = partition.error
@@ -149,8 +149,8 @@ class StatusCalls:
             start = partition.index.log_start
             if start > 0:
                 raise UnavailableError(
-                    f"partition {call.partition} cannot be counted again: its log begins at offset {start}, what lies "
-                    f"before is in checkpoints only",
+                    f"partition {call.partition} cannot be recounted: its log begins at offset {start}, and earlier "
+                    f"data exists only in checkpoints",
                     retriable=False,
                 )
             upto = partition.applied

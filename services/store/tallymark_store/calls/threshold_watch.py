@@ -1,8 +1,9 @@
-"""The leader's watch over the thresholds of metrics over time, whose totals grow without events.
+"""Checks the thresholds of metrics over time at the leader, because their totals grow without new events.
 
-The leader works out the totals of all accounts when amounts have changed, when a billing period has begun, or when the last look has found
-that a threshold is due. It writes the totals that have reached thresholds into the log, and the fold raises the alerts. The fold knows which
-thresholds have fired. So a new leader, which knows nothing of earlier looks, writes the same totals again without a second alert.
+The leader computes the totals of all accounts when amounts change, when a billing period begins, or when the previous check
+predicted that a threshold is due. It writes the totals that reached thresholds to the log, and the fold raises the alerts. The fold
+tracks which thresholds have fired. A new leader, which knows nothing of earlier checks, can therefore write the same totals again
+without causing a duplicate alert.
 """
 
 from __future__ import annotations
@@ -81,9 +82,9 @@ class ThresholdWatch:
                     try:
                         if partition.fold.billings.count and is_monthly(record.schema):
                             await self._check_own_months(partition, record, period, known)
-                        await self._look(partition, record, period, known)
+                        await self._check_thresholds(partition, record, period, known)
                     except TallymarkError as error:  # no room, no leadership, or damage
-                        _log.info("partition %d: thresholds wait to be looked at: %s", number, error)
+                        _log.info("partition %d: the threshold check is delayed: %s", number, error)
             await asyncio.sleep(max(LOOK_S, _REST * (loop.time() - began_s)))
 
     def _watched(self, partition: Partition) -> list[tuple[MetricRecord, tuple[int, int]]]:
@@ -100,7 +101,7 @@ class ThresholdWatch:
                 found.append((record, period))
         return found
 
-    async def _look(
+    async def _check_thresholds(
         self, partition: Partition, record: MetricRecord, period: tuple[int, int], known: _Known
     ) -> None:
         """Write the totals that have reached thresholds, if any may have. Raises TallymarkError."""

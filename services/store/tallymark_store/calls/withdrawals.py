@@ -1,7 +1,7 @@
-"""Taking back events whose callers were told no: answered by the leader of their partition.
+"""Voids stored events whose callers were given a refusal. The partition's leader handles these calls.
 
-The caller's client sends the chunk once more, and so shows that the events are its own. The client does that when the chunk is too old
-to be stored any more. So the partition has the chunk, or never gets it.
+The caller's client resends the chunk, which proves that the events are its own. The client does so only after the chunk is too old
+to be stored, so the partition either has the chunk already or will never store it.
 """
 
 from __future__ import annotations
@@ -82,13 +82,13 @@ class WithdrawalCalls:
             raise explain(status, "payload")
         chunks = judge.chunk_words(payload, columns)
         if len(chunks) != 1:
-            raise InvalidRequestError("one chunk is taken back at a time")
+            raise InvalidRequestError("only one chunk can be withdrawn at a time")
         now_ns = self._store.appends.wall_ns(partition.partition)
         append_ns = partition.judged.stamp(now_ns)
         found, _ = judge.judge_chunks(partition, chunks, partition.log_end, append_ns, now_ns)
         verdict = int(found.verdicts[0])
         if verdict == NEW:
-            raise UnavailableError("the events may still be stored: call again", code=ErrorCode.OVERLOADED)
+            raise UnavailableError("the events may still be stored: try again", code=ErrorCode.OVERLOADED)
         if verdict != REPEAT:
             return Withdrawn()
         first, base = int(found.first_offsets[0]), int(found.record_offsets[0])

@@ -1,13 +1,15 @@
-"""Corrections at the leader of a partition (ADR 28).
+"""Runs corrections at the leader of a partition (ADR 28).
 
-    calls        answers the calls, and lets long work go on between them
-    work         leads through a correction: from the choice to the last step
-    reading      reads raw events for it
-    choosing     which events a choice covers, and which events of second metrics belong to them
-    plans        what changes: events and grants
-    totals       the totals without and with the correction
-    recounts     counts cells again, up to the log's end
-    metrics      the metrics that a correction concerns
+    calls             handles the calls, and keeps long work running between them
+    work              drives a correction from the selection of events to the last step
+    event_reader      reads raw events for a correction
+    selection         which events a correction selects, and which events of derived metrics belong to them
+    plans             what changes in events and grants
+    totals, amounts   the totals with and without the correction; the same for metrics over time
+    unsealed          an account's totals as if no period were sealed
+    recounts          recounts cells up to the end of the log
+    metrics           the metrics that a correction affects
+    ledger_recounts   recounts the ledger; `usage_rows` measures raw events for it
 
-`fold.corrections` has the state, and `fold.correction_steps` the records.
+`fold.corrections` holds the state, and `fold.correction_steps` defines the records.
 """

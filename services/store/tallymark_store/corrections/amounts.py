@@ -1,8 +1,8 @@
-"""The totals of a metric over time without and with a correction.
+"""Computes the totals of a metric over time with and without a correction.
 
-The raw events of the billing periods that the correction concerns say how much the totals differ. Where amounts carry over, all later
-periods up to the present one differ as well, and earlier periods bring amounts along. So these totals are read as a caller would read them,
-and get the difference added.
+The raw events of the affected billing periods give the difference between the totals. If amounts carry over, all later periods up
+to the current one differ too, and earlier periods contribute their amounts. These totals are therefore read by a normal query, and
+the difference is added.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Calls about corrections and adjustments: answered by the leader of their partition.
+"""Handles calls about corrections and adjustments at the partition's leader.
 
-Work may take longer than a call. It goes on by itself then, and the caller asks again with the same token.
+Work that outlasts a call continues in the background, and the caller calls again with the same token.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class CorrectionCalls:
                 return await self._settle(partition, call, uid)
         await self._store.wait_applied(self._store.serving(call.partition))
         if not self._lease.is_valid:
-            raise UnavailableError("the lease of this store has run out", code=ErrorCode.NOT_LEADER)
+            raise UnavailableError("this store's lease has expired", code=ErrorCode.NOT_LEADER)
         if isinstance(call, CorrectionList):
             return _corrections(partition, call, uid)
         found = [
@@ -106,7 +106,7 @@ class CorrectionCalls:
         async with self._settling[partition.partition]:
             await self.wait_folded(partition)
             if self._store.appends.leading(partition.partition) is not partition:
-                raise UnavailableError("the partition's copy was replaced", code=ErrorCode.NOT_LEADER)
+                raise UnavailableError("the partition's replica was replaced", code=ErrorCode.NOT_LEADER)
             yield
 
     async def _uid(self, code: str) -> int:
@@ -128,7 +128,7 @@ class CorrectionCalls:
         job = self._jobs.get(key)
         if job is None:
             if len(self._jobs) >= _JOBS_MAX:
-                raise BackpressureError("too many corrections are under way")
+                raise BackpressureError("too many corrections are in progress")
             job = self._jobs[key] = _Job()
             self._store.appends.run(self._run(job, call, asked))
         job.awaited_s = loop.time() + _WAIT_S
@@ -150,7 +150,7 @@ class CorrectionCalls:
         async with self._turns[call.partition]:
             try:
                 if loop.time() > job.awaited_s + _WAIT_S:
-                    raise UnavailableError("other corrections have taken long: call again")
+                    raise UnavailableError("timed out waiting for other corrections: try again")
                 job.result = await Work(self._tools, call, asked.second_metrics, asked.joined).run()
             except Exception as error:
                 job.result = _with_advice(error)
@@ -194,8 +194,8 @@ def _with_advice(error: Exception) -> Exception:
     ):
         return error
     return InvalidRequestError(
-        f"a correction counts the billing periods of its events again, and {error.message.partition(';')[0]}. Void single events of a "
-        "count or a sum by themselves, or put the difference on the invoice; a longer `retain_raw_days` helps from now on",
+        f"a correction recounts the billing periods of its events, and {error.message.partition(';')[0]}. Void single events of a "
+        "count or a sum individually, or put the difference on the invoice; a longer `retain_raw_days` helps from now on",
         code=error.code,
         details=error.details,
     )

@@ -1,4 +1,4 @@
-"""Raw events of a partition, read for a correction while the store goes on with its other work."""
+"""Reads a partition's raw events for a correction without blocking the store's other work."""
 
 from __future__ import annotations
 

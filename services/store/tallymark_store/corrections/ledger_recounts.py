@@ -1,4 +1,4 @@
-"""The leader's recounts of the ledger: in the background, and for a read that needs one (ADR 35)."""
+"""Runs the leader's recounts of the ledger, in the background and on demand for a read (ADR 35)."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class LedgerRecounts:
                             partition, store.bookkeeper.not_just_recounted(partition.judged.ledger.stale())
                         )
                 except TallymarkError as error:  # no room, no leadership, or damage
-                    _log.info("partition %d: recounts wait: %s", number, error)
+                    _log.info("partition %d: recounts are delayed: %s", number, error)
                     store.bookkeeper.recounts_due.set()
             await asyncio.sleep(began_s + RECOUNT_INTERVAL_S - loop.time())
 
@@ -66,7 +66,7 @@ class LedgerRecounts:
         gives_up: bool = False,
     ) -> dict[Chain, Period]:
         if chains and self._store.appends.leading(partition.partition) is not partition:
-            raise UnavailableError("the partition's copy was replaced", code=ErrorCode.NOT_LEADER)
+            raise UnavailableError("the partition's replica was replaced", code=ErrorCode.NOT_LEADER)
         return self._store.bookkeeper.recount(partition, chains, measured, gives_up=gives_up)
 
     async def _in_turns(
@@ -131,7 +131,7 @@ class LedgerRecounts:
                     others |= await self._measure(partition, {chain: unmeasured[chain] for chain in half})
                 return others
             _log.warning(
-                "partition %d: a grant for the past covers only the usage of whole intervals: %s",
+                "partition %d: a backdated grant covers only the usage of whole intervals: %s",
                 partition.partition,
                 error,
             )

@@ -1,4 +1,4 @@
-"""The metrics that a correction concerns, as a partition has them at one moment. Threads may use them."""
+"""A point-in-time view of the metrics that a correction affects in a partition. Safe to use from threads."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a correction, or its revert, does to the events that it concerns. Pure."""
+"""Plans what a correction, or its revert, does to the affected events. Pure."""
 
 from __future__ import annotations
 
@@ -157,7 +157,7 @@ class Planner:
             properties=amendment.properties
         ):
             raise InvalidRequestError(
-                "of events that count as distinct values only properties are amended: void them, and send the right ones"
+                "only the properties of events that count as distinct values can be amended: void the events, and send correct ones"
             )
         row = self._amended_row(held, amendment, time_ns)
         is_sealed = any(
@@ -167,7 +167,7 @@ class Planner:
         )
         if is_sealed and (amendment.properties or amendment.time_ns is not None):
             raise InvalidRequestError(
-                "of an event in a sealed period only the value can be amended: an adjustment has no dimensions"
+                "only the value of an event in a sealed period can be amended: an adjustment has no dimensions"
             )
         if is_sealed != self._metrics.is_sealed(
             held.slot, event.account_id, time_ns

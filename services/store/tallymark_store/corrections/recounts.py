@@ -1,7 +1,8 @@
-"""Counts the cells again that lose events or get them back.
+"""Recounts the cells from which a correction removes events, or to which it restores them.
 
-The scans read the archive and the log in steps. Then they go on with the records that have come meanwhile, in the turn of the loop in
-which the leader writes the result. So the result has every event below its own offset, and each copy adds later ones as ever.
+The scans read the archive and the log in steps. They then catch up with the records that arrived in the meantime, in the same event
+loop iteration in which the leader writes the result. The result therefore includes every event below its own offset, and each
+replica folds later events as usual.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class _Scanned(NamedTuple):
 
 
 class Recount:
-    """Counts cells of one slot again; with `is_own`, those of one own month of some accounts."""
+    """Recounts the cells of one slot; with `is_own`, the cells of one billing month of some accounts."""
 
     def __init__(self, slot: int, touched: _Touched, fold: Fold, *, is_own: bool = False) -> None:
         self._mark = OWN_MONTH if is_own else 0  # of the starts of cells

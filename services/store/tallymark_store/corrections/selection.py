@@ -1,4 +1,4 @@
-"""Which events a choice covers, and which events of second metrics belong to them. Pure."""
+"""Determines which events a correction selects, and which events of derived metrics belong to them. Pure."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def check_count(events: int) -> None:
     """Refuse to hold more events in memory. Raises InvalidRequestError."""
     if events > limits.CORRECTION_EVENTS_MAX:
         raise InvalidRequestError(
-            f"the correction concerns more than {limits.CORRECTION_EVENTS_MAX:,} events of one partition: choose a shorter range, "
+            f"the correction affects more than {limits.CORRECTION_EVENTS_MAX:,} events of one partition: choose a shorter range, "
             "or one account",
             code=ErrorCode.TOO_LARGE,
         )

@@ -1,4 +1,4 @@
-"""The totals of billing periods without and with a correction, counted from raw events: for previews and adjustments."""
+"""Computes billing period totals with and without a correction from raw events, for previews and adjustments."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""An account's totals as they would be if no period were sealed: with all corrections, counted from raw events.
+"""Computes an account's totals as if no period were sealed: from raw events, with all corrections applied.
 
-A review needs them for joined accounts, whose common total doesn't follow from the change of one account's total.
+A review needs these totals for joined accounts, whose combined total can't be derived from the change in one account's total.
 """
 
 from __future__ import annotations

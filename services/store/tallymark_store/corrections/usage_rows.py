@@ -1,6 +1,7 @@
-"""Raw events as usage rows of the ledger, for a recount whose rows span a change of a grant (ADR 35).
+"""Measures raw events as ledger usage rows, for a recount whose rows span a change of a grant (ADR 35).
 
-A measurement is of one offset. Events go on meanwhile: the recount adds the measured rows, and subtracts the rows as they were at that offset.
+A measurement is taken at one offset while events keep arriving. The recount adds the measured rows, and subtracts the rows as they
+were at that offset.
 """
 
 from __future__ import annotations

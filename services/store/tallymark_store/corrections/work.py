@@ -1,7 +1,7 @@
-"""A correction's way through the leader of a partition. Read `Work` from top to bottom.
+"""Drives one correction at the leader of a partition. Read `Work` from top to bottom.
 
-Appends go on meanwhile. The work begins again where they disturb it: where a chosen event is voided, a metric changes, or a period
-is sealed. Work that was cut off goes on with the accounts that have no step yet.
+Appends continue during the work. The work restarts if they invalidate it: when a selected event is voided, a metric changes, or a
+period is sealed. Interrupted work resumes with the accounts that have no step yet.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ class Work:
                 return await self._attempt()
             except _DisturbedError:
                 continue
-        raise UnavailableError("the events are being corrected by others at the same time: call again")
+        raise UnavailableError("the events are being corrected by a concurrent call: try again")
 
     async def _attempt(self) -> CorrectionEffect:
         reader = await self._begin()
@@ -258,7 +258,7 @@ class Work:
             or len(self._partition.fold.corrections.by_name) >= limits.CORRECTIONS_MAX
         ):
             raise InvalidRequestError(
-                f"a partition has room for {limits.CORRECTIONS_MAX:,} corrections that cover {limits.CORRECTED_EVENTS_MAX:,} events",
+                f"a partition can hold at most {limits.CORRECTIONS_MAX:,} corrections that cover {limits.CORRECTED_EVENTS_MAX:,} events",
                 code=ErrorCode.TOO_LARGE,
             )
 

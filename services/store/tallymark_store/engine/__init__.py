@@ -1,1 +1,1 @@
-"""The loop of a store: it orders appending, syncing, committing and folding for all partitions."""
+"""The main loop of a store: it sequences appends, syncs, commits and folding for all partitions."""

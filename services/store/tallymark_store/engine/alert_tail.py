@@ -1,12 +1,12 @@
-"""The tail of the alert records: a call gets new records as soon as the fold has written them.
+"""Long polling for alert records: a waiting call receives new records as soon as the fold writes them.
 
-A call waits until there is something to answer. `Tail` looks at a waiting call again only when a partition that the
-call names has more records than the call has seen, or when this store leads the partition no longer. Nothing polls, and
-the fold pays for waiting calls only in the partitions that they name, once a record of the log.
+A call waits until there is something to return. `Tail` rechecks a waiting call only when one of the call's partitions has records
+that the call hasn't seen, or when this store stops leading that partition. There is no periodic check. Waiting calls cost the fold
+time only in the partitions that they name, once per log record.
 
-Every alert record in an answer is committed, because nothing else is folded: also at a deposed leader that doesn't know
-that it is deposed. Such an answer may lack the newest records; the caller then goes on at the new leader, from the
-position that it has reached.
+Every alert record in a response is committed, because only committed records are folded. That also holds at a deposed leader that
+doesn't yet know it is deposed. Its response may lack the newest records; the caller then continues at the new leader from the
+position that it reached.
 """
 
 from __future__ import annotations
@@ -114,11 +114,11 @@ class Tail:
         if before is not None:
             before.is_over = True
             before.wake()
-        result = self._look(call)
+        result = self._collect(call)
         if result.parts or result.refused or not call.wait_ms or not call.positions:
             return result
         if self.waiting_count >= WAITING_MAX:
-            raise BackpressureError("too many calls wait for alert records")
+            raise BackpressureError("too many calls are waiting for alert records")
         loop = asyncio.get_running_loop()
         waiting = _WaitingCall(call.positions, loop.create_future())
         self._add(waiting, caller)
@@ -128,7 +128,7 @@ class Tail:
                     await waiting.news
                     waiting.news = loop.create_future()
                     if not waiting.is_over:
-                        result = self._look(call)
+                        result = self._collect(call)
         except TimeoutError:
             pass
         finally:
@@ -152,7 +152,7 @@ class Tail:
         if caller is not None and self._by_caller.get(caller) is waiting:
             del self._by_caller[caller]
 
-    def _look(self, call: StoreTail) -> TailResult:
+    def _collect(self, call: StoreTail) -> TailResult:
         """Return what can be answered now."""
         if self._is_closed:
             raise UnavailableError("the store is stopping", code=ErrorCode.CLOSED)

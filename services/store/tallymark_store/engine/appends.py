@@ -1,17 +1,17 @@
-"""An event's way through the leader: from a gateway's frame to the answer once a majority has the event on disk.
+"""The leader's write path: from a gateway's frame to the response, which is sent once a majority has the events on disk.
 
-Read `Appends` from top to bottom, as its methods run:
+Read `Appends` from top to bottom, in the order in which its methods run:
 
-    on_append    the checksum of a gateway's frame is checked; a gateway in this process calls `take`
-    _append      the partition is led here, and all metrics are known
-    _judge       each event is judged (`partition.judge`), and the record is written to the log's buffer (`wal.writer`)
-    _flush       at the end of the turn of the loop the record goes to the followers (`replication.driver`), and a thread
-                 is woken that syncs the log (`wal.threads`)
+    on_append    verifies the checksum of a gateway's frame; a gateway in the same process calls `take`
+    _append      checks that this store leads the partition and knows all metrics
+    _judge       judges each event (`partition.judge`), and writes the record to the log's buffer (`wal.writer`)
+    _flush       at the end of the event loop iteration, sends the record to the followers (`replication.driver`), and wakes
+                 a thread that syncs the log (`wal.threads`)
     _take_synced the record is on this store's disk
-    committed    the record is on a majority's disks: the gateway is answered, and the fold counts the events (`folding`)
+    committed    the record is on a majority's disks: the gateway gets its response, and the events are folded (`fold_scheduler`)
 
-Many requests are on this way at the same time: one sync, one message to a follower and one commit serve all of them.
-Nothing waits but for codes that a partition lacks, which are read from the coordinator first.
+Many requests are in flight at once, and share one sync, one message per follower and one commit.
+A request blocks only on codes that the partition doesn't know, which are first read from the coordinator.
 """
 
 from __future__ import annotations
@@ -549,7 +549,7 @@ class Appends:
         self._store.control_records.refresh_schemas(partition)
         needed = [version_for(record) for record in self._store.features.all()]
         if partition.judged.rules.version < max(needed, default=FEATURES):
-            raise UnavailableError("a store of the cluster doesn't know features yet: go on with the upgrade")
+            raise UnavailableError("a store in the cluster doesn't support features yet: finish the upgrade")
 
     # ------------------------------------------------------------ start and end
 

@@ -1,4 +1,4 @@
-"""The records that a leader has appended and not folded: they wait in memory."""
+"""The in-memory queue of records that a leader has appended but not yet folded."""
 
 from __future__ import annotations
 

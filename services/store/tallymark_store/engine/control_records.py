@@ -1,7 +1,8 @@
-"""Control records: what a leader writes into a partition's log besides events.
+"""Writes control records: everything that a leader appends to a partition's log other than events.
 
-These are epoch starts, memberships, metric schemas, features, names of accounts, corrections, reached thresholds, and changes of the ledger
-and of the log's rules. A change of a metric or a feature that finds no room is marked at the partition (`schemas_stale`), and is written before the next event.
+Control records hold epoch starts, memberships, metric schemas, features, account names, corrections, reached thresholds, and changes
+to the ledger and to the log's rules. If the log has no space for a change to a metric or a feature, the partition is flagged
+(`schemas_stale`), and the change is written before the next event.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-_OLDER_STORE = "a store of the cluster runs an older release: go on with the upgrade"
+_OLDER_STORE = "a store in the cluster runs an older release: finish the upgrade"
 _CHANGING_TERMS = frozenset({RecordKind.FEATURE, RecordKind.RULES})
 _NO_EVENTS: Bytes = np.zeros(0, dtype=np.uint8)
 _NO_COLUMNS: Ints = np.zeros(0, dtype=np.int64)
@@ -175,7 +176,7 @@ class ControlRecords:
         payload = encode_correction(change)
         if len(payload) > limits.REQUEST_BYTES_MAX:
             raise InvalidRequestError(
-                "the correction changes too much of one account: choose a shorter range",
+                "the correction makes too many changes to one account: choose a shorter range",
                 code=ErrorCode.TOO_LARGE,
             )
         self._store.wal.check_room(len(payload))
@@ -194,7 +195,7 @@ class ControlRecords:
         try:
             self.append_rules(partition, rules.RaiseVersion(version))
         except (BackpressureError, UnavailableError) as error:
-            _log.info("partition %d: its newer rules wait to be written: %s", partition.partition, error)
+            _log.info("partition %d: writing its newer rules is delayed: %s", partition.partition, error)
             return
         self.try_refresh_schemas(partition)  # newer rules may let metrics have what older ones passed over
 
@@ -214,7 +215,7 @@ class ControlRecords:
             except TallymarkError as error:
                 # No room, or the log is failing: it is due before the next append. The other partitions
                 # must learn of the change all the same.
-                _log.warning("a metric's change waits to be written: %s", error)
+                _log.warning("writing a metric change is delayed: %s", error)
                 partition.schemas_stale = True
 
     def _update_schema(self, partition: Partition, record: MetricRecord) -> None:
@@ -286,7 +287,7 @@ class ControlRecords:
         try:
             self.refresh_schemas(partition)
         except (BackpressureError, UnavailableError) as error:
-            _log.warning("changes of metrics wait to be written: %s", error)
+            _log.warning("writing metric changes is delayed: %s", error)
 
 
 def _has_other_clocks(partition: Partition, record: MetricRecord) -> bool:

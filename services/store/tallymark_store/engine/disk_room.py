@@ -1,7 +1,7 @@
-"""Room on the disk for files beside the log.
+"""Checks free disk space before writing files other than the log.
 
-The log stops taking events when its disk is full. So a file that can wait is not begun where it might not fit, and a file
-that fails half-way is removed.
+The log stops accepting events when its disk is full. A file that can wait is therefore not started if it might not fit, and a
+partly written file is removed after a failure.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
-"""Folding: the slices of the loop's time in which committed records get into the cells.
+"""Schedules folding: applies committed records to the cells in short time slices of the event loop.
 
-`Folding` owns the backlog (records that this store has appended and not folded), the back-pressure by its size, and the
-judge's way to the log's end when a leadership begins. A slice stays short, so that reads, acknowledgements and lease
-renewals come in between; the remaining records wait for the next turn of the loop.
+`Folding` owns the backlog (records that this store has appended but not folded), the backpressure based on its size, and the
+judge's catch-up to the end of the log when a leadership begins. Slices are short, so that reads, acknowledgements and lease
+renewals can run between them. Remaining records wait for the next event loop iteration.
 
-Small records are folded in runs (`partition.record_runs`), so a moment passes between a commit and its fold.
+Small records are folded in runs (`partition.record_runs`), so there is a short delay between a commit and its fold.
 
-Records that this process has appended as leader wait in memory (`Backlog`). All others are read from the log when
-their turn comes, so that memory stays bounded however far behind a copy is.
+Records that this process appended as leader wait in memory (`Backlog`). All other records are read from the log when they are due,
+so memory use stays bounded however far a replica lags.
 """
 
 from __future__ import annotations
@@ -383,7 +383,7 @@ class Folding:
         """
         if self._partitions.get(partition.partition) is not partition:
             raise UnavailableError(
-                f"this copy of partition {partition.partition} was discarded", code=ErrorCode.NOT_LEADER
+                f"this replica of partition {partition.partition} was discarded", code=ErrorCode.NOT_LEADER
             )
 
     # ------------------------------------------------------------ promotion

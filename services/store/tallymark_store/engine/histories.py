@@ -1,17 +1,17 @@
-"""When a partition's log begins a new history, as its data may have been put back to an earlier state.
+"""Starts a new history of a partition's log when its data may have been restored to an earlier state.
 
-Others know of alerts and seals from the lost rest of such a log: receivers drop repeats of alerts by their ids, and
-subscribers have saved positions. So a leader writes a `BeginHistory` record before the first event that it takes, where
+Other systems may have seen alerts and seals from the lost tail of such a log: receivers deduplicate alerts by id, and subscribers
+have saved positions. A leader therefore writes a `BeginHistory` record before it accepts its first event if:
 
-- **the file RESTORED exists**. `tallymark cluster restore` makes it; an operator may make it after putting a copy back by hand; the
-  store makes it where the coordinator has noted a later start of this node than the disk. An operator has to end such a
-  restore, and until then no period is sealed that was open at the log's end;
-- **the store hosts the coordinator itself**, and has the only copy. Nothing outside the data directory would tell that an
-  earlier copy of it was put back, so each start counts as a restore;
-- **the epoch base was raised** since the last such record: the coordinator was put back, and knows nothing of later starts.
+- **the file RESTORED exists**. `tallymark cluster restore` creates it, and an operator may create it after a manual restore. The
+  store creates it if the coordinator recorded a later start of this node than the disk did. An operator has to end such a
+  restore. Until then, periods that were open at the end of the log are not sealed;
+- **the store hosts the coordinator itself** and has the only replica. Nothing outside the data directory could reveal that it was
+  restored from an earlier copy, so every start counts as a restore;
+- **the epoch base was raised** after the last such record: the coordinator was restored, and knows nothing of later starts.
 
-A log without any record has no alerts to repeat. RESTORED stays until the records of all partitions are committed. It has
-the name of the new history, by which a start after a crash recognises records that were written already.
+An empty log has no alerts that could be duplicated. RESTORED remains until the records of all partitions are committed. It contains
+the name of the new history, which lets a restart after a crash recognise the records that were already written.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ def read(disk: Disk) -> Restored | None:
         return msgspec.json.decode(data, type=Restored) if data.strip() else Restored()
     except msgspec.DecodeError as error:
         raise UnavailableError(
-            f"the store's file {NAME} makes no sense: {error}; empty the file if the data directory was put back, else "
+            f"the store's file {NAME} is invalid: {error}; empty the file if the data directory was restored, otherwise "
             "remove it",
             retriable=False,
         ) from error
@@ -164,4 +164,4 @@ class Histories:
             self._disk.remove(NAME)
             self._disk.sync_dir()
         except DiskError as error:
-            _log.warning("the file %s is left to a later start: %s", NAME, error)
+            _log.warning("the file %s couldn't be removed, and stays until a later start: %s", NAME, error)

@@ -1,7 +1,8 @@
-"""The leader's work for the books of features: it stores postings and recounts, and has accounts reviewed whose time has come.
+"""The leader's work for tracking monthly usage and overage: stores postings and recounts, and starts the account reviews that are due.
 
-Postings follow the record that causes them at once, so both are synced together. A timer writes what had to wait for room, for a metric
-or for a new leader, and what time alone makes due. The timer runs only while a partition with features is led here.
+Postings directly follow the record that causes them, so both are synced together. A timer writes whatever had to wait for space, for
+a metric or for a new leader, and whatever becomes due with time alone. The timer runs only while this store leads a partition with
+features.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ Chain = tuple[int, int]  # an account, and the place of a feature
 
 
 class LedgerKeeper:
-    """Keeps the books of the partitions that a store leads. Part of `store.Store`.
+    """Tracks monthly usage and overage in the partitions that a store leads. Part of `store.Store`.
 
     Attributes:
         recounts_due: is set when some account may be due for a recount.
@@ -71,7 +72,7 @@ class LedgerKeeper:
         try:
             self.recount(partition, urgent)
         except TallymarkError as error:  # no room, no leadership, or a failed log
-            _log.info("partition %d: overage and alerts wait to be written: %s", partition.partition, error)
+            _log.info("partition %d: writing overage and alerts is delayed: %s", partition.partition, error)
         if ledger.tables.counters[LedgerCounters.HAS_STALE]:
             self.recounts_due.set()
 
@@ -198,9 +199,9 @@ class LedgerKeeper:
     def watch(self, delay_s: float = LOOK_S) -> None:
         """Have the timer run: a partition with features is led here."""
         if self._timer is None and not self._is_closed:
-            self._timer = asyncio.get_running_loop().call_later(delay_s, self._look)
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._poll)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         self._timer = None
         led = [
             partition
@@ -224,7 +225,7 @@ class LedgerKeeper:
             if review is not None:
                 store.control_records.append_ledger_change(partition, review)
         except TallymarkError as error:  # no room, no leadership, or a failed log
-            _log.info("partition %d: a review waits to be written: %s", partition.partition, error)
+            _log.info("partition %d: writing a review is delayed: %s", partition.partition, error)
             return False
         self.post(partition)
         return review is not None

@@ -1,4 +1,4 @@
-"""Records that are folded from the log: at a start, and on a copy that didn't append them."""
+"""Reads records from the log for folding: at startup, and on a replica that didn't append them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Payloads that a leader stores of its own accord, on the way that those of gateways take."""
+"""Appends payloads that the leader itself originates, through the same write path as payloads from gateways."""
 
 from __future__ import annotations
 

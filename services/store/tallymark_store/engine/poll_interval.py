@@ -1,6 +1,6 @@
-"""How often a store looks through all of its partitions for work that is due.
+"""Sets how often a store polls its partitions for work that is due.
 
-A look takes time for each partition. A quiet store with many partitions looks more rarely, so that it costs no more than one with few.
+Each poll visits every partition. An idle store polls less often the more partitions it has, so its idle CPU use stays constant.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ def steps_of(partition_count: int) -> int:
 
 
 class Pace:
-    """The pauses between the looks of one loop."""
+    """The intervals between the polls of one loop."""
 
     def __init__(self, store: Store) -> None:
         self._store = store

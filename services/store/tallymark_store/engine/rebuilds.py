@@ -1,12 +1,12 @@
-"""Totals that are counted again while a store serves, because a file of them is damaged.
+"""Rebuilds a partition's totals from the log while the store is running, after one of their files is found damaged.
 
-Cells and alert records that are not in use lie in files (`checkpoints.spilling`), and each block is checked when it is
-read. Where a block is damaged, other copies bring the partition back. An only copy has its log: if the log reaches back to
-the partition's first record, a thread folds all of it anew, and the new totals take the place of the old ones. Meanwhile
-the partition is refused, with an error that says why and that the caller may ask again.
+Cold cells and alert records are spilled to files (`checkpoints.spiller`), and each block is verified when it is read. If a block is
+damaged, the partition is normally recovered from other replicas. A sole replica has only its log. If that log goes back to the
+partition's first record, a thread folds all of it again, and the new totals replace the old ones. In the meantime, calls to the
+partition fail with a retriable error that gives the reason.
 
-The checkpoint in force is given up first. A restart checks few blocks, so it would take that checkpoint for whole, and the
-next checkpoint might drop the log. The log is kept until a checkpoint has the new totals (`Partition.needs_log`).
+The current checkpoint is abandoned first. A restart verifies only a few blocks, so it would treat that checkpoint as intact, and
+the next checkpoint might drop the log. The log is kept until a checkpoint contains the new totals (`Partition.needs_log`).
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Refolding:
             return False
         if partition.index.log_start > 0:
             return False
-        message = f"{error.message}; its totals are being counted again from the log"
+        message = f"{error.message}; its totals are being recounted from the log"
         _log.warning("%s", message)
         # While a partition has an error, its log is not dropped and its totals are not spilled.
         partition.error = WireError(int(ErrorCode.PARTITION_UNAVAILABLE), True, message)
@@ -76,9 +76,9 @@ class Refolding:
         except DamagedError as error:
             damage = error
         except Exception as error:
-            _log.exception("partition %d: its totals could not be counted again", number)
+            _log.exception("partition %d: its totals could not be recounted", number)
             message = (
-                f"{told.message}, which has failed: {type(error).__name__} {error}; start the server again"
+                f"{told.message}, but the recount failed: {type(error).__name__} {error}; restart the server"
             )
             partition.error = WireError(int(ErrorCode.PARTITION_UNAVAILABLE), False, message)
         finally:
@@ -89,7 +89,7 @@ class Refolding:
         if damage is not None:
             self._store.refuse(partition, damage)
             return
-        _log.warning("partition %d: its totals are counted again, and it is served", number)
+        _log.warning("partition %d: its totals were recounted, and it is available again", number)
         self._store.tail.changed(number)
         self._store.folding.soon()
 

@@ -1,4 +1,4 @@
-"""Which events count for a second metric, by the sources of metrics as this store knows them."""
+"""Determines which events also count for a derived metric, from the metric sources that this store knows."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _REMEMBERED_MAX: Final = 1_024  # metric tables of payloads
 
 
 class SecondMetrics:
-    """Says which entries of a payload's metric table count for a second metric.
+    """Determines which entries of a payload's metric table also count for a derived metric.
 
     Attributes:
         are_possible: whether any event counts twice.

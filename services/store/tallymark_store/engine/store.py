@@ -1,11 +1,11 @@
-"""The driver of a store: its partitions and their log, and what it does when leaderships begin and end.
+"""The driver of a store: owns the partitions and their log, and handles the start and end of each leadership.
 
-Everything runs on the event loop but the log's writes; a slice of work stays short, so that reads and lease renewals
-come in between. `appends` has an event's way, `control_records` what leaders write besides, `folding` the way from the
-log to the totals, `replication.driver` the replicas.
+Everything except log writes runs on the event loop. Slices of work are short, so that reads and lease renewals can run between
+them. `appends` is the write path for events, `control_records` writes all other records, `fold_scheduler` applies the log to the
+totals, and `replication.driver` runs the replicas.
 
-An append waits for the commit of the events in its answer. A read waits until the fold has reached the high watermark as
-it was when the read came.
+An append waits until the events in its response are committed. A read waits until the fold reaches the high watermark as of the
+read's arrival.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ _log = logging.getLogger(__name__)
 
 CLOCKS_S = 0.02  # how often it is looked whether all members' clocks are known
 WAY_OUT = (
-    "what is on the disk was left as it is. A partition with copies on other stores is brought back by them, by itself; where this is "
-    "the only copy, restore the data directory as a whole from a backup. Until then the partition is refused"
+    "the files on disk were left unchanged. A partition with replicas on other stores recovers from them automatically; if this is "
+    "the only replica, restore the whole data directory from a backup. Until then the partition is unavailable"
 )
 
 
@@ -284,7 +284,7 @@ class Store:
     ) -> None:
         """Try again to write the epoch's first record, for which the log has no room: with appends, and each second."""
         _log.warning(
-            "partition %d: there is no room to begin the epoch %d: %s", partition.partition, epoch, error
+            "partition %d: the log has no space to begin epoch %d: %s", partition.partition, epoch, error
         )
         if len(replica.membership.members) == 1:
             # The only copy has every acknowledged event, so it can serve reads without an epoch start.
@@ -292,7 +292,9 @@ class Store:
             partition.epoch_due = True
             self.notify()
         elif self.replicating.fitness.others_have_room(partition.partition):
-            self.replicating.call(partition.partition, replica.resign, "there is no room to begin the epoch")
+            self.replicating.call(
+                partition.partition, replica.resign, "the log has no space to begin the epoch"
+            )
             return
 
         def again() -> None:
@@ -319,7 +321,7 @@ class Store:
         try:
             self.begin_history(partition)
         except (BackpressureError, UnavailableError) as error:
-            _log.warning("partition %d: its new history waits to be written: %s", number, error)
+            _log.warning("partition %d: writing its new history is delayed: %s", number, error)
         if partition.judged.ledger.features:
             self.bookkeeper.watch()
             if not partition.history_due and self.replicas[number].accepts_appends:
@@ -351,7 +353,7 @@ class Store:
     def discarded(self, partition: Partition, copy_id: str) -> None:
         """Discard all that a copy had, and register the copy that begins in its place."""
         number = partition.partition
-        self._report(f"partition {number}: this copy begins anew")
+        self._report(f"partition {number}: this replica restarts empty")
         self.forget(number)
         self.replicating.keys.register_copy(number, copy_id)
         self.tail.changed(number)
@@ -433,7 +435,7 @@ class Store:
         number = partition.partition
         while True:
             if self.partitions.get(number) is not partition:
-                raise UnavailableError(f"this copy of partition {number} was discarded")
+                raise UnavailableError(f"this replica of partition {number} was discarded")
             replica = self.replicas.get(number)
             if replica is None or replica.durable_end >= offset:
                 return

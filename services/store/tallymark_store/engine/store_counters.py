@@ -1,6 +1,6 @@
-"""A store's counters, and the log line of each change of leadership.
+"""A store's counters, and the log message for each change of leadership.
 
-`telemetry` reads them. They count the events that this process has judged as leader; figures of a partition's content are
+`telemetry` reads the counters. They count the events that this process judged as leader. Figures about a partition's content are
 read from the partition itself.
 """
 

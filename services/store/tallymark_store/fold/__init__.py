@@ -1,23 +1,23 @@
-"""The fold: from committed, accepted events to totals, one partition at a time.
+"""The fold: applies one partition's committed, accepted events to its totals.
 
 Applying records:
 
     fold                           `Fold`: a partition's totals, and how each record changes them
-    state                          the arrays of cells, sets and thresholds: their room, and their sizes
+    state                          the arrays of cells, sets and thresholds: their capacity and sizes
     alert_records                  the alert records, in memory and in files
     bills, closed_bills            closed bills and their adjustments
-    bill_marks, late_events        what has reached into closed bills
-    level_marks                    what may have shifted a level
+    bill_marks, late_events        changes that may affect closed bills
+    level_marks                    changes that may have shifted a level
 
-Reading and moving totals, as functions of a `Fold`:
+Functions that read or move the totals of a `Fold`:
 
     account_totals, rankings       one account's totals; the accounts with the largest totals
-    day_cells, cell_stats          the day cells of all accounts; what the words of a cell say
-    snapshots, digests             copies for checkpoints; sums by which copies are compared
-    erased, erased_values          the erased accounts; taking their texts out of the dimensions
-    cold_units, spilled_copies     moving cold totals to files; reading totals that only files have
+    day_cells, cell_stats          the day cells of all accounts; decoding a cell's statistics
+    snapshots, digests             copies for checkpoints; digests for comparing replicas
+    erased, erased_values          the erased accounts; removing their text from the dimensions
+    cold_units, spilled_copies     spilling cold totals to files; reading spilled totals
 
-What they consist of:
+Data structures:
 
     growing_arrays, hash_index     arrays that grow in place, and the hash index of their rows
     rules                          the rules by which a log's events are judged and folded
@@ -25,14 +25,14 @@ What they consist of:
     dimensions                     property sets as numbered combinations of dimension values
     cells                          period cells and day cells: the running statistics
     uniques                        the sets of COUNT_UNIQUE metrics
-    event_order                    the order of two events by time
-    thresholds, alert_positions    crossings, and the positions of the alert records that they cause
-    state_arrays                   the arrays that the core's one pass over events updates
-    freed_rows                     the lists of free rows in these arrays
+    event_order                    the time order of two events
+    thresholds, alert_positions    threshold crossings, and the positions of the resulting alert records
+    state_arrays                   the arrays that the core updates in its single pass over events
+    freed_rows                     the free lists of these arrays
     units, unit_files              totals in files
     alert_files                    alert records in files
 
-Totals are a pure function of the log: the fold knows no clock, network or disk.
+Totals are a pure function of the log: the fold uses no clock, network or disk.
 """
 
 from tallymark_store.fold.fold import Fold

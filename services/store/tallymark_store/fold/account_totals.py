@@ -1,4 +1,4 @@
-"""Reading one account's totals."""
+"""Reads one account's totals from the cells."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class DayRow(NamedTuple):
 
 
 class DayRows(NamedTuple):
-    """The answer of day cells about a range of days: rows in order of first appearance, and the days to count anew.
+    """What the day cells hold for a range of days: rows in order of first appearance, and the days to recount.
 
     `overflowed` lists the starts of days whose cells are incomplete; `rows` has nothing of them.
     """

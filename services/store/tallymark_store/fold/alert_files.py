@@ -1,19 +1,19 @@
-"""Files of alert records: the oldest records of a partition, by their positions, where memory is short.
+"""The file format for a partition's oldest alert records, which are spilled when memory is short.
 
-The module is pure: it reads a file from mapped bytes and returns the buffers of a new one, which
-`checkpoints.spilling` writes to disk. Records never change and stand in log order, so a file is a range of positions,
-and files follow each other without a gap::
+The module is pure: it reads a file from mapped bytes and returns the buffers of a new file, which `checkpoints.spilled_files`
+writes to disk. Records are immutable and in log order, so a file covers a range of positions, and consecutive files have no gap
+between them::
 
     0   8 bytes  magic "TMKALERT"         40  i64  append time of the last record
-    8   u32      version                  48  u32  CRC-32C of the sums
+    8   u32      version                  48  u32  CRC-32C of the checksums
     12  u32      partition                52  u32  0
     16  i64      position of the first    56  u32  0
     24  i64      records                  60  u32  CRC-32C of the header so far
     32  i64      append time of the first
     64  records, in the form that `thresholds` describes
-        sums: u32, the CRC-32C of every 256 records
+        checksums: u32, the CRC-32C of every 256 records
 
-The sums are in memory. Every read of a record compares its 256 records with their sum.
+The checksums are kept in memory. Every read of a record verifies its block of 256 records.
 """
 
 from __future__ import annotations

@@ -1,18 +1,17 @@
-"""The positions and names of a partition's alert records, also after restores.
+"""Assigns positions and names to a partition's alert records, including after a restore.
 
-The fold counts its alert records from 0: that is a record's **number**. Subscribers count by **position**. The two
-are equal until the log begins a new **history**, as it does when an earlier state of the log was restored. The alerts
-that the lost part of the old history had raised are unknown here, but subscribers may have seen them and saved
-positions behind them. So a new history
+The fold counts its alert records from 0, which gives each record its **number**. Subscribers track **positions**. Number and
+position are equal until the log begins a new **history**, which happens when an earlier state of the log is restored. The alerts
+raised in the lost part of the old history are unknown here, but subscribers may have seen them and saved positions after them.
+A new history therefore
 
-- begins at a position above all positions that the old one can have reached. No record ever has a position in
-  between; a saved position there stands for the new history's first record;
-- has a random name, which is part of its alerts' ids. So they differ from the ids of lost alerts at the same offsets.
+- begins at a position above any that the old history can have reached. No record ever has a position in the gap, and a saved
+  position in the gap refers to the new history's first record;
+- has a random name, which is part of its alerts' ids, so that they differ from the ids of lost alerts at the same offsets.
 
-The clock gives the first position: `POSITIONS_PER_S` for each second since 1970, to the nanosecond, which is more
-than the alerts that a partition can raise. So nothing needs to be known of the lost alerts, nor of other clusters
-that were made from the same backup. Positions stay below 2^53 until 2106, so programs in any language read them from
-JSON exactly.
+The first position comes from the clock: `POSITIONS_PER_S` for each second since 1970, at nanosecond resolution. That rate is higher
+than the rate at which a partition can raise alerts, so no knowledge is needed of the lost alerts or of other clusters restored from
+the same backup. Positions stay below 2^53 until 2106, so any language can read them from JSON without losing precision.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The alert records of a partition: the newest in memory, those before them in files.
+"""Stores a partition's alert records: the newest in memory, older records in files.
 
-A record is known by its **number**, which counts from the first one; `alert_positions` gives it the position that
-subscribers know. Records never change and stand in log order.
+A record is identified by its **number**, counted from the first record. `alert_positions` maps the number to the position that
+subscribers see. Records are immutable and in log order.
 """
 
 from __future__ import annotations

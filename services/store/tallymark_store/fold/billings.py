@@ -1,7 +1,8 @@
-"""The billing days and time zones of a partition's accounts: a row for each time that an account got some.
+"""The billing days and time zones of a partition's accounts, with one row for each time they were set.
 
-Rows are only added, each with the offset of its record. So the rows of uncommitted records are the last ones. A partition has them twice:
-in the ledger, at the judge's offset, and in the fold, which keeps a cell for each month of such an account beside those of the metric's calendar.
+Rows are append-only and carry the offset of their record, so the rows of uncommitted records come last. A partition keeps two
+instances: one in the ledger, at the judge's offset, and one in the fold. For an account with a billing day, the fold keeps a cell
+per billing month in addition to the cells of the metric's calendar.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _NO_ZONES: Final = (np.zeros(0, np.int64), np.zeros(0, np.int64))
 
 
 class Billings:
-    """The billings of one copy of a partition.
+    """The billings of one replica of a partition.
 
     Attributes:
         count: of rows.

@@ -1,4 +1,4 @@
-"""What a fold has of bills, and how the records of the log change that (ADR 36)."""
+"""The fold's state for bills, and how log records change it (ADR 36)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The statistics of an answer, from the words of a cell or of several merged cells."""
+"""Decodes the statistics of a query result from the words of one cell or of several merged cells."""
 
 from __future__ import annotations
 

@@ -1,17 +1,16 @@
-"""The boundaries of cells after a government has changed a time zone's clocks.
+"""Computes cell boundaries after a government changes a time zone's rules.
 
-The start of its day or period leads to an event's cell, and no cell is ever counted again. So a boundary stays as
-soon as an event may lie behind it, and only later boundaries follow the new clock changes. The example is
-America/Vancouver, whose clocks were not put back in November 2026; the log learned the new clock changes on 20
-December::
+An event's cell is found by the start of its day or period, and cells are never recounted. A boundary is therefore fixed as soon as
+an event may lie after it, and only later boundaries follow the new rules. For example, America/Vancouver did not put its clocks
+back in November 2026, and the log learned the new rules on 20 December::
 
-    by the old changes    1 Nov 07:00    1 Dec 08:00    1 Jan 08:00    1 Feb 08:00
-    by the new changes    1 Nov 07:00    1 Dec 07:00    1 Jan 07:00    1 Feb 07:00
+    by the old rules      1 Nov 07:00    1 Dec 08:00    1 Jan 08:00    1 Feb 08:00
+    by the new rules      1 Nov 07:00    1 Dec 07:00    1 Jan 07:00    1 Feb 07:00
     of cells              1 Nov 07:00    1 Dec 08:00    1 Jan 07:00    1 Feb 07:00
 
-Every instant lies in the same cell before and after the change, so a recount of the whole log by today's boundaries
-gives the existing cells. Only November and December have no cell of exactly their own here: reads merge the cells in
-between and count the hours at the edges from raw events, as for any other range.
+Every instant maps to the same cell before and after the change, so recounting the whole log with the current boundaries reproduces
+the existing cells. In the example, only November and December have no cell that matches them exactly. For those months, reads merge
+the cells inside the range and count the hours at the edges from raw events, as for any other range.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The closed bills of a partition, compressed in pages that never change.
+"""Stores a partition's closed bills in compressed, immutable pages.
 
-A bill without lines and adjustments isn't stored: the end of a closing stands for all such bills. The values of free dimensions lie
-beside their page, so that an erasure replaces them and touches no quantity.
+A bill without lines or adjustments isn't stored: the end of a closing represents all such bills. The values of free dimensions are
+stored separately from their page, so that an erasure can replace them without touching any quantity.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Moving cold cells and sets from memory to files.
+"""Spills cold cells and sets from memory to files.
 
-`checkpoints.spilling` takes these steps: `coldest` makes the cut, `collect` and `collect_sets` copy the units below the cut to
-a piece, a thread writes the piece to a file, `FoldState.add_file` takes the file, and `evict` removes the units that haven't
-changed meanwhile. The core brings a unit back when an event needs it: see `FoldState.bring_back`.
+`checkpoints.spiller` runs these steps: `coldest` picks the cutoff, `collect` and `collect_sets` copy the units below the cutoff into
+a piece, a thread writes the piece to a file, `FoldState.add_file` registers the file, and `evict` removes the units that didn't
+change in the meantime. The core reloads a unit when an event needs it: see `FoldState.bring_back`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The content of CORRECTION records: the steps of a correction, the settlement of adjustments, and the changes of bills.
+"""The content of CORRECTION records: the steps of a correction, settlements of adjustments, and changes to bills.
 
-A step has all that a correction changes for some accounts, so a correction is in force for each account at once. Tables are
-int64 numbers, little-endian, row by row, and compressed by zlib.
+A step contains everything that a correction changes for some accounts, so the correction is atomic for each account. Tables are
+little-endian int64 values in row order, compressed with zlib.
 """
 
 from __future__ import annotations

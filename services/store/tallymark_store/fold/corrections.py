@@ -1,7 +1,7 @@
-"""A partition's corrections, the events that they have taken out, and the adjustments of sealed totals.
+"""Tracks a partition's corrections, the events that they removed, and the adjustments to sealed totals.
 
-Cells have no event of `Corrections.out`, and scans skip these events. So a read costs the same however many corrections there are.
-An event of a sealed period is never added to `out`, nor removed from it: an adjustment has the change.
+Cells exclude the events in `Corrections.out`, and scans skip them, so the cost of a read doesn't depend on the number of corrections.
+An event of a sealed period is never added to or removed from `out`: an adjustment records the change instead.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class Correction(msgspec.Struct, frozen=True):
 
 
 class Corrections(msgspec.Struct):
-    """The corrections of a fold. Arrays and corrections are replaced, and never changed: a thread may go on reading them."""
+    """The corrections of a fold. Arrays and corrections are replaced, and never changed: a thread may keep reading them."""
 
     by_name: dict[tuple[int, str], Correction] = {}  # by the metric's uid and the name; the oldest first
     out: Ints = msgspec.field(default_factory=lambda: NO_OFFSETS)  # ascending offsets

@@ -1,4 +1,4 @@
-"""Finding the cells of all accounts, in memory and in files."""
+"""Finds the cells of all accounts, in memory and in files."""
 
 from __future__ import annotations
 

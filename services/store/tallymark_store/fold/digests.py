@@ -1,4 +1,4 @@
-"""Digests of a fold, by which copies of a partition are compared."""
+"""Computes digests of a fold, for comparing the replicas of a partition."""
 
 from __future__ import annotations
 

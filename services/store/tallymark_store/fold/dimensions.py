@@ -1,16 +1,14 @@
-"""Dimension values and their combinations, as numbers.
+"""Interns dimension values and their combinations as numbers.
 
-Each dimension of an event has a **code**: MISSING, OTHER (a value outside the declared ones), or VALUES + the number
-of an interned value. An event's **combination** is the codes of all dimensions of its metric. Combinations are
-interned too, and number 0 stands for metrics without dimensions. Numbers are given in log order, so they are the same
-on every replica, and are never freed.
+Each dimension of an event has a **code**: MISSING, OTHER (an undeclared value), or VALUES + the number of an interned value. An
+event's **combination** is the tuple of codes for all dimensions of its metric. Combinations are interned too, and number 0 stands
+for metrics without dimensions. Numbers are assigned in log order, so they are the same on every replica, and are never freed.
 
-A value that a later version of the schema declares counts as itself from that version's offset on; earlier events
-stay in `other`.
+A value that a later schema version declares counts as declared from that version's offset on. Earlier events stay in `other`.
 
-Property sets are resolved once per payload, metric and set: a small direct-mapped memo in front of the tables
-remembers (metric, set) -> combination. A combination gets its number only when a day cell needs it, so the refused
-10,001st combination of a day costs no memory.
+Property sets are resolved once per payload, metric and set: a small direct-mapped cache in front of the tables maps (metric, set)
+to a combination. A combination gets a number only when a day cell needs it, so the refused 10,001st combination of a day uses no
+memory.
 """
 
 from __future__ import annotations
@@ -256,7 +254,7 @@ class Dimensions:
 
     @classmethod
     def restore(cls, parts: dict[str, npt.NDArray[Any]], *, seed: int = 0) -> Dimensions:
-        """Restore the dimensions from a snapshot. Raises ValueError where a key or a value lies outside of the texts."""
+        """Restore the dimensions from a snapshot. Raises ValueError where a key or a value lies outside the string data."""
         self = cls(seed=seed)
         combos, values, pool = parts["combos"], parts["dimension_values"], parts["dimension_pool"]
         for rows, fields in ((values, DimensionValue.WORDS), (parts["dimension_keys"], Dimension.WORDS)):
@@ -264,7 +262,7 @@ class Dimensions:
             first = DimensionValue.START if fields == DimensionValue.WORDS else Dimension.KEY_START
             starts, ends = table[:, first], table[:, first + 1]
             if ((starts < 0) | (starts > ends) | (ends > len(pool))).any():
-                raise ValueError("a dimension's key or value lies outside of the texts")
+                raise ValueError("a dimension's key or value lies outside the string data")
         self.ensure(len(combos), len(values), len(pool))
         self._dimensions = np.array(parts["dimension_keys"], dtype=np.int64).reshape(-1, Dimension.WORDS)
         self._combos.array[: len(combos)] = combos

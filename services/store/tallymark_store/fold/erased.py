@@ -1,8 +1,8 @@
-"""The erased accounts of a partition, as of an offset of its log (ADR 29).
+"""The set of a partition's erased accounts, as of an offset in its log (ADR 29).
 
 A NAMES record erases an account. The account's events below that record keep their time, value and declared dimension values, so
-every total stays. Their ids, other properties and texts go. A partition keeps this set twice, like its rules: at the judge's offset,
-and at the fold's.
+all totals are preserved. Their ids, other properties and text are removed. As with its rules, a partition keeps two instances of
+this set: one at the judge's offset and one at the fold's offset.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def erased_string(value: str) -> str:
 
 
 class Erased:
-    """Accounts, each with the offset of the record that erased it. Nobody changes the set, so any thread may read it.
+    """Accounts, each with the offset of the record that erased it. The set is immutable, so any thread may read it.
 
     Attributes:
         accounts: ascending.

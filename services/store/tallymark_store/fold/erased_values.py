@@ -1,10 +1,11 @@
-"""Erasing accounts in a fold: the values of free dimensions that only erased accounts have used get another text.
+"""Erases accounts in a fold by replacing the values of free dimensions that only erased accounts used.
 
-A free dimension declares no values, so the fold keeps every text that events bring. Cells refer to these texts by number: they stay as
-they are, in memory and in files. A text that another account has used under the same key stays, because it is that account's data.
+A free dimension declares no values, so the fold keeps every string that events supply. Cells refer to these strings by number, so
+the cells don't change, in memory or in files. A string that another account used under the same key is kept, because it is that
+account's data.
 
-A metric and its parts number their values apart. So a text is kept or replaced under all metrics at once, and gets the same
-replacement everywhere: a voided event is still subtracted from its group.
+A metric and its parts number their values independently. A string is therefore kept or replaced in all metrics at once, with the
+same replacement everywhere, so that a voided event is still subtracted from its group.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The header of a file of cells or alert records: magic, version, partition, the kind's own fields, and a CRC-32C of all these."""
+"""The header of a file of cells or alert records: magic, version, partition, fields specific to the file type, and a CRC-32C of them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One partition's totals as of an offset of its log: see `Fold`."""
+"""`Fold`: one partition's totals as of an offset in its log."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ _MEMO_MAX = 1 << 18
 
 
 class FoldContent(NamedTuple):
-    """The totals from which a fold goes on: those of an empty log, or of a snapshot."""
+    """The totals from which a fold starts: those of an empty log, or of a snapshot."""
 
     applied: int
     rules: LogRules

@@ -1,7 +1,7 @@
-"""The lists of freed rows, which a snapshot lacks.
+"""Rebuilds the free lists of rows, which a snapshot doesn't contain.
 
-Cells are linked through their first word, entries of sets through their second, and rows of thresholds through their first, with a list
-for each number of thresholds. A list's head, in `layouts.Counters`, is one plus a row number, 0 if the list is empty.
+Cells are linked through their first word, and set entries through their second. Threshold rows are linked through their first word,
+with one list per number of thresholds. A list's head, in `layouts.Counters`, is one plus a row number, or 0 if the list is empty.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
 """Arrays that grow without being copied.
 
-An `Arena` reserves a large range of addresses (an anonymous mapping that commits memory page by page, when it is
-first touched) and returns one numpy view of it. So growing is free, stalls nothing and never moves rows that others
-refer to. If the system refuses such a reservation (strict overcommit, an address space limit), or the range is used
-up, the arena doubles with a copy. New rows are zero either way.
+An `Arena` reserves a large address range (an anonymous mapping that commits each page on first touch) and returns one numpy view of
+it. Growth therefore costs nothing, causes no stall, and never moves rows that other code refers to. If the system refuses the
+reservation (strict overcommit, an address space limit), or the range is exhausted, the arena doubles by copying. New rows are zero
+in both cases.
 
-From 8 MiB on, an arena asks for huge pages: random access to millions of cells otherwise spends more time on address
-translation than on the cells. Below that, huge pages would only waste memory.
+From 8 MiB on, an arena requests huge pages, because random access to millions of cells otherwise spends more time on address
+translation than on the cells. Below that size, huge pages would only waste memory.
 """
 
 from __future__ import annotations

@@ -1,19 +1,18 @@
-"""A hash index beside a dense array: hash -> row number, by open addressing.
+"""An open-addressing hash index over a dense array: hash -> row number.
 
-An entry is one u64: a 32-bit tag of the hash, and the row number plus one (0: empty). The row holds the key, and a
-look-up compares it there if the tag matches, so entries stay at 8 bytes.
+An entry is one u64: a 32-bit tag from the hash, and the row number plus one (0 means empty). The key is stored in the row, and a
+lookup compares it there if the tag matches, so an entry needs only 8 bytes.
 
-The table is 64 shards, chosen by the hash's top 6 bits. The next 32 bits are the tag, and the tag alone gives the
-position within a shard (`tag * capacity >> 32`). So a shard grows without reading rows, nearly in sequence, by a
-quarter at a time. Loads stay between 0.4 and 0.5, so that most look-ups end at their first entry (a search of
-unforeseeable length costs more than the memory), and no step moves more than a 64th of the entries. Shards lie
-`stride` entries apart. At some thousand entries the table moves to a reserved range, where they grow in place. The core grows
-nothing: it marks the index FULL and stops between two events, or between two rows while it fills an index; the caller
-makes room and goes on. A deleted entry leaves no mark: entries behind it move up.
+The table has 64 shards, selected by the top 6 bits of the hash. The next 32 bits are the tag, and the tag alone determines the
+position within a shard (`tag * capacity >> 32`). A shard can therefore grow without reading rows, almost sequentially, by a quarter
+at a time. The load factor stays between 0.4 and 0.5, so that most lookups end at their first entry (a probe sequence of
+unpredictable length costs more than the memory), and no resize moves more than 1/64 of the entries. Shards are `stride` entries
+apart. At a few thousand entries the table moves to a reserved address range, where the shards grow in place. The core never grows
+the index: it marks the index FULL and stops between two events, or between two rows while it fills an index. The caller then grows
+the index and resumes. Deletion leaves no tombstone: the following entries shift back.
 
-Whatever the keys, a shard never runs full. It is at most half full before each event, because a shard due to grow
-becomes larger by a quarter, at least by twice STEP_MAX, and one event adds at most STEP_MAX entries. The core's `hash_index.h`
-has the look-up.
+No set of keys can fill a shard. A shard is at most half full before each event, because a shard that is due to grow gains a quarter
+of its size, and at least twice STEP_MAX, while one event adds at most STEP_MAX entries. The lookup is in the core's `hash_index.h`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Finding the events of a batch that reach into closed bills, and the times of loads, whose switch may reach there later."""
+"""Finds the events of a batch that affect closed bills, and records the event times of loads, which may affect closed bills later."""
 
 from __future__ import annotations
 

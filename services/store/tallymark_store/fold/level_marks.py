@@ -1,4 +1,4 @@
-"""Whose levels a change of an earlier time may have shifted, so that the leader has to restore them."""
+"""Marks the accounts whose levels a backdated change may have shifted, so that the leader restores those levels."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`mix64` of the protocol and the core, for arrays."""
+"""A vectorised version of the `mix64` hash function that the protocol and the core use."""
 
 from __future__ import annotations
 

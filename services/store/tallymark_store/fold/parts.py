@@ -1,7 +1,7 @@
-"""Which parts count for a metric, in which ranges of event time. Pure.
+"""Determines which parts count for a metric, and in which ranges of event time. Pure.
 
-The coordinator says which parts count. A leader that writes this into a partition adds from when on: a part that begins to count,
-or ends, does so from the first billing period on that isn't sealed yet. So the totals of sealed periods stay as they are.
+The coordinator records which parts count. When a leader writes that to a partition, it adds the effective time: a part starts or
+stops counting at the first billing period that isn't sealed yet. The totals of sealed periods therefore never change.
 """
 
 from __future__ import annotations

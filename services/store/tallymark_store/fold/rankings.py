@@ -1,4 +1,4 @@
-"""Ranking all accounts by their totals."""
+"""Ranks all accounts by their totals."""
 
 from __future__ import annotations
 

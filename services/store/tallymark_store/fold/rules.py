@@ -1,36 +1,37 @@
-"""The rules by which events of a partition's log are judged and folded, as far as the log itself can change them.
+"""The versioned rules by which a partition's events are judged and folded, and the log records that change them.
 
-The meaning of a record never changes once it is written. So a new meaning begins at a RULES record: events at lower
-offsets keep the old one, on every copy and after every restart. A leader writes the record once every store with a
-copy knows the new rules, so that stores of two releases agree during an upgrade.
+The meaning of a record never changes after it is written. New semantics therefore begin at a RULES record, and events at lower
+offsets keep the old semantics, on every replica and after every restart. A leader writes the record only when every store with a
+replica supports the new rules, so that stores of two releases agree during an upgrade.
 
-Every log begins with version 1. From the first offset of version 2 on:
+Every log begins with version 1. Each later version applies from its first offset on:
 
-- LATEST and COUNT_UNIQUE order events by the earlier of event time and append time.
-- A repeat of an event id, duplicate or conflict, renews the time for which the id is remembered.
-- A metric's new version brings the clock changes of its zone with it.
+- Version 2: LATEST and COUNT_UNIQUE order events by the earlier of event time and append time. A repeated event id, whether duplicate
+  or conflict, extends the time for which the id is remembered. A new version of a metric includes the clock changes of its time zone.
+- Version 3: the log may contain NAMES records (`partition.account_names`).
+- Version 4: the log may contain FEATURE records (`partition.ledger`).
+- Version 5: SCHEMA records may have parts (`fold.parts`).
+- Version 6: voided events refund what they used of a feature (`partition.ledger.given_back`), and a one-time grant adds to the
+  feature's default allowance.
+- Version 7: overage that a grant has retained since it ended is refunded before other grants are, and a grant ends no earlier than
+  the change that ends it.
+- Version 8: a FEATURE record may have rates that depend on a dimension.
+- Version 9: a SCHEMA record may have retired thresholds, a FEATURE record may enable monthly usage and overage tracking
+  (`partition.ledger`), and the log may contain LEDGER records.
+- Version 10: the log may contain CORRECTION records (`fold.correction_steps`), and a NAMES record may erase accounts (`fold.erased`).
+- Version 11: a metric may use the aggregations from MIN on, the log may contain THRESHOLDS records (`fold.reached_totals`), and a
+  correction may give a sealed value to an event that it covers (`corrections.plans`).
+- Version 12: features with monthly tracking are recounted (`partition.ledger.versions`), and the billing months of accounts have
+  cells (`fold.billings`).
 
-From the first offset of version 3 on the log may have NAMES records (`partition.account_names`), from that of version 4 on
-FEATURE records (`partition.ledger`), and from that of version 5 on SCHEMA records with parts (`fold.parts`). From that of
-version 6 on voided events give back what they had used of a feature (`partition.ledger.given_back`), and a grant that comes once adds to the
-feature's default allowance. From that of version 7 on, overage that a grant has kept since it was over is given back before other grants
-are, and a grant ends no earlier than the change that says so. From that of version 8 on, a FEATURE record may have rates that
-depend on a dimension. From that of version 9 on, a SCHEMA record may have retired thresholds, a FEATURE record may have books
-(`partition.ledger`), and the log may have LEDGER records. From that of version 10 on it may have CORRECTION records
-(`fold.correction_steps`), and a NAMES record may erase accounts (`fold.erased`). From that of version 11 on a metric may have the
-aggregations from MIN on, the log may have THRESHOLDS records (`fold.reached_totals`), and a correction may give a sealed value to an
-event that it has covered (`correcting.plans`). From that of version 12 on features with books are recounted (`partition.ledger.versions`),
-and the own months of accounts have cells (`fold.billings`).
+After an earlier state of a log is restored, the log begins a new **history** (`engine.histories`): its alerts get names and
+positions that no alert in the lost part had. After a backup is restored, the periods that were open at the end of the restored log
+stay open until an operator ends the restore, so that applications can resend the events that they sent after the backup.
 
-When an earlier state of a log was restored, the log begins a new **history** (`engine.histories`): its alerts get
-names and positions that no alert of the lost part had. After the restore of a backup, the periods that were open at
-the restored log's end stay open until an operator ends the restore, so that applications can send again the events
-that they had sent after the backup.
+The rules of a partition created by a move to more partitions (`tallymark_protocol.values.partitions`) include its predecessors. No
+record adds them: the partition's log begins after a checkpoint that contains them.
 
-A partition that has come from a move to more partitions (`tallymark_protocol.values.partitions`) has its predecessors among its rules. No
-record brings them: its log begins behind a checkpoint that has them.
-
-A partition keeps its rules twice, like its metrics: at the judge's offset, and at the fold's.
+As with its metrics, a partition keeps two instances of its rules: one at the judge's offset and one at the fold's offset.
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ class RaiseVersion(msgspec.Struct, frozen=True, tag="version", forbid_unknown_fi
 class BeginHistory(
     msgspec.Struct, frozen=True, tag="history", forbid_unknown_fields=True, omit_defaults=True
 ):
-    """The log goes on from an earlier state than it, or a copy of it, once had."""
+    """The log continues from an earlier state than it, or a copy of it, once reached."""
 
     name: int  # the new history's random name, above 0
     began_ns: int  # when it began, by the leader's clock

@@ -1,21 +1,20 @@
-"""The metrics of one partition at one point of its log, as arrays for the core.
+"""A partition's metrics at one offset in its log, as arrays for the core.
 
-Each metric uid has a **slot**, numbered in log order and never freed. A code that is deleted and created again gets
-another uid and another slot, so the events of the two never mix. A new version of a uid updates its slot: it appends or retires
-thresholds, and newly declared dimension values get the offset from which they count as declared. A grace time can be set once: events
-behind that record are judged by it.
+Each metric uid has a **slot**, numbered in log order and never freed. A code that is deleted and created again gets a new uid and a
+new slot, so the events of the two metrics never mix. A new version of a uid updates its slot: it appends or retires thresholds, and
+newly declared dimension values get the offset from which they count as declared. A grace period can be set once, and applies to the
+events after that record.
 
-All other properties of a uid never change. New clock changes of a metric's zone come in a record that says from when
-on they count (`zone_from_ns`); without it the slot keeps its zone. A slot can then have two sets of boundaries.
-`arrays` has the boundaries of cells, of which none moves that an event may lie behind (see `clock_changes`).
-`calendar` has those of the zone, by which periods are sealed and named to people. The two differ in a few past
-periods at most.
+All other properties of a uid are immutable. New clock changes for a metric's time zone arrive in a record that states when they
+take effect (`zone_from_ns`); without that field the slot keeps its zone. A slot can therefore have two sets of boundaries. `arrays`
+holds the cell boundaries, which never move once an event may lie after them (see `clock_changes`). `calendar` holds the time zone's
+boundaries, which are used to seal periods and to display them. The two sets differ in at most a few past periods.
 
-Periods and days whose boundaries follow from arithmetic (UTC days, fixed 30 days, lifetime) need no table. For the
-others all boundaries up to the end of 64-bit time are computed once per (zone, period type, cycle day) and shared. A
-look-up guesses by the average length and walks the remaining step or two; each slot remembers its last result.
+Periods and days with arithmetic boundaries (UTC days, fixed 30 days, lifetime) need no table. For the others, all boundaries up to
+the end of 64-bit time are computed once per (zone, period type, cycle day) and shared. A lookup estimates the index from the average
+length and then walks one or two steps. Each slot caches its last result.
 
-The leader's judge and the fold each have a table, because the judge is at the log's end and the fold at the applied
+The leader's judge and the fold each have their own table, because the judge is at the end of the log and the fold is at the applied
 offset.
 """
 
@@ -174,7 +173,7 @@ class PayloadMetrics(NamedTuple):
 
 
 class SchemaTable:
-    """The metrics of one partition; see the module's docstring. Read `arrays` anew after every `put`."""
+    """The metrics of one partition; see the module's docstring. Read `arrays` again after every `put`."""
 
     def __init__(self) -> None:
         self.count = 0  # slots

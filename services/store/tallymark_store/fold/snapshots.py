@@ -1,4 +1,4 @@
-"""Copies of a whole fold, for checkpoints."""
+"""Copies the whole state of a fold for a checkpoint, and restores a fold from such a copy."""
 
 from __future__ import annotations
 
@@ -190,7 +190,7 @@ def _amounts_in(parts: dict[str, Any]) -> tuple[dict[int, int], int]:
         return {}, TIME_END_NS
     ends, from_ns = msgspec.msgpack.decode(bytes(parts["amounts"]), type=tuple[list[tuple[int, int]], int])
     if not 0 <= from_ns < TIME_END_NS:
-        raise ValueError("the earliest change of an amount is outside of time")
+        raise ValueError("the earliest change of an amount is outside the supported time range")
     return dict(ends), from_ns
 
 

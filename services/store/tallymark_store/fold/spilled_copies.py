@@ -1,4 +1,4 @@
-"""Reading cells and sets that only files have: copies of them, in the form that they have in memory."""
+"""Reads cells and sets that exist only in files, and returns copies in their in-memory layout."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The memory of a partition's totals: cells, sets, thresholds' rows and alert records, which the core changes in place.
+"""The in-memory state of a partition's totals: cells, sets, threshold rows and alert records, which the core updates in place.
 
-`FoldState` owns the arrays and their indexes. The core grows nothing: it stops, and `FoldState` makes room, or brings back
-the unit of cells that an event needs from a file.
+`FoldState` owns the arrays and their indexes. The core never grows them. Instead it stops, and `FoldState` adds capacity, or reloads
+from a file the unit of cells that an event needs.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _ROWS_RESERVED = 1 << 28
 _ALERTS_RESERVED = 1 << 27
 _ROOM_AHEAD = 1 << 16  # rows
 _INDEX_BYTES = 24  # of the index per cell: one or two entries at a load of nearly one half
-HELD = "nothing changes while a thread looks at it"
+HELD = "the totals must not change while a thread reads them"
 
 
 class SavedTables(NamedTuple):

@@ -1,4 +1,4 @@
-"""The arrays of a fold's state, as the core takes them."""
+"""The arrays of a fold's state, in the form in which they are passed to the core."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Files of units for the fold: their memory, the pieces that they are made of, and scans.
+"""Files of spilled units: their in-memory handles, the pieces from which they are built, and scans over them.
 
-The module is pure: it reads a file from mapped bytes and returns the buffers of a new one with their places, which
-`checkpoints.spilling` writes to disk. `checkpoints.spilling` also keeps a file until nothing needs it any more.
+The module is pure: it reads a file from mapped bytes, and returns the buffers of a new file with their positions.
+`checkpoints.spilled_files` writes the buffers to disk, and `checkpoints` keeps a file for as long as anything needs it.
 
 A file's header::
 
@@ -12,7 +12,7 @@ A file's header::
     24  u64      blocks                  88  u32      CRC-32C of the header so far
     32  u64      units
 
-The header is written last: a file without a header is not a whole file.
+The header is written last, so a file without a header is incomplete.
 """
 
 from __future__ import annotations
@@ -157,7 +157,7 @@ def damage(partition: int, name: str) -> TotalsDamagedError:
 
 
 class Piece:
-    """Units on their way out of memory: copies of their records, unsorted."""
+    """Units that are being spilled: copies of their records, unsorted."""
 
     def __init__(self, cut: Ints, rows: int, records: int = PIECE_RECORDS) -> None:
         """Make room for `records`. `cut` says which units are cold, `rows` how many rows of cells may have a set."""

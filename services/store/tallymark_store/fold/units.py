@@ -1,24 +1,24 @@
-"""Units in files: their format, how they are found, and how they come back into memory.
+"""The on-disk format of spilled units, and how they are looked up and reloaded into memory.
 
-A **unit** is all that the fold knows of an account's metric in one billing period, or in one day. In a file it is a
-run of records in the form of cells, twelve 64-bit words each (see `cells`). The first three words name the unit:
+A **unit** is the fold's whole state for one account and metric in one billing period or one day. In a file it is a run of records
+laid out like cells, twelve 64-bit words each (see `cells`). The first three words identify the unit. The records are:
 
-    of a period   the cell; of its links only the low 32 bits: fired thresholds, and how many thresholds its row has
-                  a record with the combination MEMBERS for every two entries of its set: value, time and offset of
-                  each in the words 3 to 10; in word 11 their operations plus one: the first's in the low byte, the
-                  second's in the next
-                  a record with the combination THRESHOLDS for every four thresholds: the totals at which they fire
-                  next in the words 3 to 10, the record's place among them in word 11
-    of a day      the head's cell, with its flags; then the cells of the other combinations
+    for a period  the cell, with only the low 32 bits of its links: the fired thresholds, and the number of thresholds in its row
+                  one record with the combination MEMBERS for every two entries of its set: words 3 to 10 hold the value, time
+                  and offset of each entry; word 11 holds their operations plus one, the first entry's in the low byte and the
+                  second entry's in the next byte
+                  one record with the combination THRESHOLDS for every four thresholds: words 3 to 10 hold the totals at which
+                  they fire next; word 11 holds the record's index among these records
+    for a day     the head cell, with its flags, followed by the cells of the other combinations
 
-Files are sorted by units: metric slot and kind, account, start. They consist of blocks of 4 KiB::
+Files are sorted by unit: metric slot and kind, account, start. They consist of 4 KiB blocks::
 
     42 records    count u64    checksum u64    zeros
 
-The files are mapped. The core sees a table of addresses, a row per file, the newest first. Every use of a block checks
-its checksum.
+The files are memory-mapped. The core sees a table of addresses with one row per file, newest first. A block's checksum is verified
+on every use.
 
-A look-up goes through a file's range of starts, a filter, and an index of the blocks' first units.
+A lookup checks a file's range of start times, then a filter, then an index of each block's first unit.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""One copy of a partition: it judges events at the end of the log, once, and passes committed events to the fold."""
+"""One replica of a partition: it judges each event once, at the end of the log, and passes committed events to the fold."""

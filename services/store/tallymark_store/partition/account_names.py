@@ -1,12 +1,12 @@
-"""The names of accounts that a partition has registered, and the records that change them.
+"""The account names that a partition has registered, and the records that change them.
 
-A partition is the home of all names whose numbers lie in it (`tallymark_protocol.values.account_names`). Its leader registers a name
-by a NAMES record, so every copy has the same names at the same offset. A number never changes hands: a forgotten name leaves a
-mark of its hash, which gives the name its number back when it returns, and the number to nobody else.
+A partition owns all names whose account numbers fall in it (`tallymark_protocol.values.account_names`). Its leader registers a name
+with a NAMES record, so every replica has the same names at the same offset. A number is never reassigned: a forgotten name leaves a
+tombstone with its hash, so the name gets the same number if it returns, and no other name can get that number.
 
-`AccountNames` has two parts. The **table** has the names as of the folded offset: sorted arrays, some 12 bytes a name beside
-its text, and a dictionary of the newest ones. The **changes ahead** are those of records that are not folded yet; a
-store that stops leading drops them, as the records may never be committed.
+`AccountNames` has two parts. The **table** holds the names as of the folded offset: sorted arrays, which take about 12 bytes per
+name plus its text, and a dictionary of the newest names. The **changes ahead** come from records that are not folded yet. A store
+that stops leading discards them, because those records may never be committed.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def decode_names(payload: bytes) -> NamesChange:
 
 
 class Table(NamedTuple):
-    """Names in the order of their numbers. Nobody changes the arrays, so a thread may read them."""
+    """Names in the order of their numbers. The arrays are immutable, so a thread may read them."""
 
     numbers: Words
     ends: Ends  # of each name in `texts`
@@ -94,7 +94,7 @@ def listed(table: Table, prefix: bytes, after: bytes, limit: int) -> list[tuple[
 
 
 class AccountNames:
-    """The names of one copy of a partition; see the module's docstring."""
+    """The account names of one replica of a partition; see the module's docstring."""
 
     def __init__(self, table: Table = _EMPTY) -> None:
         self._table = table
@@ -238,7 +238,7 @@ class AccountNames:
             and (numbers[:-1] < numbers[1:]).all()
         )
         if not is_sound:
-            raise ValueError("the names of accounts don't fit together")
+            raise ValueError("the account names are inconsistent")
         return cls(Table(numbers, ends, texts))
 
     def digest(self) -> int:

@@ -1,6 +1,7 @@
-"""Copies that would void an event which a correction has taken out already: the event would be subtracted twice.
+"""Refuses a void of an event that a correction already removed, because the event would be subtracted twice.
 
-The caller has found the event before the correction came. It is refused as if another call had voided the event, and looks again.
+This happens when the caller looked the event up before the correction. The void is refused as if another call had voided the event,
+and the caller looks the event up again.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Events that count for a second metric: a metric's `source` may name another metric, whose events count for both.
+"""Adds the events of derived metrics. A metric's `source` may name another metric, whose events then count for both.
 
-Once the leader has judged a payload, it adds the accepted events of the first metric to the same record once more, under the
-second metric's code. So both metrics count the same events, at the same time, on every copy, or neither does. The added events
-have no ids: their originals were checked. They are a chunk of their own, of a producer that no client is.
+After the leader judges a payload, it adds the accepted events of the source metric to the same record again, under the derived
+metric's code. Both metrics therefore count the same events atomically, on every replica. The added events have no ids, because their
+originals were already checked. They form a separate chunk, with a producer id that no client uses.
 
-`metric_sources` in the gateway sees to it that what the first metric accepts is right for the second.
+`metric_sources` in the gateway ensures that every event that the source metric accepts is valid for the derived metric.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def count_again(
     placed = np.zeros(COLUMNS, dtype=np.int64)
     status = core.validate_payload(data, len(data), 0, len(data), placed)
     if status != OK:
-        raise explain(status, "payload with events for a second metric")
+        raise explain(status, "payload with events for a derived metric")
     verdicts = item.verdicts
     if verdicts is not None:
         verdicts = np.concatenate((verdicts, np.zeros(added, dtype=np.uint8)))

@@ -1,4 +1,4 @@
-"""The folder of a partition's files in a data directory."""
+"""Names the folder that holds a partition's files in a data directory."""
 
 from __future__ import annotations
 

@@ -1,14 +1,14 @@
-"""Holding a partition's totals still while a thread reads all of them.
+"""Pauses folding while a thread reads all of a partition's totals.
 
-A copy of the state, a digest or a ranking of all accounts is of one offset, and takes long: it would stall the event loop,
-and so would a copy of all totals beforehand. So a thread does it, and the partition's fold pauses meanwhile. Appends go on,
-as the log and the judge do; reads wait.
+A copy of the state, a digest or a ranking of all accounts must reflect one offset, and takes long enough to stall the event loop.
+Copying all totals first would stall it too. A thread therefore does the work while the partition's fold pauses. Appends, the log and
+the judge continue; reads wait.
 
-One function at a time holds a partition's totals, and folds the committed records first: so the fold gets on, however many
-functions follow each other. A read that waits for the end of one doesn't wait for the next.
+Only one function at a time holds a partition's totals, and it first folds the committed records, so the fold makes progress however
+many functions run in a row. A read that waits for one function doesn't also wait for the next.
 
-These threads do nothing else, and no more functions run than there are threads: so nobody holds totals while waiting for a
-thread.
+The threads are dedicated to this work, and no more functions run than there are threads, so a function never holds totals while it
+waits for a thread.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Repeats of chunks that a partition's predecessor has stored, before the cluster moved to more partitions.
+"""Recognises retries of chunks that a partition's predecessor stored before the cluster moved to more partitions.
 
-The producer windows have such a chunk with the events of all successors, and a repeat brings this partition's share only. The
-checksum is that of the client's whole chunk, and tells the repeat from other content.
+The producer windows record such a chunk with the events of all successors, while a retry contains only this partition's share. The
+checksum covers the client's whole chunk, so it distinguishes a retry from different content.
 """
 
 from __future__ import annotations

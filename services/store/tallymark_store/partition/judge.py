@@ -1,17 +1,16 @@
-"""The one judge: what becomes of each event of a payload, decided once, at append, by the leader.
+"""The judge: decides the verdict of each event in a payload, once, at the leader, when the payload is appended.
 
-`prepare_fresh` judges most payloads, in one call of the core: small payloads whose events are simply new. `prepare` judges all
-others. Read it from top to bottom. Chunks come first: one that the log has already is answered as it was (`repeats`). Events of
-erased accounts are refused (`late_events`), and changes of amounts are moved out of sealed periods (`sealed_changes`).
-Then each event of a new chunk is judged by its own fields and its metric's schema,
-then by its event id, and last by its period's seal, so that a repeat of a stored event is told to be a duplicate even when its
-period has been sealed since.
-The order of the checks is part of the contract: a reason is reported only when every check before it passed.
+`prepare_fresh` handles the common case in one call to the core: small payloads whose events are all new. `prepare` handles all
+other payloads; read it from top to bottom. Chunks are checked first: a chunk that is already in the log gets its original response
+(`repeats`). Events of erased accounts are refused (`late_events`), and changes of amounts are moved out of sealed periods
+(`sealed_changes`). Each event of a new chunk is then checked against its own fields and its metric's schema, then by its event id,
+and last by whether its period is sealed. A resent event is therefore reported as a duplicate even if its period was sealed in the
+meantime. The order of the checks is part of the contract: a reason is reported only if all earlier checks passed.
 
-An answer may rely on an earlier event (a repeat, a duplicate); it then names the offset below which everything has to be
-committed before it is sent.
+A response may depend on an earlier event (a retried chunk, a duplicate). It then names the offset below which everything must be
+committed before the response is sent.
 
-The judge has no state but the partition's, and reads no clock: every bound follows from the batch's append time.
+The judge has no state other than the partition's, and reads no clock: every time limit derives from the batch's append time.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The judge's state: what the judge needs to know of a partition's log.
+"""The state that the judge derives from a partition's log. Pure.
 
-It holds the event ids and chunks that the log has (`dedup`), the outcomes of recent records, the metrics, the names of accounts,
-what accounts may use (`ledger`), and the log's rules, all as of one offset. A leader's own records are taken in by `judge.remember` and `take_control`, other records as they are
-read from the log. Pure.
+The state holds the event ids and chunks in the log (`dedup`), the outcomes of recent records, the metrics, the account names, the
+ledger (`ledger`) and the log's rules, all as of one offset. `judge.remember` and `take_control` apply the leader's own records.
+Other records are applied as they are read from the log.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _CONFLICT = int(Reason.CONFLICT)
 
 
 class JudgedState:
-    """The judge's state of one copy of a partition.
+    """The judge's state for one replica of a partition.
 
     Attributes:
         end: exclusive; the state has the log below this offset.

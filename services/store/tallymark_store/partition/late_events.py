@@ -1,9 +1,10 @@
-"""Events that come for an account after its erasure: the leader refuses them, and the log gets nothing of their content.
+"""Refuses events that arrive for an account after its erasure, and keeps their content out of the log.
 
-The log keeps refused events like all others. So the judge works on a payload in which these events have no id, properties or text.
-The chunk table stays as it is, and a repeated chunk is answered as it was at first.
+The log stores refused events like any others. The judge therefore works on a payload in which these events have no id, properties or
+text. The chunk table is unchanged, and a retried chunk gets its original response.
 
-A sender's ledger still takes events that name no customer: the sender has to write down what it reports of the account's totals.
+A sender's report log still accepts events that name no customer, because the sender must record what it reports of the account's
+totals.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The content of LEDGER records: changes of the ledger that no event makes."""
+"""The content of LEDGER records: changes to the ledger that don't come from events."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class SetBilling(msgspec.Struct, frozen=True, tag="billing", forbid_unknown_fiel
 
 
 class Review(msgspec.Struct, frozen=True, tag="review", forbid_unknown_fields=True):
-    """Time alone may have brought accounts to marks of a feature."""
+    """Accounts may have reached a feature's alert thresholds through the passage of time alone."""
 
     feature: int  # its uid
     accounts: list[int]

@@ -1,4 +1,4 @@
-"""Marking the accounts whose closed lines a LEDGER record may change."""
+"""Marks the accounts whose closed bill lines a LEDGER record may change."""
 
 from __future__ import annotations
 

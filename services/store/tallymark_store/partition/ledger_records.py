@@ -1,4 +1,4 @@
-"""The records that a leader writes for the ledger of its own accord: postings, reviews, and billing days. Pure."""
+"""Builds the ledger records that a leader itself originates: postings, reviews and billing days. Pure."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def billing_change(
         if record.books is None and record.feature.draws and not record.deleted:
             code = record.feature.code
             raise InvalidRequestError(
-                f"the feature {code!r} is from a release without billing days: update it once, if only to what it is",
+                f"the feature {code!r} was saved by a release without billing days: update it once, even with unchanged settings",
                 details={"features": [code]},
             )
     months = ledger.billings.months_of(account)
@@ -125,13 +125,15 @@ def billing_change(
         set_ns = set_ns if set_ns < 0 else last.set_ns
     elif not is_today:
         raise InvalidRequestError(
-            "the account has a billing day already, so a change holds from the end of its running month on: give no since, or today's "
-            "date to begin a new month at once"
+            "the account already has a billing day, so a change takes effect when its current billing month ends: "
+            "omit `since`, or give today's date to start a new month immediately"
         )
     elif is_same and since_ns <= last.from_ns <= at_once_ns:
         return None
     elif set_ns < 0:
-        raise UnavailableError("a store of the cluster can't begin a new month yet: go on with the upgrade")
+        raise UnavailableError(
+            "a store in the cluster can't start a new billing month yet: finish the upgrade"
+        )
     else:
         from_ns = at_once_ns
     return SetBilling(account, from_ns, day, ledger.billings.zone_for_record(zone), set_ns)
@@ -150,10 +152,10 @@ def _used_feature(ledger: Ledger, account: int, since_ns: int) -> str:
 def _check_since(ledger: Ledger, account: int, since_ns: int, now_ns: int) -> None:
     if since_ns > now_ns:
         raise InvalidRequestError(
-            "since lies in the future: a first billing day holds from an earlier time on, or at once"
+            "`since` is in the future: a first billing day takes effect in the past or immediately"
         )
     if code := _used_feature(ledger, account, since_ns):
         raise InvalidRequestError(
-            f"the account has used the feature {code!r} in a month that since would move: give no since",
+            f"the account has used the feature {code!r} in a month that `since` would move: omit `since`",
             details={"features": [code]},
         )

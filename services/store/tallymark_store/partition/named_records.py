@@ -1,4 +1,4 @@
-"""Answers with the names of accounts, beside their numbers."""
+"""Adds account names to responses that contain account numbers."""
 
 from __future__ import annotations
 

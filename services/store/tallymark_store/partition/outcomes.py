@@ -1,13 +1,13 @@
-"""The outcomes of recent records with events that were not stored, to answer repeated chunks.
+"""Keeps the verdicts of recent records in which some events were not stored, in order to respond to retried chunks.
 
-A repeated chunk gets the answer of its first sending. The verdicts for that are in the chunk's record; but the log may have
-dropped the record, or never had it where a copy began with a snapshot. So `Outcomes` keeps verdicts for as long as the
-producer windows remember chunks. That is little, as nearly all events are stored, and it is bounded: beyond `BYTES_MAX` the
-oldest verdicts go. A repeat that needs them gets `outcome unknown`, unless the log still has the record.
+A retried chunk gets the same response as its first attempt. The verdicts are in the chunk's record, but the log may have dropped that
+record, or never contained it if the replica started from a snapshot. `Outcomes` therefore keeps verdicts for as long as the producer
+windows remember chunks. That takes little memory, because nearly all events are stored, and it is limited: beyond `BYTES_MAX` the
+oldest verdicts are dropped. A retry that needs them gets `outcome unknown`, unless the record is still in the log.
 
-Old verdicts go when records are folded, never by a record that may yet be truncated. So the kept verdicts are a function of
-the log below the fold, the same on every copy, and belong to the digest. Only a leader with as many bytes again in records
-that wait for the fold drops verdicts earlier.
+Old verdicts are dropped when records are folded, never because of a record that may still be truncated. The retained verdicts are
+therefore a function of the log below the folded offset, identical on every replica, and part of the digest. A leader drops verdicts
+earlier only if records waiting to be folded hold as many bytes again.
 """
 
 from __future__ import annotations

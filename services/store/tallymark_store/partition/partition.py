@@ -1,11 +1,11 @@
-"""One copy of a partition: the state that follows from its log.
+"""The state of one replica of a partition, derived from its log.
 
-Pure: records, times and positions come in. The state has two parts: the **fold** has the totals as of `applied`, and
-**judged** has what the judge needs to know of the log (`judged_state`).
+Pure: records, times and positions are passed in. The state has two parts: the **fold** holds the totals as of `applied`, and
+**judged** holds what the judge needs to know about the log (`judged_state`).
 
-Mostly both stand at the same offset and take committed records from the log together (`apply_logged`): uncommitted records
-leave no trace. When a store begins to lead, it brings the judge's state to the log's end first (`judge_logged`), and then
-judges each payload there. When it stops leading, it takes that state back (`demote`).
+Usually both parts are at the same offset and apply committed records from the log together (`apply_logged`), so uncommitted records
+leave no trace. When a store becomes leader, it first advances the judge's state to the end of the log (`judge_logged`), and then
+judges each payload there. When it stops leading, it rolls that state back (`demote`).
 
     applied <= judged.end <= log end        at a leader: judged.end == log end; else: judged.end == applied
 """
@@ -42,7 +42,7 @@ _CONFLICT = int(Reason.CONFLICT)
 
 
 class Partition:
-    """The state of one copy.
+    """The state of one replica.
 
     Args:
         partition: its number.

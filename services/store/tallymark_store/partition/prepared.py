@@ -1,4 +1,4 @@
-"""What the judge makes of a payload: values between the judge, the log and the fold."""
+"""The judge's output for a payload: the value types passed between the judge, the log and the fold."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ Control = (
 
 
 class FoldItem(msgspec.Struct, frozen=True):
-    """A record on its way from the log's end to the cells."""
+    """An appended record that waits to be folded."""
 
     end_offset: int
     base_offset: int
@@ -75,7 +75,7 @@ class JudgedChunks(NamedTuple):
 
 
 class LoggedVerdicts(NamedTuple):
-    """The verdicts of a record, to answer a repeat with."""
+    """The verdicts of a record, used to respond to a retry."""
 
     base_offset: int
     verdicts: Bytes | None

@@ -1,7 +1,7 @@
 """Runs of records: small event batches of one partition that are folded together.
 
-The records' bytes lie behind each other in one buffer, and each step of the judge and the fold takes all of them in one call.
-The result is the same as record by record.
+The records' bytes are contiguous in one buffer, and each step of the judge and the fold processes all of them in one call.
+The result is the same as processing them one at a time.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The takes and reservations that a leader has refused for lack of room, for whoever asks why a customer was told no.
+"""Remembers the takes and reservations that a leader refused because too little was left, to explain why a customer was refused.
 
-The leader's memory alone has them, within a fixed size: the last few of each account and feature, and their count, for the accounts that
-were refused last. An account that is refused again and again takes no more room than any other.
+Refusals are kept only in the leader's memory, within a fixed size: the last few per account and feature, and their count, for the
+most recently refused accounts. An account that is refused repeatedly uses no more memory than any other.
 """
 
 from __future__ import annotations

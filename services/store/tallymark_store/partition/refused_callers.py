@@ -1,10 +1,11 @@
-"""Callers of one event that were told no: whether another caller was told yes.
+"""Tracks which callers of an event were given a refusal, to tell whether any caller was told that the event is stored.
 
-Several calls may have the id of one event: a job that is done again by another process, say. The event counts as long as one of these calls
-was told that it is stored. Calls without an answer are taken back one by one, each by its own client. So the event is voided by the last of them.
+Several calls may use the same event id, for example when another process reruns a job. The event counts as long as one of these calls
+was told that it is stored. Calls that got no response are withdrawn individually, each by its own client, so the last withdrawal
+voids the event.
 
-This leader's memory alone has the refused callers. Their clients ask again until the event is voided, or can't be any more; a new
-leader learns of them so.
+Refused callers are kept only in this leader's memory. Their clients retry until the event is voided or can't be voided any more,
+which is how a new leader learns of them.
 """
 
 from __future__ import annotations

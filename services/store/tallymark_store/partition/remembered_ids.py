@@ -1,4 +1,4 @@
-"""Looking events up by the ids that a partition's leader remembers."""
+"""Looks up events by the ids that a partition's leader remembers."""
 
 from __future__ import annotations
 

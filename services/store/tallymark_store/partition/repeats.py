@@ -1,6 +1,6 @@
-"""Payloads with chunks that the log has already, or may have had: how these are marked, and answered as they were first.
+"""Handles retried chunks that are, or may have been, in the log already: marks them, and rebuilds their original response.
 
-Repeats stay in the record, marked as such, so that the gateway's bytes stay as they are.
+Retried chunks stay in the record, marked as retries, so that the gateway's bytes are stored unchanged.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ _REPEAT_VERDICT = int(Reason.REPEAT)
 _REUSED_ERROR = WireError(
     int(ErrorCode.SEQUENCE_REUSED),
     False,
-    "this producer sent other content under the same sequence before: the chunk was not stored",
+    "this producer already sent different content with the same sequence: the chunk was not stored",
 )
 _UNKNOWN_ERROR = WireError(
     int(ErrorCode.OUTCOME_UNKNOWN),
     False,
-    f"the chunk is from outside the window in which repeats are recognised "
+    f"the chunk is from outside the window in which retries are recognised "
     f"({limits.PRODUCER_WINDOW} sequences, {limits.CHUNK_RETRY_NS_MAX // 60_000_000_000} minutes): "
     f"it may have been stored before or not, and was not stored now",
 )

@@ -1,14 +1,15 @@
-"""New usage that comes with the id of a voided event.
+"""Handles new usage that reuses the id of a voided event.
 
-An event id stands for one event. Once that event is voided, the id is free: the next event with it is new usage. The leader stores the
-new event under an id that names the voided event's place; if that event was amended before, the place of the first one. So a repeat of
-the new event is recognised, and the new event can be voided in turn.
+An event id identifies one event. Once that event is voided, the id is free, and the next event with that id is new usage. The leader
+stores the new event under an id that names the voided event's place, or the place of the original if the voided event was an
+amendment. A duplicate of the new event is therefore recognised, and the new event can itself be voided.
 
-Each repeat has the first event's id remembered for longer, but not the void. So the id of the new event also says that the first one was
-voided: that id is remembered as long, because the new event's repeats come the same way.
+Each duplicate extends the time for which the first event's id is remembered, but not the time for the void. The new event's id
+therefore also records that the first event was voided. That id is remembered equally long, because duplicates of the new event take
+the same path.
 
-An equal event with a time of its own is no new usage, but a late repeat of the voided event. An equal event without a time may be either,
-and counts as new usage. A repeated chunk never counts again.
+An identical event with an explicit time is a late duplicate of the voided event, not new usage. An identical event without a time
+could be either, and counts as new usage. A retried chunk never counts again.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
-"""Changes of an amount that are timed in a sealed period: the leader stores them at the first open instant.
+"""Moves changes of an amount that are timed in a sealed period to the first instant that is still open.
 
-A refused "seat removed" would leave the seat on every later invoice. So where amounts carry over, the judge works on a payload in which
-such changes have the new time. The log, the archive and every scan then see an ordinary event. The chunk table stays as it is.
+Refusing a "seat removed" event would leave the seat on every later invoice. If amounts carry over, the judge therefore works on a
+payload in which such changes have the new time. The log, the archive and every scan then see an ordinary event. The chunk table is
+unchanged.
 
-A repeat has to equal the stored event, which may have its own time, or the instant that was open when it came. The repeat gets the time
-at which it is a duplicate.
+A duplicate has to equal the stored event, whose time is either its original time or the first instant that was open when it arrived.
+A resent event gets whichever time makes it a duplicate.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Judging events that the ledger has a say in: grants, and events that are stored only if enough is left for them.
+"""Judges the events that depend on the ledger: grants, and takes, which are stored only if the account has enough left.
 
-Taking events are judged one after the other, each after those before it, so that no two of them get the same room. An event
-takes its cost of a feature, or reserves an amount of it. Under a soft limit the room goes on behind the grants, as overage.
+Takes are judged sequentially, each seeing the effect of earlier takes, so that no two takes spend the same balance. An event either
+takes its cost from a feature or reserves an amount of the feature. Under a soft limit, the available amount extends beyond the
+grants, as overage.
 """
 
 from __future__ import annotations

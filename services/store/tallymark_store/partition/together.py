@@ -1,7 +1,7 @@
-"""Events that stand together: a chunk with this flag has all of its events stored, or none.
+"""Atomic chunks: if a chunk has `FLAG_TOGETHER`, either all of its events are stored or none is.
 
-So one record holds the usage of a settled reservation and the settlement itself, or an amended event and the copy that voids the
-former one. A repeat of a stored event refuses nothing: the chunk's events may come again, and are stored once.
+One record can therefore hold both the usage of a settled reservation and the settlement, or both an amended event and the copy that
+voids the original. A duplicate of a stored event doesn't cause a refusal: the chunk's events may be resent, and are stored once.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Answers to queries, from cells where cells have the answer and from raw events where they don't.
+"""Executes queries: from cells where possible, and from raw events otherwise.
 
     answers          the queries of one partition
     stepped_reads    queries that read raw events, in steps
-    row_order        the order of an answer's rows
+    row_order        the sort order of result rows
     scan/            scans over raw events
 
-`answers.Reads` is what the rest of the store uses.
+The rest of the store uses `answers.Reads`.
 """

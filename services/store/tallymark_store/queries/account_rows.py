@@ -1,7 +1,7 @@
-"""The answers to questions about all accounts, from rows that each have one account's total in a bucket and group.
+"""Builds the results of all-accounts queries from rows that each hold one account's total for a bucket and group.
 
-The rows are those of a scan (`layouts.ScanRow`). Rows of a metric's parts are joined to those of its own events here, an account's
-to one row.
+The rows are scan rows (`layouts.ScanRow`). This module merges the rows of a metric's parts with those of the metric's own events,
+into one row per account.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""One account's totals: what cells have of them at once, and a read that works in steps for the rest."""
+"""Queries one account's totals: reads what the cells hold immediately, and prepares a stepped read for the rest."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _SERIES_DAYS_MAX: Final = 2  # days in each of these buckets
 
 
 class AccountTotals:
-    """Answers questions about one account. The arguments are those of `answers.Reads`, and its questions."""
+    """Runs queries for one account. The arguments are those of `answers.Reads`, plus its `Questions`."""
 
     def __init__(self, questions: Questions, fold: Fold, source: RecordSource, uniques_max: int) -> None:
         self._questions = questions

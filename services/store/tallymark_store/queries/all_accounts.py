@@ -1,8 +1,8 @@
-"""Questions about all accounts: which of them have the largest totals, what all totals add up to, and each total by itself.
+"""Queries over all accounts: the accounts with the largest totals, the sum of all totals, and the list of individual totals.
 
-`AccountsRead` works as the reads of `stepped_reads`, but begins with `look`, which passes over the cells of all accounts. A thread
-does that while nothing is folded. Where a day's cells are incomplete, `look` says so, and the question has to be planned again with
-raw events for that day.
+`AccountsRead` works like the reads in `stepped_reads`, but starts with `look`, which scans the cells of all accounts. That scan runs
+in a thread while folding is paused. `look` reports days whose cells are incomplete, and the query then has to be planned again with
+raw events for those days.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class _Slot(NamedTuple):
 
 
 class AllAccountsRead(SteppedRead[Answer_co], abc.ABC):
-    """A read that begins with a look at the cells of all accounts."""
+    """A read that begins with a scan of the cells of all accounts."""
 
     @abc.abstractmethod
     def look(self) -> IntArray:
@@ -62,7 +62,7 @@ class AllAccountsRead(SteppedRead[Answer_co], abc.ABC):
 
 
 class AccountsRead(AllAccountsRead[TotalsResult]):
-    """A question about all accounts: call `look`, then `step` until it returns True, then `result`.
+    """A query over all accounts: call `look`, then `step` until it returns True, then `result`.
 
     Args:
         fold: the totals.

@@ -1,22 +1,22 @@
-"""Queries at the store: exact answers from cells where they hold the answer, from raw events where they don't.
+"""The entry point for queries at a store: exact results from cells where possible, and from raw events otherwise.
 
-`Reads` answers for one partition, as of the fold's applied offset. It takes from cells what they have, and leaves the raw events
-to a read that works in steps (`stepped_reads`).
+`Reads` serves one partition, as of the fold's applied offset. It reads what the cells hold, and leaves the raw events to a stepped
+read (`stepped_reads`).
 
-A bucket `[start, end)` counts exactly the events timed in it. Its parts come from:
+A bucket `[start, end)` counts exactly the events whose time lies in it. The source depends on the range and the query:
 
     a billing period, no filter, no group      the period cell
-    whole days of the metric's zone            day cells, merged
-    a period that began by other clock changes day cells within it, raw events at its edges
-    ragged edges, hours                        raw events
+    whole days in the metric's time zone       day cells, merged
+    a period begun under older time zone rules day cells within it, raw events at its edges
+    partial days, hours                        raw events
     a day with too many combinations           raw events
     COUNT_UNIQUE, other than a period          raw events: operations netted within the bucket
 
 A metric over time also needs the changes before a bucket: see `held_amounts`.
 
-Raw events come from the archive, if there is one, and from the log behind the archive's end.
+Raw events come from the archive, if there is one, and from the log after the archive's end.
 
-Reads know no clock: queries about the present take `now_ns`.
+Reads never read a clock: queries about the present take `now_ns`.
 """
 
 from __future__ import annotations
@@ -426,7 +426,7 @@ class Reads:
             InvalidRequestError: no account or metric is named, or bounds make no sense.
         """
         if request.account_id is None or request.metric_code is None:
-            raise InvalidRequestError("what was refused is counted for an account and a metric")
+            raise InvalidRequestError("counting refused events requires an account and a metric")
         check_account(request.account_id)
         if request.start_ns > request.end_ns:
             raise InvalidRequestError("the range ends before it begins")
@@ -498,5 +498,5 @@ def _instant_of(request: StoreRealtime, now_ns: int) -> int:
     """Return the instant whose billing period is asked for. Raises InvalidRequestError where there is no such instant."""
     at_ns = now_ns if request.at_ns is None else request.at_ns
     if not 0 <= at_ns < TIME_END_NS:
-        raise InvalidRequestError("at_ns is outside of time")
+        raise InvalidRequestError("at_ns is outside the supported time range")
     return at_ns

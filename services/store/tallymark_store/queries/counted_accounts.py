@@ -1,4 +1,4 @@
-"""Questions about all accounts for a metric with parts: see `counted_parts`. Works as `all_accounts.AccountsRead`."""
+"""All-accounts queries for a metric with parts (see `counted_parts`). Works like `all_accounts.AccountsRead`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tallymark_store.queries.scan.scanned_metric import GroupKey
 
 
 class Member(NamedTuple):
-    """The question about the metric's own events, or about those of a part."""
+    """The query for the metric's own events, or for the events of a part."""
 
     read: AccountsRead
     buckets: Sequence[int]  # by bucket of this question: that of the whole one
@@ -29,7 +29,7 @@ class Member(NamedTuple):
 
 
 class CountedAccountsRead(AllAccountsRead[TotalsResult]):
-    """A question about all accounts: call `look`, then `step` until it returns True, then `result`.
+    """A query over all accounts: call `look`, then `step` until it returns True, then `result`.
 
     Args:
         request: the whole question.

@@ -1,4 +1,4 @@
-"""Events as they are listed: those of parts with the code of the metric for which they count, and none that corrections have taken out."""
+"""Prepares events for listing: events of parts get the code of the metric they count for, and events removed by corrections are omitted."""
 
 from __future__ import annotations
 

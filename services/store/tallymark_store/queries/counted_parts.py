@@ -1,7 +1,7 @@
-"""Totals of a metric with parts: those of its own events, and of each part in the time in which it counts.
+"""Computes the totals of a metric with parts: its own events, plus each part during the time in which the part counts.
 
-Every part is a metric of its own, so it is read like any metric, at the same offset. A voided event may have been the
-smallest, the largest or the latest one: a total from which events are subtracted says none of these.
+Every part is a metric itself, so it is read like any other metric, at the same offset. A voided event may have been the minimum,
+the maximum or the latest event, so a total from which events are subtracted reports none of these three.
 """
 
 from __future__ import annotations

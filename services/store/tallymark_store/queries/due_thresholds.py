@@ -1,4 +1,4 @@
-"""Which totals of a metric over time have reached a threshold, and when the next one will. Pure."""
+"""Determines which totals of a metric over time have reached a threshold, and when the next total will. Pure."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TOTAL_MAX: Final = 2**126 - 1  # that the core compares with thresholds
 
 
 class Due(NamedTuple):
-    """The outcome of a look at all accounts in one billing period."""
+    """The result of checking all accounts in one billing period."""
 
     totals: dict[int, int]  # by account, of those that have reached a further threshold; rounded down
     next_ns: int  # no further threshold is reached earlier, unless amounts are changed

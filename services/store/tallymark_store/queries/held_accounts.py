@@ -1,7 +1,7 @@
-"""Totals of a metric over time, for all accounts: see `held_amounts`. Works as `all_accounts.AccountsRead`.
+"""Computes the totals of a metric over time for all accounts (see `held_amounts`). Works like `all_accounts.AccountsRead`.
 
-The products need more bits than numpy has. So the arrays that a `Timeline` gets hold Python's own integers, for some thousand accounts at
-a time.
+The products overflow numpy's integer types. The arrays passed to a `Timeline` therefore hold Python integers, for a few thousand
+accounts at a time.
 """
 
 from __future__ import annotations
@@ -168,7 +168,7 @@ class AllChanges:
 
 
 class HeldAccountsRead(AllAccountsRead[Answer]):
-    """A question about all accounts: call `look`, then `step` until it returns True, then `result`.
+    """A query over all accounts: call `look`, then `step` until it returns True, then `result`.
 
     Args:
         reads: of the members.

@@ -1,8 +1,8 @@
-"""Totals of a metric over time, for one account.
+"""Computes the totals of a metric over time for one account.
 
-The changes of each piece of a `Timeline` are read like the sums of any buckets: from cells, and from raw events at ragged edges. Without
-filters and groups, all earlier time is read from period cells. A part's amounts count within its spans, whenever their changes are timed.
-So a load that is reverted leaves no amount behind in a later period.
+The changes in each piece of a `Timeline` are read like the sums of any other buckets: from cells, and from raw events for partial
+days. Without filters and groups, all earlier time is read from period cells. A part's amounts count only within the part's spans,
+regardless of when their changes are timed. A reverted load therefore leaves no amount behind in a later period.
 """
 
 from __future__ import annotations
@@ -138,7 +138,7 @@ def stats_of_total(total: Total, alert_flags: int = 0) -> Stats:
 
 
 class HeldAmounts:
-    """Answers questions about one account's amounts over time."""
+    """Runs queries for one account's amounts over time."""
 
     def __init__(self, questions: Questions, fold: Fold, accounts: AccountTotals) -> None:
         self._questions = questions

@@ -1,4 +1,4 @@
-"""Questions for totals, checked, and joined with what a partition's fold, log and archive have for them at one moment."""
+"""Validates queries for totals, and binds each to a point-in-time view of the partition's fold, log and archive."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Question(NamedTuple):
 
 
 class Questions:
-    """Makes the questions of one partition. The arguments are those of `answers.Reads`."""
+    """Builds the queries of one partition. The arguments are those of `answers.Reads`."""
 
     def __init__(self, fold: Fold, source: RecordSource, archive: Callable[[], Archived | None]) -> None:
         self._fold = fold
@@ -116,7 +116,7 @@ class Questions:
             self._fold.dimensions.dimension(self._fold.schemas, slot, key) for key in request.group_by
         ]
         if len(set(group_by)) != len(group_by):
-            raise InvalidRequestError("a dimension is grouped by twice")
+            raise InvalidRequestError("group_by names a dimension twice")
         filters = [(metric.dimension(item.key), frozenset(item.values)) for item in request.filters]
 
         # All in one turn of the loop, with one view of the archive: so each event is in the archive or in the log.
@@ -228,7 +228,7 @@ def _bounds_of(buckets: list[tuple[int, int]]) -> tuple[IntArray, IntArray]:
     try:
         starts, ends = p.columns_of(buckets, 2)
     except OverflowError as error:
-        raise InvalidRequestError("a bucket's bound is outside of time") from error
+        raise InvalidRequestError("a bucket boundary is outside the supported time range") from error
     bounds = list(itertools.chain.from_iterable(buckets))
     if bounds != sorted(bounds):
         raise InvalidRequestError("buckets must be sorted and disjoint, each ending after it begins")

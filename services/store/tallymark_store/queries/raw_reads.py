@@ -1,4 +1,4 @@
-"""Reads of one slot's raw events, whatever corrections, voids and loads say of them."""
+"""Reads the raw events of one metric slot, ignoring corrections, voids and loads."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Window(NamedTuple):
 
 
 class RawReads:
-    """Prepares such reads. The arguments are those of `answers.Reads`, and its questions."""
+    """Prepares such reads. The arguments are those of `answers.Reads`, plus its `Questions`."""
 
     def __init__(
         self, questions: Questions, fold: Fold, source: RecordSource, archive: Callable[[], Archived | None]

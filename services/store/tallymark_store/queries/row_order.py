@@ -1,7 +1,7 @@
-"""The order in which the rows of an answer are reported: by bucket, then by the values of the dimensions.
+"""Sorts result rows: by bucket, then by dimension values.
 
-Dimensions count in the order in which the question names them. Of each come first its values, by their text, then the events
-that lack the dimension, then those with an undeclared value.
+Dimensions are compared in the order in which the query names them. Within a dimension, its values come first, sorted by text, then
+events that lack the dimension, then events with an undeclared value.
 """
 
 from __future__ import annotations

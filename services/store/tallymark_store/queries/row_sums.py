@@ -1,4 +1,4 @@
-"""What the totals of several accounts add up to, from the rows that scans and cells give."""
+"""Sums the totals of several accounts, from the rows that scans and cells produce."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Queries whose work is done in steps.
+"""Queries that run in bounded steps.
 
-`answers.Reads` makes them, and takes from cells at once what cells have. The steps then read raw events below the same offset,
-so both parts belong to one state. They touch neither the fold nor the log's index: an event loop may run them in turns,
-or a thread.
+`answers.Reads` creates them, and immediately reads what the cells hold. The steps then read raw events below the same offset, so
+both parts reflect one state. The steps touch neither the fold nor the log's index, so they can run on the event loop, interleaved
+with other work, or in a thread.
 """
 
 from __future__ import annotations

@@ -402,7 +402,7 @@ async def test_queries_that_need_dropped_events_are_refused() -> None:
     ):  # fmt: skip
         for account in (1, None):
             with pytest.raises(
-                InvalidRequestError, match="metric 'short' keeps them for a time only, and 15 events"
+                InvalidRequestError, match="metric 'short' keeps them for a limited time, and 15 events"
             ) as e:
                 ragged(start, end, account=account)
             assert e.value.code == ErrorCode.EVENTS_DROPPED
@@ -627,7 +627,7 @@ def test_a_manifest_lists_dropped_events() -> None:
         (msgspec.structs.replace(item, events=0),), (msgspec.structs.replace(item, end_ns=10),),
         (msgspec.structs.replace(item, end_offset=100),), (item, item),
     ):  # fmt: skip
-        with pytest.raises(ArchiveError, match="makes no sense"):
+        with pytest.raises(ArchiveError, match="manifest is invalid"):
             manifests.decode(manifests.encode(msgspec.structs.replace(good, dropped=wrong)))
 
 

@@ -622,7 +622,7 @@ async def test_an_only_copy_counts_rotten_totals_again(
     partition = store.partitions[0]
     assert partition.fold.state.spilled.files
     rot(alone)
-    with pytest.raises(UnavailableError, match="being counted again from the log") as found:
+    with pytest.raises(UnavailableError, match="being recounted from the log") as found:
         await alone.count("a", 1)
     assert found.value.retriable
     assert partition.error is not None
@@ -631,7 +631,7 @@ async def test_an_only_copy_counts_rotten_totals_again(
     await fill(alone, 3, batches=2)
     assert await alone.count("a", 1) == 120 * 5
     assert not store.wal.partitions[0].damaged
-    assert "it is served" in caplog.text
+    assert "it is available again" in caplog.text
     await alone.check_digests()
     alone.kill("a")
     await alone.start()
@@ -744,7 +744,7 @@ async def counted_again(cluster: Cluster, *, waits: bool = True) -> Checkpointer
     await node.checkpointer.take()
     rot(cluster)
     node.parts.archiving.drops_log = True
-    with pytest.raises(UnavailableError, match="being counted again from the log"):
+    with pytest.raises(UnavailableError, match="being recounted from the log"):
         await cluster.count("a", 1)
     if not waits:
         return node.checkpointer

@@ -137,5 +137,5 @@ async def test_no_erasure_is_logged_while_a_store_lacks_the_rules(
     """An older store couldn't read the record."""
     monkeypatch.setattr(fitness, "RULES_VERSION", rules.ERASURES - 1)
     await cluster.start("a", "b", "c")
-    with pytest.raises(UnavailableError, match="go on with the upgrade"):
+    with pytest.raises(UnavailableError, match="finish the upgrade"):
         await cluster.nodes[await cluster.wait_leader()].call(StoreErasable(0, "1"))

@@ -232,7 +232,7 @@ async def test_a_partition_that_is_counted_again_delays_no_other():
     made.soon()
     await asyncio.sleep(0)
     assert paused == [True]
-    partitions[0].error = "its totals are being counted again"
+    partitions[0].error = "its totals are being recounted"
     made.soon()
     await asyncio.sleep(0)
     assert paused == [True, False]

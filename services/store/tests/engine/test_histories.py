@@ -195,7 +195,7 @@ def test_an_unreadable_history_file_is_an_error() -> None:
     """A start without the file would go on in the old history."""
     world = World()
     world.disk.create(histories.NAME).write_sync(0, [b"{"])
-    with pytest.raises(UnavailableError, match="RESTORED makes no sense"):
+    with pytest.raises(UnavailableError, match="RESTORED is invalid"):
         world.start()
 
 

@@ -157,7 +157,7 @@ def test_checkpoints_with_unsound_names_are_refused() -> None:
     names.settle(1)
     parts = names.parts()
     for changed in ({"names.texts": b"acmeze"}, {"names.numbers": parts["names.numbers"][::-1]}):  # type: ignore[call-overload]
-        with pytest.raises(ValueError, match="don't fit"):
+        with pytest.raises(ValueError, match="inconsistent"):
             AccountNames.of_parts(parts | changed)
 
 

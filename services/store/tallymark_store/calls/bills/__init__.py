@@ -1,8 +1,8 @@
-"""What a leader reads and stores of bills for the query service, which owns them (ADR 36).
+"""Reads and stores bill data at a leader on behalf of the query service, which owns bills (ADR 36).
 
-calls         the calls, and the changes that they write
-pages         the bills of some accounts, or of a page
-layouts       which lines a question has for an account, and their ranges
+calls         the call handlers, and the changes that they write
+pages         the bills of given accounts, or of a page of accounts
+layouts       which lines a query covers for an account, and their time ranges
 usage_lines   the totals of these lines
 adjustments   an account's adjustments, and its last closed bill
 """

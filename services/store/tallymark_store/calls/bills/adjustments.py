@@ -1,4 +1,4 @@
-"""The adjustments of single accounts, and where their closed bills end."""
+"""Reads an account's adjustments and the end of its last closed bill."""
 
 from __future__ import annotations
 

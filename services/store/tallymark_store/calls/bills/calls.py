@@ -1,4 +1,4 @@
-"""Calls about bills, answered by the leader of their partition."""
+"""Handles calls about bills at the partition's leader."""
 
 from __future__ import annotations
 
@@ -168,7 +168,7 @@ class BillCalls:
         found = await BillsPage(partition, self._reads, read, subjects[0], layouts, adjustments).run(as_of)
         store.folding.check_kept(partition)
         if partition.fold is not fold or fold.schemas.changes != schemas:
-            raise UnavailableError("a metric or a load has changed while the bills were read: call again")
+            raise UnavailableError("a metric or a load changed while the bills were being read: try again")
         return found
 
     async def _marks(self, partition: Partition, call: MarksGet) -> MarksResult:
@@ -213,7 +213,7 @@ class BillCalls:
         """Write a change, while the fold has all earlier ones."""
         self._store.raise_rules(partition)
         if partition.judged.rules.version < BILLS:
-            raise UnavailableError("a store of the cluster knows no bills yet: go on with the upgrade")
+            raise UnavailableError("a store in the cluster doesn't support bills yet: finish the upgrade")
         bills, append = partition.fold.bills, self._store.control_records.append_correction
         refused, is_new = [], True
         if isinstance(call, BillsStore):

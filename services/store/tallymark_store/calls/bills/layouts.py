@@ -1,4 +1,4 @@
-"""Which bills and lines a question means for an account. Accounts with the same months share the result."""
+"""Determines which bills and lines a query covers for an account. Accounts with the same billing months share the result."""
 
 from __future__ import annotations
 
@@ -129,7 +129,9 @@ async def wanted_subjects(
             raise NotFoundError(f"there is no metric {code!r:.80}", code=ErrorCode.UNKNOWN_METRIC)
         if is_internal(code):
             if not read.asked.by_line:
-                raise InvalidRequestError(f"bills have no line of the metric {code!r}: ask for a feature")
+                raise InvalidRequestError(
+                    f"bills have no line for the metric {code!r}: request a feature instead"
+                )
             others.append(metric_subject(partition, record))
     for code in read.asked.features or ():
         check_has_months(await store.features.fetch(code), code)
@@ -143,10 +145,10 @@ def check_has_months(record: FeatureRecord | None, code: str) -> None:
     if record is None:
         raise NotFoundError(f"there is no feature {code!r:.80}", code=ErrorCode.NOT_FOUND)
     if record.books is None and not record.feature.draws:
-        raise InvalidRequestError(f"no metric draws on the feature {code!r}, so nothing is used of it")
+        raise InvalidRequestError(f"no metric draws on the feature {code!r}, so it has no usage")
     if record.books is None:
         raise InvalidRequestError(
-            f"the feature {code!r} is from a release that kept no months: update it once, if only to what it is"
+            f"the feature {code!r} was saved by a release without monthly usage tracking: update it once, even with unchanged settings"
         )
 
 
@@ -301,5 +303,5 @@ def _layout(bill: BillPeriod, has_ended: bool, slots: list[Slot]) -> Layout:
 
 def _too_long() -> InvalidRequestError:
     return InvalidRequestError(
-        f"the months of accounts are listed for up to {_MONTHS_MAX} calendar months at a time"
+        f"billing months can be listed for at most {_MONTHS_MAX} calendar months at a time"
     )

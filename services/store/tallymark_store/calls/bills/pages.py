@@ -1,4 +1,7 @@
-"""The bills of some accounts, or of the next accounts of a partition: closed ones from their pages, and others as they are now."""
+"""Reads the bills of given accounts, or of a partition's next page of accounts.
+
+Closed bills come from their stored pages; other bills are computed from the current state.
+"""
 
 from __future__ import annotations
 

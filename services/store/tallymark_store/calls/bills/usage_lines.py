@@ -1,4 +1,4 @@
-"""The usage lines of accounts as they are now: from single cells where these have them, from lists of all accounts, or by a query each."""
+"""Computes the current usage lines of accounts: from single cells where possible, from all-accounts listings, or by one query each."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The calls that void or amend an event, or set a level: answered by the leader of their account."""
+"""Handles the calls that void or amend an event or set a level, at the leader of the account's partition."""
 
 from __future__ import annotations
 

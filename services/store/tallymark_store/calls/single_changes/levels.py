@@ -1,12 +1,12 @@
-"""Levels: each becomes a change of a metric over time.
+"""Sets levels by converting each level to a change (a delta) of a metric over time.
 
-A level holds until the next level of the same account and dimension values, and other changes count on top. So a late level becomes two
-changes: one at its own time, and the opposite one at that next level. A level that changes nothing is stored as a change of 0, because it
-ends every earlier level that comes late.
+A level holds until the next level of the same account and dimension values, and other changes are added to it. A late level
+therefore becomes two changes: one at its own time, and the opposite change at that next level. A level equal to the current amount
+is stored as a change of 0, because it ends every earlier level that arrives late.
 
-A change has its level as a property. Where another change of an earlier time comes later, `restore` sets the level again.
+A change carries its level as a property. If another, backdated change arrives later, `restore` sets the level again.
 
-A change's id has the number of the changes from which it was worked out.
+A change's id contains the number of changes from which it was computed.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class Levels:
             for reason in refused.values():
                 if reason.rejected and reason not in {Reason.CONFLICT, Reason.REFUSED_TOGETHER}:
                     raise InvalidRequestError(f"the level can't be set: {outcome_text(reason)}")
-        raise UnavailableError(f"others keep setting the same level of {code!r}: call again")
+        raise UnavailableError(f"concurrent calls keep setting the same level of {code!r}: try again")
 
     async def restore(self, partition: Partition, metric: MetricRecord, account: int, since_ns: int) -> None:
         """Store a change at each level, from an instant on, that isn't what it was set to. Raises as `set`."""
@@ -167,12 +167,14 @@ class Levels:
         """Return the time whose changes make up the amount at an instant. Raises InvalidRequestError."""
         schema, months = metric.schema, partition.judged.ledger.billings.months_of(account)
         if not 0 <= time_ns <= self._now_ns(partition) + limits.TIME_FUTURE_NS_MAX:
-            raise InvalidRequestError("a level is timed from 1970 on, and at most an hour ahead")
+            raise InvalidRequestError(
+                "the time of a level must be in 1970 or later, and at most an hour in the future"
+            )
         if schema.grace_seconds is not None and time_ns < months.open_since(
             schema, metric.zone, self._store.control_records.sealing_ns(partition)
         ):
             raise InvalidRequestError(
-                "the level is timed in a sealed period: set the level that holds now, without a time"
+                "the level's time is in a sealed period: set the current level, without a time"
             )
         if schema.ends_with_period:
             return months.period_at(schema, metric.zone, time_ns)
@@ -264,6 +266,6 @@ def _group_of(schema: MetricSchema, properties: dict[str, str]) -> dict[str, Gro
     for key in properties:
         if key not in group:
             raise InvalidRequestError(
-                f"{key!r:.80} is no dimension of {schema.code!r}, so its values have no levels of their own: declare it, or leave it out"
+                f"{key!r:.80} is not a dimension of {schema.code!r}, so its values have no levels of their own: declare it, or leave it out"
             )
     return group

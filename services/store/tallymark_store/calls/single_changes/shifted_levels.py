@@ -1,4 +1,4 @@
-"""Restoring levels after a change of an earlier time: a late event, a void, a correction, or a load."""
+"""Restores levels after a backdated change: a late event, a void, a correction or a load."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class ShiftedLevels:
                     if partition.epoch and partition.error is None:
                         await self.catch_up(partition)
                 except TallymarkError as error:
-                    _log.info("partition %d: shifted levels wait: %s", number, error)
+                    _log.info("partition %d: restoring shifted levels is delayed: %s", number, error)
 
     async def catch_up(self, partition: Partition) -> None:
         """Restore what is marked now. The work goes on if the caller gives up. Raises TallymarkError."""

@@ -1,4 +1,4 @@
-"""Finding stored events of one account at the leader."""
+"""Looks up an account's stored events at the leader."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Voiding and amending one event.
+"""Voids or amends one event.
 
-An event is never changed. In a count or a sum it gets a copy, whose value is subtracted from every total. The copy's id is made of the
-event's place, so an event is voided once. Other metrics have to be counted again, by a correction that is named after the place.
-The leader only says which corrections these are, and an operation applies them.
+Events are immutable. For a count or a sum, voiding stores a copy of the event, whose value is subtracted from every total. The
+copy's id is derived from the event's place, so an event can be voided only once. Other metrics need a recount, by a correction that
+is named after the place. The leader only reports which corrections are needed, and an operation applies them.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class Void:
             if found is not None:
                 return found
         raise UnavailableError(
-            f"the event at {place_of(event)} is being corrected by others at the same time: call again"
+            f"the event at {place_of(event)} is being corrected by a concurrent call: try again"
         )
 
     # ------------------------------------------------------------ both return None where the log has changed meanwhile
@@ -137,7 +137,7 @@ class Void:
         amended = _amended(event, amendment)
         if event.correction:
             raise InvalidRequestError(
-                f"the correction {event.correction!r} has taken the event at {place_of(event)} out: amend the event in its place, "
+                f"the correction {event.correction!r} removed the event at {place_of(event)}: amend the event that replaced it, "
                 "or send a new event"
             )
         if self._metric.schema.aggregation.subtracts:
@@ -180,13 +180,13 @@ class Void:
         stored = await self._amended_to(event)
         if stored is not None and not _is_equal(amended, stored):
             raise InvalidRequestError(
-                f"the event at {place_of(event)} was amended to another one already: amend that one"
+                f"the event at {place_of(event)} was already amended: amend the event that replaced it"
             )
         if stored is not None and await self._copy_of(stored) is None:
             return await self._voided_before(event, copy)
         why = f", because of {copy.properties[REASON]!r}" if copy.properties.get(REASON) else ""
         raise InvalidRequestError(
-            f"the event at {place_of(event)} was voided before{why}, and counts for nothing: send a new event"
+            f"the event at {place_of(event)} was already voided{why}, and doesn't count: send a new event"
         )
 
     # ------------------------------------------------------------ by corrections
@@ -288,7 +288,7 @@ class Void:
                 self._check_adjustable(event.account_id, event.event_time_ns)
                 raise sealed_error()
             if reason.rejected and reason not in {Reason.CONFLICT, Reason.REFUSED_TOGETHER}:
-                raise InvalidRequestError(f"the event can't be corrected so: {outcome_text(reason)}")
+                raise InvalidRequestError(f"the event can't be corrected this way: {outcome_text(reason)}")
         if 0 in refused:
             return None
         return VoidResult(event, self._call.reason, True, recounts=plan.recounts)

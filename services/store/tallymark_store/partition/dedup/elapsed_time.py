@@ -1,8 +1,8 @@
-"""The time that has surely passed since a record was appended, although a clock may have stamped the log far ahead.
+"""A lower bound on the time elapsed since a record was appended, which holds even if a clock stamped the log far in the future.
 
-Log time leaps when a store starts with a clock that is ahead, and an idle partition's log looks the same. So a step of log
-time from one record to the next counts for `STEP_NS_MAX` at most. By this measure a partition remembers chunks for at least
-the time that it must. In a partition with few records that is longer, and there it costs little.
+Log time jumps when a store starts with a clock that is ahead, and the log of an idle partition looks the same. Each step in log time
+between two records therefore counts as at most `STEP_NS_MAX`. With this measure, a partition remembers chunks for at least the
+required time. A partition with few records remembers them longer, which costs little there.
 """
 
 from __future__ import annotations

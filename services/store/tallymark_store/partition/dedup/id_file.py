@@ -1,22 +1,22 @@
-"""A file of remembered event ids: written once, sorted by key, mapped, looked up batch-wise.
+"""The file format for remembered event ids: written once, sorted by key, memory-mapped, and looked up in batches.
 
 Little-endian, in pages of 4 KiB::
 
     0     8 bytes  magic "TMKIDS01"
-    8     i64      from, of the offsets that the file covers
-    16    i64      to, exclusive
+    8     i64      first offset that the file covers
+    16    i64      end offset, exclusive
     24    u64      entries
     32    u64      words of the filter
     40    u32      CRC-32C of the index
     44    zeros
     4092  u32      CRC-32C of the page up to here
-    4096  entries  key lo, key hi, fingerprint, offset; by key lo; the last block filled up with zeros
+    4096  entries  key lo, key hi, fingerprint, offset; sorted by key lo; the last block is padded with zeros
           index    u64 the first key lo of each block of entries
                    u32 the CRC-32C of each block
                    u64 the filter's words
 
-The index is in memory while a file is open. Blocks are read where they are mapped, and each is verified before its first
-use, so a damaged block never counts: it raises `IdFileError`. A file has one entry of each key, the newest.
+The index stays in memory while a file is open. Blocks are read in place from the mapping, and each block is verified before its
+first use, so a damaged block raises `IdFileError` and never affects a verdict. A file holds only the newest entry for each key.
 An id in a file takes 34 bytes of disk and 2.1 bytes of memory.
 """
 
@@ -293,7 +293,7 @@ def open_id_file(disk: Disk, name: str, start: int, end: int) -> IdFile:
         index_at = PAGE_BYTES + blocks * PAGE_BYTES
         index_bytes = 12 * blocks + 8 * words
         if not 0 < count <= _COUNT_MAX or not words or words % LINE_WORDS or size != index_at + index_bytes:
-            raise IdFileError(f"checkpoint file {name} has {size} bytes, which is not its length")
+            raise IdFileError(f"checkpoint file {name} has {size} bytes, which is not the expected length")
         raw = file.read(index_at, index_bytes)
         if len(raw) != index_bytes or google_crc32c.value(raw) != index_crc:
             raise IdFileError(f"checkpoint file {name}: its index is damaged")

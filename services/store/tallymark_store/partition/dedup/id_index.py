@@ -1,32 +1,29 @@
-"""The remembered event ids of one partition, and for how long they are remembered.
+"""The index of a partition's remembered event ids, and the window during which they are remembered.
 
-A set of entries (128-bit key, fingerprint of the payload, offset), sharded by hash, each shard an
-open-addressing table with linear probing in a `ShardArena`. `DedupIndex` knows nothing of records or time: for it
-the window is an offset.
+The index is a set of entries (128-bit key, payload fingerprint, offset), sharded by hash. Each shard is an open-addressing table with
+linear probing in a `ShardArena`. `DedupIndex` knows nothing of records or time: it sees the window as an offset.
 
-Offsets decide which entries count, whatever old entries the table still has, so that replicas
-whose tables grew differently agree:
+Offsets alone decide which entries count, regardless of any old entries left in the table, so replicas agree even if their tables
+grew differently:
 
-- an entry is **live** for a judgement when its offset is at or above the judgement's floor;
-- it is **spent** when it is below `keep_offset`. Only `sweep` raises that, to the floor of a committed record, which holds
-  for good. Only spent entries are overwritten or dropped.
+- an entry is **live** for a judgement if its offset is at or above the judgement's floor;
+- an entry is **spent** if its offset is below `keep_offset`. Only `sweep` raises `keep_offset`, to the floor of a committed record,
+  which is final. Only spent entries are overwritten or dropped.
 
-Between the two lie entries that have left the window by an uncommitted record. They stay, beside a newer
-entry of the same key if there is one: when that record is truncated, the floor falls back and they are live
-again.
+Between the two offsets are entries that an uncommitted record pushed out of the window. They are kept, alongside any newer entry
+with the same key: if that record is truncated, the floor moves back and they are live again.
 
-**Renewals.** A repeat is remembered under its own offset (`renew`): the id stays in the window for as long again. A renewal
-is an entry with the fingerprint of the stored event, and an **origin** beside it, which has that event's offset. So
-several entries of a key may be live at a time, and all of them agree. The newest alone decides how long the id is
-remembered: the others go with a sweep, or when files are written and merged, as soon as a checkpoint covers the newest.
-No digest counts them.
+**Renewals.** A repeated id is remembered under its own offset (`renew`), which keeps the id for another full window. A renewal is an
+entry with the fingerprint of the stored event, plus an **origin** that holds that event's offset. Several entries with one key may
+therefore be live at once, and they all agree. Only the newest entry determines how long the id is remembered. Once a checkpoint
+covers the newest entry, the older entries are removed by a sweep, or when files are written and merged. Digests ignore them.
 
-**The window** of remembered ids begins with the first record of a **step** of append time: 1/`STEPS` of the window's
-length. So an id is remembered for the whole window, and up to one step longer. `WindowTimes` finds the window's first
-offset, a pure function of the log; of records that the log has dropped it keeps the first offset of each step.
+**The window** of remembered ids begins at the first record of a **step** of append time, which is 1/`STEPS` of the window's length.
+An id is therefore remembered for the whole window and up to one step longer. `WindowTimes` finds the window's first offset as a pure
+function of the log. For records that the log has dropped, it keeps the first offset of each step.
 
-Entries below `spilled_end` are looked up in files (`id_file`), which hold every entry of [keep_offset, spilled_end). Those
-that are still in the table count as spent. No result depends on where an entry is.
+Entries below `spilled_end` are looked up in files (`id_file`), which hold every entry in [keep_offset, spilled_end). Such entries
+count as spent if they are still in the table. No result depends on where an entry is stored.
 """
 
 import itertools

@@ -1,35 +1,34 @@
-"""The chunks that a partition has in its log: (producer id, sequence) of every chunk that may still be retried.
+"""Deduplicates chunks: tracks the (producer id, sequence) of every chunk in a partition's log that may still be retried.
 
-They are a set of entries, one for each chunk, sharded by producer, in open-addressing tables of a `ShardArena`: about 80
-bytes a chunk. Verdicts
-follow from rules about the entries, whatever dead entries the table still has. So replicas agree that cleaned their tables
-at different times. At a time `now`, with the retention R and the window W:
+There is one entry per chunk, about 80 bytes, in open-addressing tables of a `ShardArena` that are sharded by producer. Verdicts
+follow from the rules below, regardless of any dead entries left in the table, so replicas agree even if they cleaned their tables at
+different times. At a time `now`, with retention R and window W:
 
-- an entry has **expired** when its `append_ns < now - R`;
-- a producer's **highest** is the highest sequence among its entries that have not expired;
-- an entry is **live** when it has not expired and its `sequence > highest - W`;
-- a chunk without a live entry is **unknown** when `sequence <= highest - W` or
-  `first_sent_ns < now - CHUNK_RETRY_NS_MAX`: its entry may have been forgotten. Else it is new.
+- an entry is **expired** if its `append_ns < now - R`;
+- a producer's **highest** is the highest sequence among its unexpired entries;
+- an entry is **live** if it is not expired and its `sequence > highest - W`;
+- a chunk without a live entry is **unknown** if `sequence <= highest - W` or `first_sent_ns < now - CHUNK_RETRY_NS_MAX`, because its
+  entry may have been forgotten. Otherwise the chunk is new.
 
-So no chunk is new twice, provided that its first sending is dated at most R - CHUNK_RETRY_NS_MAX after the
-append time of its record. There are three cases:
+No chunk is therefore judged new twice, provided that its first-sent time is at most R - CHUNK_RETRY_NS_MAX after the append time of
+its record. There are three cases:
 
 - The chunk's entry is live.
 - The entry fell out of the window. The sequence that pushed it out keeps the chunk unknown until that sequence's own entry
-  expires, and the chunk's entry was appended earlier, so it expires first.
-- The entry has expired. Then the chunk's first sending lies further back than a retry may.
+  expires. The chunk's entry was appended earlier, so it expires first.
+- The entry expired. The chunk was then first sent too long ago for a retry to be allowed.
 
-The proviso is about clocks: the client's clock may run ahead, and a new leader's clock may be behind that of a leader whose
-suffix was truncated, by that much together. Beyond it, only the client's own count of the time since the first sending
+The proviso limits clock skew: the client's clock may be ahead, and a new leader's clock may be behind that of a leader whose log
+suffix was truncated, by that amount in total. With more skew, only the client's own measure of the time since the first send
 prevents a late retry.
 
-Entries that are dead by the rules stay in the table until their death is final. Time and highest sequence come from records
-that may yet be truncated, and truncation revives the entries that these records had killed. So cleaning goes by the last
-state that `advance` has declared committed.
+Entries that are dead by these rules stay in the table until that is final. The time and the highest sequence come from records that
+may still be truncated, and truncation revives the entries that those records made dead. Cleaning therefore uses the last state that
+`advance` declared committed.
 
-Log time may have run ahead of the clocks, and then doesn't tell how long ago a chunk was sent. A leader that knows this
-judges at `NOTHING_EXPIRED_NS`, where each entry in the table counts. `Partition` keeps entries for R of real time
-(`elapsed_time`), and `judge` dates the chunks by the clock.
+Log time may be ahead of the clocks, and then doesn't show how long ago a chunk was sent. A leader that detects this judges at
+`NOTHING_EXPIRED_NS`, at which every entry in the table counts. `Partition` keeps entries for R of real time (`elapsed_time`), and
+`judge` computes the age of chunks from the clock.
 """
 
 from typing import Any

@@ -1,12 +1,12 @@
 """Memory for a sharded hash table: one reserved address range in which every shard grows in place.
 
-An arena owns the mapping and each shard's capacity; the table on top gives the slots their meaning. The range is
-reserved once, and pages cost nothing until they are touched. So the core gets one plain array that never moves, a shard grows
-without touching the others, and memory follows the shards' capacities to the page.
+An arena owns the mapping and each shard's capacity; the table built on it defines what the slots mean. The range is reserved once,
+and pages cost nothing until they are touched. The core therefore gets one flat array that never moves, a shard grows without
+touching other shards, and memory use matches the shards' capacities to within a page.
 
-Capacities are staggered: shard i's are `BASE * growth^(k + i / shards)`. Shards fill evenly (they are
-chosen by hash), so at any moment some are freshly grown and some nearly full: the average load hardly
-depends on the number of entries, and the pauses for growing come one by one instead of all at once.
+Capacities are staggered: shard i takes the sizes `BASE * growth^(k + i / shards)`. Shards are chosen by hash and fill evenly, so at
+any moment some have just grown and some are nearly full. The average load factor hardly depends on the number of entries, and the
+pauses for growth are spread out instead of coming all at once.
 """
 
 import errno

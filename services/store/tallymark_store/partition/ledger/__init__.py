@@ -1,23 +1,23 @@
-"""What the accounts of a partition may still use, and what they have used.
+"""The ledger: what the accounts of a partition may still use of each feature, and what they have used.
 
-The **ledger** has a row for each grant. Every accepted event of a metric that draws on a feature uses its account's grants up, in
-log order. So the rows are a function of the log, and equal on every copy. The ledger stands where the judge does: at a leader at the
-log's end, elsewhere at the folded offset (ADR 22). For a feature with books it also has each account's months, and marks (ADR 27).
-Whatever reaches into the past has the leader count the account again (ADR 35).
+The **ledger** has one row per grant. Every accepted event of a metric that draws on a feature consumes its account's grants, in log
+order. The rows are therefore a function of the log, and identical on every replica. The ledger is at the same offset as the judge:
+the end of the log at a leader, and the folded offset elsewhere (ADR 22). For a feature that tracks monthly usage and overage, it
+also holds each account's months and alert thresholds (ADR 27). Any backdated change makes the leader recount the account (ADR 35).
 
-    state              `Ledger`: takes the log's records in
+    state              `Ledger`: applies the log's records
     metric_uses        which metrics draw on features
-    tables             the rows that the core changes, and taking changes back
-    feature_rows       the features for the core; `draws` has what events cost
-    windows            the windows of a grant at an instant; `balances` has what is left in them
-    grant_events       events that make grants
-    versions           rates and default allowances by event time; `terms` has an account's grants, with the help of `notes`
-    usage_rows         what events have cost, by interval; `replay` counts them again, from the balances in `openings` on
-    given_back         voided events of features that aren't recounted; `corrected_uses` has corrected ones
-    first_billing      moves an account's rows to its billing day (`fold.billings`)
-    months             reading what accounts have used in their months
+    tables             the rows that the core updates, and rolling updates back
+    feature_rows       the features as rows for the core; `draws` holds what events cost
+    windows            the windows of a grant at an instant; `balances` computes what is left in them
+    grant_events       events that create grants
+    versions           rates and default allowances by event time; `terms` does the same for an account's grants, using `notes`
+    usage_rows         the cost of events by interval; `replay` recounts them, starting from the balances in `openings`
+    given_back         refunds for voided events of features that aren't recounted; `corrected_uses` handles corrected events
+    first_billing      aligns an account's rows with its billing day (`fold.billings`)
+    months             reads what accounts used in each month
     postings           overage and alerts, which the leader stores as events
-    reservations       amounts that nobody else takes
+    reservations       amounts that are held and can't be taken by other calls
     checkpoint_parts   the ledger in checkpoints and digests
 """
 

@@ -1,4 +1,4 @@
-"""What an account has of its grants at an instant, worked out without changing a row."""
+"""Computes the balances of an account's grants at an instant, without changing any row."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The ledger as of the folded offset: for checkpoints, and for comparing copies.
+"""Serialises the ledger as of the folded offset, for checkpoints and for comparing replicas.
 
-`applied` is the folded offset, and `last_ns` the append time of the record before that offset.
+`applied` is the folded offset, and `last_ns` is the append time of the record before that offset.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ def ledger_parts(ledger: Ledger, applied: int, last_ns: int) -> dict[str, Rows |
         "ledger.features": msgspec.msgpack.encode(log),
         "ledger.grants": ledger.tables.earlier_grants(applied),
         "ledger.reservations": ledger.reservations.encode(applied, last_ns),
-        **_books_parts(ledger, applied),
+        **_tracking_parts(ledger, applied),
         **ledger.billings.parts(applied),
     }
 
 
-def _books_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
+def _tracking_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
     if not any(record.books for offset, record in ledger.feature_log if offset < applied):
         return {}
     posted, waiting = ledger.postings.earlier(applied)
@@ -115,7 +115,7 @@ def ledger_digest(ledger: Ledger, applied: int, last_ns: int) -> int:
         grants = ledger.tables.earlier_grants(applied)
         of_grants = core.digest_grants(grants, len(grants))
         pieces.append(ledger.reservations.encode(applied, last_ns))
-    others = _books_parts(ledger, applied) | ledger.billings.parts(applied)
+    others = _tracking_parts(ledger, applied) | ledger.billings.parts(applied)
     pieces += [part if isinstance(part, bytes) else part.tobytes() for part in others.values()]
     if not pieces:
         return 0

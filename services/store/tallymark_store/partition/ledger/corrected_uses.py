@@ -1,9 +1,10 @@
-"""What a step of a correction does to grants: events that it takes out give back, and events that it puts back use up again.
+"""Applies a correction step to grants: events that it removes are refunded, and events that it restores are charged again.
 
-Events give back by the rule of voids (`given_back`). An account's events that no grant, window or month tells apart do so together.
+Refunds follow the same rule as voids (`given_back`). An account's events that fall in the same grant, window and month are refunded
+together.
 
-A grant remembers two windows. An event of an earlier one first gives back overage, then credits. `Step.refunded` says how much of both
-corrections have given back in a month, and an event that is put back is charged no more than that.
+A grant keeps two windows. An event from an earlier window refunds overage first, then credits. `Step.refunded` records how much of
+each was refunded by corrections in a month, and a restored event is charged no more than that.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class CorrectedUses(NamedTuple):
-    """A step's record on its way into a ledger."""
+    """Applies the record of a correction step to a ledger."""
 
     ledger: Ledger
     offset: int

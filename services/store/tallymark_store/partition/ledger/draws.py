@@ -1,4 +1,4 @@
-"""The tables by which the core knows what an event costs: a draw for each metric, and the rates by the value of a dimension."""
+"""The tables from which the core computes an event's cost: one draw per metric, and the rates by dimension value."""
 
 from __future__ import annotations
 

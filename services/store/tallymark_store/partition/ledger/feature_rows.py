@@ -1,4 +1,4 @@
-"""The features of a partition as the core knows them: a row of `layouts.Feature` for each."""
+"""Encodes a partition's features for the core, as one `layouts.Feature` row each."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An account's first billing day, and what it does to the months and windows that the account has."""
+"""Adjusts an account's existing months and grant windows when the account gets its first billing day."""
 
 from __future__ import annotations
 

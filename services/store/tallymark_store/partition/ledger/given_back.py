@@ -1,8 +1,8 @@
-"""Voided events of metrics that draw on features: what each had used, which its account gets back.
+"""Refunds to an account what its voided events used of a feature.
 
-Such an event is a copy of the voided one, and names its place in the log and when it was stored. The event's cost is that of the
-feature as it was there. Giving back is the way of features that aren't recounted (`versions`): those of logs before rules 12, and those
-without books.
+A voiding event is a copy of the voided event, and names that event's place in the log and its append time. The cost is computed from
+the feature as it was at that place. Refunds apply to features that aren't recounted (`versions`): features in logs before rules
+version 12, and features without monthly usage and overage tracking.
 """
 
 from __future__ import annotations

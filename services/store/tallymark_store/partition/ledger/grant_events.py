@@ -1,6 +1,6 @@
-"""The grants that a payload's events make. Their terms are read once for each set of properties, as many accounts get the same.
+"""Reads the grants that a payload's events create. Terms are parsed once per property set, because many accounts get the same terms.
 
-Other events of a grants metric change a grant, or begin or end a reservation. They are few, and each is read by itself.
+Other events of a grants metric change a grant, or begin or end a reservation. Those events are rare, and are read individually.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Which metrics of a partition draw on a feature, are loads of such a metric, void its events, or have a feature's grants."""
+"""Classifies a partition's metrics: which draw on a feature, which hold loads or voids of such a metric, and which hold grants."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reading the months of accounts, and what the accounts have used of a feature in them."""
+"""Reads the months of accounts, and how much of a feature the accounts used in each month."""
 
 from __future__ import annotations
 

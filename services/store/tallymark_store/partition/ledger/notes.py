@@ -1,6 +1,6 @@
-"""Facts about single accounts that a recount needs, and that the rows of grants and months don't keep.
+"""Per-account facts that a recount needs and that the rows of grants and months don't keep.
 
-Notes are only added, each with the offset of its record. So the notes of uncommitted records are the last ones.
+Notes are append-only and carry the offset of their record, so the notes of uncommitted records come last.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class KeptWindow(_Note, frozen=True, tag="window"):
 
 
 class SealedMonth(_Note, frozen=True, tag="sealed"):
-    """A month as it was when a grace time closed it. Only a month that a recount has changed since has this note."""
+    """A month as it was when a grace period closed it. Only a month that a recount has changed since has this note."""
 
     start_ns: int
     included: bytes  # 16 bytes, as the next field

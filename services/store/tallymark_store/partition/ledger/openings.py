@@ -1,4 +1,7 @@
-"""Opening balances: the grants and months of features as they were when the ledger began to keep usage rows. No recount goes behind them."""
+"""Opening balances: the grants and months of features at the point where the ledger began to keep usage rows.
+
+A recount never goes back further than these balances.
+"""
 
 from __future__ import annotations
 

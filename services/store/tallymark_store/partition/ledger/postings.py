@@ -1,8 +1,8 @@
-"""Overage and alerts on their way into the log.
+"""Queues overage and alerts until the leader writes them to the log.
 
-A record that causes overage or an alert leaves **postings** in the ledger of every copy. The leader stores them as events of the feature's
-metrics in the next record, whose chunk says up to which number they are posted. A new leader stores those that are left. So each
-posting becomes one event, whatever fails.
+A record that causes overage or an alert leaves **postings** in the ledger of every replica. The leader stores them in the next record
+as events of the feature's metrics, and that record's chunk states up to which number they are posted. A new leader stores any
+remaining postings. Each posting therefore becomes exactly one event, despite failures.
 """
 
 from __future__ import annotations

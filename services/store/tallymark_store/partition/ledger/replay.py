@@ -1,7 +1,7 @@
-"""A recount: an account's usage rows, replayed by event time against the grants of each time (ADR 35). Reads the ledger, and changes nothing.
+"""Recounts an account by replaying its usage rows in event time against the grants in force at each time (ADR 35). Read-only.
 
-The order of events within an interval makes no difference, so one sum stands for all of them. A row that spans a change, because a grant was
-made for the past, has to be **measured** from raw events. Until then the row counts as timed at its start, and the recount stays due.
+The order of events within an interval doesn't matter, so one sum represents them all. If a backdated grant causes a change within a
+row's interval, the row has to be **measured** from raw events. Until then the row counts at its start time, and the recount stays due.
 """
 
 from __future__ import annotations

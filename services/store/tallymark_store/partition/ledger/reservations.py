@@ -1,7 +1,7 @@
-"""Amounts of features that accounts have reserved: taken by nobody else until they are settled, released or expired.
+"""Reservations: amounts of features that are held for an account until they are settled, released or expired.
 
-Reservations are a part of the ledger: they stand at the judge's offset, and changes by uncommitted records are kept.
-A reservation ends for the first record that is appended at its expiry or later: nothing happens then.
+Reservations are part of the ledger: they are at the judge's offset, and changes by uncommitted records are tracked for rollback.
+Expiry is passive: a reservation no longer counts for records appended at or after its expiry time, and nothing runs at that time.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class ReservationRow(NamedTuple):
 
 
 class Reservations:
-    """The reservations of one copy of a partition."""
+    """The reservations of one replica of a partition."""
 
     def __init__(self) -> None:
         self._held: dict[tuple[int, int], dict[bytes, Held]] = {}  # by account and place, by key

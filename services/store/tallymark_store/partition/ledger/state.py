@@ -1,4 +1,4 @@
-"""The ledger of one copy of a partition, and how the log's records change it."""
+"""The ledger of one replica of a partition, and how log records change it."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ from tallymark_store.partition.prepared import Bytes, Ints
 
 
 class Ledger:
-    """The features of one copy of a partition, and its accounts' grants.
+    """The features of one replica of a partition, and its accounts' grants.
 
     Args:
         salt: of the process's tables.
@@ -184,13 +184,13 @@ class Ledger:
         """Return the instant before which events may have been stored that a feature's usage rows lack, as of the last call of `learn`."""
         return int(self._rows.array[place, Feature.UNMEASURED_NS])
 
-    def _look(self, schemas: SchemaTable, slots: Ints) -> Uses:
+    def _payload_uses(self, schemas: SchemaTable, slots: Ints) -> Uses:
         self.learn(schemas)
         return self._metrics.of_payload(schemas, slots)
 
     def has_grants(self, schemas: SchemaTable, slots: Ints) -> bool:
         """Say whether some of a payload's metrics have grants as events."""
-        return bool(self.features) and self._look(schemas, slots).has_grants
+        return bool(self.features) and self._payload_uses(schemas, slots).has_grants
 
     # ------------------------------------------------------------ for the judge
 
@@ -220,7 +220,7 @@ class Ledger:
 
     def lacks_feature(self, schemas: SchemaTable, slots: Ints) -> bool:
         """Say whether one of a payload's metrics neither draws on a feature that is known here, nor has its grants."""
-        return not self.features or not self._look(schemas, slots).is_complete
+        return not self.features or not self._payload_uses(schemas, slots).is_complete
 
     def drawing(self, slot: int) -> Drawing | None:
         """Return how a metric's events use a feature up; None if they don't."""
@@ -373,7 +373,7 @@ class Ledger:
         """
         slots = schemas.metrics_of(data, columns).slots
         self.urgent = {}
-        draws, has_voids, has_grants, posts, _ = self._look(schemas, slots)
+        draws, has_voids, has_grants, posts, _ = self._payload_uses(schemas, slots)
         if posts and verdicts is None:
             producer, sequence, *_ = CHUNK_ENTRY.unpack_from(data.data, int(columns[C_CHUNK_TABLE]))
             if producer == PRODUCER:

@@ -1,7 +1,7 @@
-"""The rows of the ledger that the core changes: grants, months, usage and postings.
+"""The ledger rows that the core updates: grants, months, usage and postings.
 
-Each row of a grant, a month or usage is kept as it was before an uncommitted record changed it, so that a store that stops leading can take
-the change back, and so that checkpoints and digests can be of the folded offset.
+Before an uncommitted record changes a grant, month or usage row, the previous row is saved. A store that stops leading can then roll
+the change back, and checkpoints and digests can reflect the folded offset.
 """
 
 from __future__ import annotations
@@ -388,7 +388,7 @@ class Tables:
         if (annexes["usage"] > len(usages)).any() or (usages["next"] > len(usages)).any():
             raise ValueError("a row refers to missing usage")
         if ((annexes["row"] < 0) | (annexes["row"] >= len(grants))).any():
-            raise ValueError("an annex is that of no grant")
+            raise ValueError("an annex belongs to no grant")
         self._grants.fill(grants)
         self._grow_annexes()
         self._annexes.array[annexes["row"]] = annexes[_ANNEX_FIELDS]

@@ -1,4 +1,4 @@
-"""An account's grants of a feature by event time: what was in force at an instant, and in which window. Reads the ledger, and changes nothing."""
+"""Looks up an account's grants of a feature by event time: which were in force at an instant, and in which window. Read-only."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Usage rows as Python reads and writes them, and the record of a recount on its way into a ledger."""
+"""Reads and writes usage rows from Python, and applies a recount record to a ledger."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The windows of a grant at an instant: the present one, and with books the one before it.
+"""Computes the windows of a grant at an instant: the current window and, if the feature tracks monthly usage, the previous window.
 
-Nothing happens when a window ends. The next event that needs the grant has its row renewed, and reads work the same windows out without
-changing the row.
+Windows reset lazily: nothing runs when a window ends. The next event that needs the grant renews its row, and reads compute the same
+windows without changing the row.
 """
 
 from __future__ import annotations

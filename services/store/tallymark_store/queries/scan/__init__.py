@@ -1,15 +1,17 @@
-"""Scans over the raw events of a partition: what queries need beyond the cells.
+"""Scans over a partition's raw events, for queries that the cells can't answer.
 
-    record_source     which records the log has, their bytes, and whether the bytes are what was written
-    archived_rows     what a scan asks of an archive
-    erased_events     what reads do about the events of erased accounts
-    archived_files    the files of an archive, and what the archive has dropped
-    scanned_metric    what a scan has to know of a metric, and the groups it finds
-    bucket_plan       how a bucket parts into period cell, day cells and raw events
+    record_source     the log's records, their bytes, and checksum verification
+    archived_rows     the interface between scans and an archive
+    erased_events     how reads treat the events of erased accounts
+    archived_files    the files of an archive, and the events that it dropped
+    scanned_metric    what a scan needs to know about a metric, and the groups it finds
+    bucket_plan       how a bucket splits into period cell, day cells and raw events
     scan_fields       the fields of the tables that the core fills
+    equal_bytes       vectorised comparison of byte strings
     raw_totals        `TotalsScan`: sums by interval, group and account
     event_pages       `EventsScan`: pages of raw events
+    latest_events     `LatestScan`: the newest events of the log
     refused_events    refused events, counted by reason
 
-`queries.answers` is what the rest of the store uses.
+The rest of the store uses `queries.answers`.
 """

@@ -1,4 +1,4 @@
-"""Entries of an archive's manifest that queries need, too: files, and dropped events."""
+"""The entries of an archive's manifest that queries also need: files and dropped events."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The interface between scans and an archive: views, rows as columns, and events. `archive.reading` implements it.
+"""The interface between scans and an archive: views, rows as columns, and events. `archive.reader` implements it.
 
-It is apart from the implementation so that a store without an archive loads nothing of that. A query takes its view on the loop,
-in the same turn as its other parts. Any thread may then step the view's cursors, one thread at a time.
+The interface is separate so that a store without an archive doesn't import the implementation. A query takes its view on the event
+loop, in the same iteration as its other inputs. Any thread may then advance the view's cursors, one thread at a time.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class ArchiveDamagedError(DamagedError):
 
 
 class FileAwayError(UnavailableError):
-    """A file is at the archive's home only. Once it is fetched, call the cursor's `advance` again."""
+    """A file is only in the archive's remote storage. Once it is fetched, call the cursor's `advance` again."""
 
     def __init__(self, message: str, file: ArchiveFile) -> None:
         super().__init__(message)
@@ -259,10 +259,10 @@ def check_not_dropped(
         if first == len(ends) or starts[first] >= item.end_ns:
             continue
         raise InvalidRequestError(
-            f"this needs raw events that were dropped: metric {item.metric!r} keeps them for a time only, and "
+            f"this needs raw events that were dropped: metric {item.metric!r} keeps them for a limited time, and "
             f"{'at most ' if item.is_at_most else ''}{item.events} events timed from {_utc(item.start_ns)} up to "
-            f"{_utc(item.end_ns)} are gone; {else_ask}; what is timed from then on (`--from {_utc(item.end_ns)}`), or of "
-            f"another metric, needs none of them",
+            f"{_utc(item.end_ns)} are gone; {else_ask}; a query from that time on (`--from {_utc(item.end_ns)}`), or for "
+            f"another metric, doesn't need them",
             code=ErrorCode.EVENTS_DROPPED,
             details={
                 "metric_code": item.metric,

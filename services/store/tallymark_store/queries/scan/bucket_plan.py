@@ -1,7 +1,7 @@
-"""How a bucket is answered: from a period cell, from day cells and raw edges, or from raw events alone.
+"""Plans how a bucket is computed: from a period cell, from day cells plus raw events at the edges, or from raw events alone.
 
-A bucket that begins before the metric's first event, or ends after its last one, takes the first or last day (or period)
-whole. So "this month until now" needs no raw events.
+A bucket that begins before the metric's first event, or ends after its last event, uses the whole first or last day (or period).
+"This month until now" therefore needs no raw events.
 """
 
 import itertools

@@ -1,4 +1,4 @@
-"""Finding a byte string among many, without Python for each."""
+"""Compares many byte strings with one value, without a Python loop."""
 
 from __future__ import annotations
 

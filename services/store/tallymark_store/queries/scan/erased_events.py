@@ -1,6 +1,6 @@
-"""What reads do about the events of erased accounts: lists leave them out, and totals that need erased texts are refused.
+"""Handles the events of erased accounts in reads: listings omit them, and queries for totals that need erased text are refused.
 
-An erased event keeps its time, its value and the declared values of its dimensions, so most totals of raw events stay exact.
+An erased event keeps its time, its value and its declared dimension values, so most totals from raw events stay exact.
 """
 
 from __future__ import annotations

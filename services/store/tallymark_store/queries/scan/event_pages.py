@@ -1,10 +1,10 @@
-"""Pages of raw events: the accepted ones of an account, a metric and a time range, in log order.
+"""Pages through the accepted raw events of an account, a metric and a time range, in log order.
 
-Events come from the archive first, and behind its end from the log. A page's cursor is an offset, which means the same in both.
+Events come from the archive first, and from the log after the archive's end. A page's cursor is an offset, which is valid in both.
 
-An `EventsScan` works in steps, like `TotalsScan`, and reads only events that were committed when it was made. A page ends at its
-limit of events or of bytes, whichever comes first, and has at least one event. `next_offset` is the offset of the first event
-behind the page. The next page begins there, whatever was appended meanwhile.
+An `EventsScan` works in steps, like `TotalsScan`, and reads only events that were committed when it was created. A page ends at its
+event limit or its byte limit, whichever comes first, and contains at least one event. `next_offset` is the offset of the first event
+after the page. The next page begins there, regardless of what was appended in the meantime.
 """
 
 from __future__ import annotations

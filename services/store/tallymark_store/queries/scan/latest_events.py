@@ -1,6 +1,6 @@
-"""The newest events of a partition's log, with the refused ones: a live log for people.
+"""Lists the newest events in a partition's log, including refused events, as a live view for people.
 
-The scan goes backwards, a window of offsets in each step. It reads no archive, and gives up after `limits.LATEST_REACH` offsets.
+The scan runs backwards, one window of offsets per step. It doesn't read the archive, and stops after `limits.LATEST_REACH` offsets.
 """
 
 from __future__ import annotations

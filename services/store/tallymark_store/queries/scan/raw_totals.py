@@ -1,11 +1,11 @@
-"""Totals from raw events of a metric, for one account or all, by interval and group.
+"""Computes totals from a metric's raw events, for one account or all accounts, by interval and group.
 
-A `TotalsScan` works in steps: `step(events)` does a bounded piece of work and returns whether all is done, so an event loop can go on
-in between. `run` does everything at once, for threads (the core works without Python's lock). A scan reads only records that were committed
-when it was made: from the archive below its end offset, and from the log behind it.
+A `TotalsScan` works in steps: `step(events)` does a bounded amount of work and returns whether the scan is complete, so the event
+loop can run between steps. `run` does all the work at once, for use in threads (the core releases the GIL). A scan reads only
+records that were committed when it was created: from the archive below the archive's end offset, and from the log after it.
 
-COUNT_UNIQUE needs all values at once. Where they would take more than `uniques_max` entries, the scan begins again in several
-passes, each over the values of one hash class. That is slower, but exact within the same memory.
+COUNT_UNIQUE needs all values at once. If they would take more than `uniques_max` entries, the scan restarts with several passes,
+each over the values of one hash class. That is slower, but exact within the same memory.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def rows_of_intervals(rows: RecordRows, starts: IntArray, ends: IntArray) -> Rec
 
 
 _ELSE_ASK: Final = {
-    True: "totals of whole billing periods are kept, and ranges that begin later can be asked for",
+    True: "totals of whole billing periods are kept, and ranges that begin later can be queried",
     False: (
         "totals of whole days in the metric's time zone and of whole billing periods are kept, and ranges that begin "
         "later can be asked for"

@@ -1,9 +1,10 @@
-"""The source of a partition's records for scans: a part of the log's index, the records' bytes, and their checksums.
+"""Supplies a partition's records to scans: a slice of the log's index, the records' bytes, and their checksums.
 
-A scan keeps the part of the index that it began with (`RecordRows`), and reads committed records only. These never change, and stay
-while a scan may read them. So a scan in steps, or in a thread, sees one state of the log whatever is appended meanwhile.
+A scan keeps the index slice that it started with (`RecordRows`), and reads only committed records. Committed records never change,
+and are retained while a scan may read them. A stepped or threaded scan therefore sees one consistent state of the log, regardless
+of later appends.
 
-Each use of a record's bytes first verifies the record's checksum. Otherwise a damaged account column would hide events.
+A record's checksum is verified before each use of its bytes. Otherwise a damaged account column would hide events.
 """
 
 from __future__ import annotations

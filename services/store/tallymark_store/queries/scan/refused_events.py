@@ -1,7 +1,7 @@
-"""Refused events, counted by their verdict.
+"""Counts refused events by verdict.
 
-A record keeps all events of its payload, each with a verdict: duplicates, conflicts and rejected events stay until that part of the
-log is dropped. The archive has accepted events only.
+A record keeps all events of its payload, each with a verdict, so duplicates, conflicts and rejected events remain until that part
+of the log is dropped. The archive contains only accepted events.
 """
 
 from __future__ import annotations

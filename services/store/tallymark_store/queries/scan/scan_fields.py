@@ -1,11 +1,11 @@
-"""What the numbers mean that the core and scans over raw events exchange.
+"""Constants that the core and the scans over raw events exchange.
 
-Sums go to **rows** (`layouts.ScanRow`), one for each bucket, account and group. A **group** is one code for each grouped dimension:
-`CODE_MISSING`, `CODE_OTHER`, or `CODE_VALUES` + the number of a value. COUNT_UNIQUE keeps a second table, from (row, value) to
+Sums are written to **rows** (`layouts.ScanRow`), one per bucket, account and group. A **group** is one code per grouped dimension:
+`CODE_MISSING`, `CODE_OTHER`, or `CODE_VALUES` + the number of a value. COUNT_UNIQUE uses a second table, which maps (row, value) to
 the operation that counts (`layouts.ScanUnique`).
 
-The core grows nothing. Where a table is full, a scan returns a `NEED_` status and has changed nothing for the event at hand;
-the state says where to go on once the table has grown.
+The core never grows a table. If a table is full, the scan returns a `NEED_` status without changing anything for the current event.
+The scan's state records where to resume after the table has grown.
 """
 
 # Statuses of a scan.

@@ -1,7 +1,7 @@
-"""A metric as scans know it: its code, the offsets at which the code meant this metric, and its dimensions.
+"""Describes a metric for scans: its code, the offsets at which the code referred to this metric, and its dimensions.
 
-Dimension values follow the rule of cells: an event's value counts as declared if it was declared when the event was stored. So a
-value that was declared at offset X stays `other` for the events below X.
+Dimension values follow the same rule as in cells: an event's value counts as declared only if it was declared when the event was
+stored. A value declared at offset X therefore remains `other` for events below X.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ GroupKey = tuple[tuple[int, str], ...]
 
 
 class DimensionTables:
-    """The dimensions that a scan looks at, and the groups it has found, as arrays for the core."""
+    """The dimensions that a scan reads, and the groups it has found, as arrays for the core."""
 
     def __init__(
         self, metric: ScanMetric, filters: Sequence[tuple[int, frozenset[str]]], group_by: Sequence[int]
