@@ -91,7 +91,7 @@ async def test_archiving_and_recycling_under_faults(tmp_path):
             await victim.start()
             await world.wait_acknowledged()
         # Its archives are complete, though no store's log was: snapshots brought the dropped events.
-        assert victim.output().count("began with the snapshot of offset") >= PARTITIONS
+        assert victim.output().count("installed the snapshot of offset") >= PARTITIONS
         found = archives(victim)
         assert len(found) == PARTITIONS
         assert all(manifest.files for manifest in found)

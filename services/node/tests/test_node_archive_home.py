@@ -101,7 +101,7 @@ async def test_an_object_store_is_the_archives_home(tmp_path: Path, s3: str) -> 
     result = CliRunner().invoke(cli, ["verify", "--data-dir", settings.data_dir, "--json"])
     found = json.loads(result.output)
     assert found["findings"] == []
-    assert any("at the archive's home only" in note for note in found["notes"])
+    assert any("only in remote storage" in note for note in found["notes"])
     restored(tmp_path / "target", tmp_path / "again")
     async with (
         dev.running(settings_of(tmp_path / "again")) as node,
@@ -140,7 +140,7 @@ async def test_events_are_counted_while_the_archives_home_is_away(
             if file.at_home
         )
         with pytest.raises(
-            UnavailableError, match="at the archive's home, which can't be read now"
+            UnavailableError, match="in the archive's remote storage, which can't be read now"
         ) as caught:
             async with archiver.files.at_hand(number, file):
                 pass

@@ -510,7 +510,7 @@ async def test_an_erasure_waits_for_the_archives_home(tmp_path: Path) -> None:
             )
 
         await until(says_why)
-        assert "home" in " ".join((await client.accounts.erasure(NAME)).left)
+        assert "remote storage" in " ".join((await client.accounts.erasure(NAME)).left)
         shutil.rmtree(home)
         away.rename(home)
         assert (await client.accounts.erasure(NAME, wait=60)).is_finished
@@ -680,7 +680,7 @@ def test_the_command_and_the_blocking_client(tally, server) -> None:
                 client.accounts.erase(account)
         with pytest.raises(NotFoundError, match="has no erasure"):
             client.accounts.erasure("acme")
-        with pytest.raises(InvalidRequestError, match="wait is a number"):
+        with pytest.raises(InvalidRequestError, match="wait must be a non-negative number"):
             client.accounts.erase("acme", wait=-1)
         tally("accounts", "erase", "acme", status=2)
         assert client.accounts.erasures() == []

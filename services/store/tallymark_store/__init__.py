@@ -1,19 +1,19 @@
-"""The store: it judges every event once, logs it on a quorum of machines, counts it and answers queries.
+"""The store: it judges every event once, logs it on a quorum of machines, adds it to the totals and answers queries.
 
-Each folder is a room, which imports only from rooms below it:
+Each subpackage imports only from the subpackages listed below it:
 
-    (here)         one store: how it starts, is put together, serves and ends
-    calls/         answers calls: reads, status, backups
-    correcting/    takes events out of the totals, and puts them back
-    splitting/     takes a partition apart, for a move to more partitions
-    verify/        reads a stopped store again
-    copies/        brings a partition's files to another store or a backup
-    checkpoints/   all that a restart needs besides the log's end
-    archive/       raw events as Parquet
-    engine/        orders append, sync, commit and fold
-    queries/       answers from cells and raw events
-    replication/   agrees with other stores on one log
-    partition/     judges events at the end of the log
+    (here)         the store process: startup, wiring, serving and shutdown
+    calls/         request handlers: reads, status, backups
+    corrections/   removes events from the totals, and restores them
+    split/         splits a partition, for a move to more partitions
+    verify/        verifies the files of a stopped store
+    replicas/      hosts replicas, and transfers their files to another store or a backup
+    checkpoints/   everything that a restart needs besides the tail of the log
+    archive/       raw events as Parquet files
+    engine/        sequences append, sync, commit and fold
+    queries/       answers queries from cells and raw events
+    replication/   consensus with other stores on each partition's log
+    partition/     judges events as they are appended to the log
     fold/          a partition's totals as of an offset
-    wal/           one durable log for all partitions
+    wal/           the write-ahead log, shared by all partitions
 """

@@ -1,6 +1,6 @@
-"""The file CLUSTER of a data directory: the id of the cluster that the data belongs to.
+"""The CLUSTER file of a data directory, which holds the id of the cluster that the data belongs to.
 
-Uids of metrics and epochs are revisions of one coordinator. Under another coordinator they would stand for other metrics.
+Metric uids and epochs are revisions of one coordinator. Under another coordinator the uids would refer to other metrics.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def check_cluster(disk: Disk, cluster: Cluster) -> None:
     file.close()
     if found != mark:
         raise UnavailableError(
-            "the store's data belongs to another cluster than the coordinator's state: one of the two was lost or "
+            "the store's data and the coordinator's state belong to different clusters: one of the two was lost or "
             "replaced. Restore both from one backup; nothing was changed",
             retriable=False,
         )

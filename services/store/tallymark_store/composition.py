@@ -1,4 +1,4 @@
-"""How a store is put together: each object is made whole, from objects that were made before it."""
+"""Wires a store's objects together. Each object is fully constructed from objects that were created before it."""
 
 from __future__ import annotations
 

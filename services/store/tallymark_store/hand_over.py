@@ -1,4 +1,4 @@
-"""The end of a store's leaderships: other members take them over before the store stops."""
+"""Hands a store's leaderships over to other members before the store stops."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def hand_over(store: Store) -> None:
                         store.replicating.call(number, replica.hand_over, target)
                 await store.wait_news()
     except (TimeoutError, UnavailableError) as error:
-        _log.warning("not every leadership was handed over: %s", str(error) or "it took too long")
+        _log.warning("not every leadership was handed over: %s", str(error) or "timed out")
 
 
 def _successor(replica: Replica, own_node: str) -> str:

@@ -1,18 +1,18 @@
-"""How the setting `memory_bytes` bounds a store's memory, and how the bound is divided.
+"""Derives a store's memory limit from the `memory_bytes` setting, and divides the limit into shares.
 
-Each share is for one kind of data that can also lie on disk, of all partitions together. Nothing else gets what a share leaves
-unused, so no share depends on the others:
+Each share covers one kind of data that can also be kept on disk, across all partitions. The unused part of a share is not given
+to anything else, so the shares are independent:
 
-    half         cells and sets, with the memory that their files take (`checkpoints.spilling`)
-    a quarter    remembered event ids, with the memory that their files take (`checkpoints.id_budget`)
-    an eighth    alert records (`checkpoints.spilling`)
-    a sixteenth  parsed footers of archive files, at most 256 MiB (`archive.reading`)
-    the rest     data without a bound of its own, and work under way: reads, merges, checkpoints
+    a half       cells and sets, including the memory overhead of their files (`checkpoints.spiller`)
+    a quarter    remembered event ids, including the memory overhead of their files (`checkpoints.id_budget`)
+    an eighth    alert records (`checkpoints.spiller`)
+    a sixteenth  parsed footers of archive files, at most 256 MiB (`archive.reader`)
+    the rest     data without its own limit, and work in progress: reads, merges, checkpoints
 
-Memory that data leaves is used again by new data: the process stops growing, but does not shrink.
+Memory freed by spilling is reused for new data: the process stops growing, but does not shrink.
 
-Sets of open periods and values of dimensions can't leave memory. Where they alone take all of it, the store takes no more
-events: a process that ran out of memory would run out of it again at each start.
+Sets of open periods and dimension values can't be spilled. If they alone use all the memory, the store refuses new events,
+because a process that ran out of memory would run out again at every start.
 """
 
 from __future__ import annotations
@@ -59,8 +59,8 @@ def warning_of(setting: int) -> str:
     if memory is None or memory >= SMALL_BYTES:
         return ""
     return (
-        f"memory_bytes is {setting}: so little memory makes everything slow, as nearly all of it is in files; give at "
-        f"least {SMALL_BYTES} (16 MiB), 0 for half of the machine's memory, or {UNBOUNDED} for no bound"
+        f"memory_bytes is {setting}: this little memory makes everything slow, because nearly all data is spilled; set at "
+        f"least {SMALL_BYTES} (16 MiB), 0 for half of the machine's memory, or {UNBOUNDED} for no limit"
     )
 
 

@@ -1,7 +1,7 @@
-"""The life of one store: its start, the requests that it takes, its end.
+"""The lifecycle of one store: startup, request handling and shutdown.
 
-Everything that differs between machines comes through `Ports`. So the same object serves behind real sockets
-(`service.StoreService`) and in a simulation.
+Everything machine-specific is injected through `Ports`, so the same object runs behind real sockets (`service.StoreService`)
+and in a simulation.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ class StoreNode:
             ports.report(warning)
         if config.archive_url and not config.archive:
             ports.report(
-                "archive_url is set, but archiving is off: nothing goes there, and nothing is read from there"
+                "archive_url is set, but archiving is off: remote storage is neither written nor read"
             )
         opened = self._opened = await open_data(config, ports)
         await asyncio.gather(
@@ -150,7 +150,7 @@ class StoreNode:
             await parts.calls.erasures.log_due()
         if any(partition.judged.rules.restored_ns >= 0 for partition in parts.store.partitions.values()):
             ports.report(
-                "a restore was not ended: periods that were open at the backup are not sealed. Send again what came after the "
+                "a restore was not ended: periods that were open at the backup are not sealed. Resend the events from after the "
                 "backup, then run `tallymark cluster end-restore`"
             )
 
@@ -176,7 +176,7 @@ class StoreNode:
         except TimeoutError:
             reasons = [f"partition {number}: {store.replicas[number].why}" for number in waiting()]
             raise UnavailableError(
-                f"not every partition could be led: {'; '.join(reasons) or 'they are not placed'}"
+                f"not every partition has a leader: {'; '.join(reasons) or 'the partitions are not assigned to stores yet'}"
             ) from None
 
     async def hand_over(self) -> None:

@@ -1,8 +1,8 @@
-"""What the coordinator says of partitions, on its way to their replicas.
+"""Forwards changes of the coordinator's partition records to the local replicas.
 
-A leader key that this store has created is checked here: its epoch must be above all that the partition's log has seen. If
-it is not, the coordinator's state was lost, and the partition is refused until an operator has restored it, or has raised
-the epoch base.
+This module validates each leader key that this store created: its epoch must be higher than every epoch that the partition's
+log has seen. Otherwise the coordinator's state was lost, and the partition is not served until an operator restores that state
+or raises the epoch base.
 """
 
 from __future__ import annotations

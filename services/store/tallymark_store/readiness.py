@@ -1,4 +1,4 @@
-"""Whether a store serves its partitions, in words."""
+"""Readiness check: describes why a store is not serving its partitions, if it isn't."""
 
 from __future__ import annotations
 
@@ -25,9 +25,11 @@ def store_problem(store: Store | None) -> str:
         elif replica.role is Role.DAMAGED:
             problems.append(f"partition {number} is damaged ({replica.why})")
         elif replica.role is not Role.LEADER and not (replica.role is Role.FOLLOWER and replica.leader):
-            problems.append(f"partition {number} has no leader that this copy follows ({replica.role.value})")
+            problems.append(
+                f"partition {number} has no leader that this replica follows ({replica.role.value})"
+            )
         elif replica.role is Role.FOLLOWER and not replica.has_caught_up:
-            problems.append(f"partition {number} catches up with {replica.leader}")
+            problems.append(f"partition {number} is catching up with {replica.leader}")
     if not problems:
         return ""
     more = f", and {len(problems) - _NAMED_MAX} more" if len(problems) > _NAMED_MAX else ""

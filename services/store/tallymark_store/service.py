@@ -1,7 +1,7 @@
-"""A store process: a `StoreNode` behind real sockets.
+"""The store process: a `StoreNode` behind real sockets.
 
-The socket is bound first, as other stores are told its address. Before the store is ready, only calls to the coordinator
-that this process may host, and messages of other stores, are taken.
+The socket is bound first, because its address is announced to other stores. Until the store is ready, it accepts only messages
+from other stores and calls to the coordinator, if this process hosts it.
 """
 
 from __future__ import annotations
@@ -150,7 +150,8 @@ class StoreService(HandlerBase):
         for frame in frames:
             if frame.type not in _APPENDS:
                 connection.respond_error(
-                    frame.request_id, UnavailableError("a store takes appends only: send chunks to a gateway")
+                    frame.request_id,
+                    UnavailableError("a store accepts only appends: send chunks to a gateway"),
                 )
             elif parts is None:
                 connection.respond_error(frame.request_id, UnavailableError("the store is not ready"))
@@ -163,7 +164,7 @@ class StoreService(HandlerBase):
             self.node.on_bundle("", frame.body)
         except RemoteProtocolError as error:
             _log.warning(
-                "cut a store's connection: %s", error.message, extra={"peer": connection.peer_name()}
+                "closed a store's connection: %s", error.message, extra={"peer": connection.peer_name()}
             )
             connection.abort_transport()
 

@@ -1,6 +1,6 @@
-"""The first part of a store's start: its data directory is locked, checked against the coordinator, and recovered.
+"""The first phase of startup: locks the data directory, checks it against the coordinator, and recovers it.
 
-Nothing is answered meanwhile, and nothing but the store's own files and its life's number is written.
+During this phase the store answers no requests, and writes only its own files and its life number (`restore_detection`).
 """
 
 from __future__ import annotations
@@ -91,8 +91,8 @@ async def open_data(config: StoreConfig, ports: Ports) -> Opened:
         if file.is_new and any(recovered.wal.log_end(number) for number in recovered.wal.partitions):
             # With a new file in its place, the next start would take these copies for removed ones.
             raise UnavailableError(
-                f"the store's data has no file {REPLICAS}, though its log has records: what its copies have promised is "
-                f"not known; restore it, or the data directory as a whole",
+                f"the store's data has no file {REPLICAS}, though its log has records: the epochs that its replicas promised are "
+                f"not known; restore it, or the whole data directory",
                 retriable=False,
             )
         file.use_log(recovered.wal.log_id)
@@ -159,7 +159,7 @@ def _report_constants(config: StoreConfig, ports: Ports, cluster: Cluster) -> No
         )
     if config.is_dedup_window_set and cluster.dedup_window_ns != config.dedup_window_ns:
         ports.report(
-            f"this cluster was created to remember event ids for {cluster.dedup_window_ns // 10**9} s, and does: "
+            f"this cluster was created to remember event ids for {cluster.dedup_window_ns // 10**9} s, and keeps that window: "
             f"the setting of {config.dedup_window_ns // 10**9} s is ignored"
         )
 
@@ -180,8 +180,8 @@ async def _wait_for_namesake(config: StoreConfig, coordinator: Coordinator, disk
     while await coordinator.get(key) is not None:
         if asyncio.get_running_loop().time() > deadline:
             raise UnavailableError(
-                f"the partitions of the node {config.node_id!r} are led by another store of that name: give "
-                f"this one another node_id",
+                f"the partitions of the node {config.node_id!r} are led by another store with the same name: give "
+                f"this store a different node_id",
                 retriable=False,
             )
         await asyncio.sleep(config.lease_ttl_s / 20)
@@ -193,7 +193,7 @@ def _open_replicas(disk: Disk) -> ReplicasFile:
     except ReplicasFileError as error:
         # Nobody knows what the copies here have promised: all of them must begin anew, or the file be restored.
         raise UnavailableError(
-            f"{error}; restore it, or the data directory as a whole", retriable=False
+            f"{error}; restore it, or the whole data directory", retriable=False
         ) from error
 
 

@@ -1,9 +1,9 @@
-"""The telemetry of a store: its log, its partitions, the events that it has judged.
+"""A store's telemetry: its log, its partitions and the events that it judged.
 
-The figures are read from the store's parts for each scrape; there are none before the store's data directory is open.
+The values are read from the store's components at each scrape. There are none until the data directory is open.
 
-If a leader is lost before it has committed an event, the next leader may judge the event again, and both count it. So these
-figures are for watching a cluster, not for invoices.
+If a leader fails before it commits an event, the next leader may judge the event again, and both count it. Use these values for
+monitoring, not for invoices.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ RECYCLED_BYTES = Family(
     "Size of removed log files.",
 )
 MEMORY_FULL = Family("tallymark_store_memory_full", "gauge", "1 while events are refused: memory full.")
-LOG_FULL = Family("tallymark_store_log_full", "gauge", "1 while the log has no room.")
+LOG_FULL = Family("tallymark_store_log_full", "gauge", "1 while the log is full.")
 CHECKPOINTS = Family("tallymark_store_checkpoints_total", "counter", "Checkpoints taken.")
 CHECKPOINT_AGE = Family(
     "tallymark_store_checkpoint_age_seconds",
@@ -89,7 +89,7 @@ ARCHIVE_DROPPED = Family(
 ARCHIVE_FAILURES = Family(
     "tallymark_store_archive_failures_total",
     "counter",
-    "Archiving steps postponed or given up.",
+    "Archiving steps postponed or abandoned.",
 )
 HOME_BYTES = Family(
     "tallymark_store_archive_home_bytes_total",
@@ -111,7 +111,7 @@ HOME_CACHED = Family(
 HOME_FAILURES = Family(
     "tallymark_store_archive_home_failures_total",
     "counter",
-    "Failed rounds of work at archive_url.",
+    "Failed passes over remote storage (archive_url).",
 )
 # Merged files, and files that are written again without dropped events, are included.
 ARCHIVE_SECONDS = Family(
@@ -139,7 +139,7 @@ LINK_BYTES = Family(
 LINK_DROPS = Family(
     "tallymark_store_link_drops_total",
     "counter",
-    "Unsent messages to stores, repeated if needed.",
+    "Dropped messages to stores, resent if needed.",
 )
 # Absent where the other store has sent nothing lately.
 CLOCK_DIFFERENCE = Family(
@@ -159,7 +159,7 @@ HIGH_WATERMARK = Family(
     _PARTITION,
 )
 APPLIED = Family("tallymark_partition_applied", "gauge", "Folded below this offset.", _PARTITION)
-WAITING = Family("tallymark_partition_waiting_answers", "gauge", "Answers waiting for commit.", _PARTITION)
+WAITING = Family("tallymark_partition_waiting_answers", "gauge", "Responses waiting for commit.", _PARTITION)
 EPOCH = Family(
     "tallymark_partition_epoch",
     "gauge",
@@ -169,7 +169,7 @@ EPOCH = Family(
 ROLE = Family(
     "tallymark_partition_role",
     "gauge",
-    "1 for this copy's role.",
+    "1 for this replica's role.",
     ("partition", "role"),
 )
 LEADERSHIP = Family(
@@ -233,7 +233,7 @@ ARCHIVED = Family(
 ARCHIVE_REFUSED = Family(
     "tallymark_partition_archive_refused",
     "gauge",
-    "1 while this copy's archive is unusable.",
+    "1 while this replica's archive is unusable.",
     _PARTITION,
 )
 ARCHIVE_FILES = Family("tallymark_partition_archive_files", "gauge", "Archive files.", _PARTITION)

@@ -589,7 +589,7 @@ async def test_a_coordinator_of_another_cluster_is_refused(world: World) -> None
     fresh = MemoryCoordinator(world.clock)
     kept, world.coordinator = world.coordinator, fresh
     for _ in range(8):  # a supervisor restarts the store, and each start raises the revision
-        with pytest.raises(UnavailableError, match="belongs to another cluster"):
+        with pytest.raises(UnavailableError, match="belong to different clusters"):
             async with world.life():
                 pass
     await fresh.close()
@@ -678,7 +678,7 @@ async def test_a_second_store_of_the_same_name_is_refused_for_good(world: World)
     """The error is not retriable: the node_id in the settings is a mistake."""
     world.coordinator = MemoryCoordinator(RealClock())
     await world.coordinator.put(node_key("store", CONFIG.node_id), b"")
-    with pytest.raises(UnavailableError, match="another node_id") as caught:
+    with pytest.raises(UnavailableError, match="a different node_id") as caught:
         async with world.life(lease_ttl_s=0.1):
             pass
     assert not caught.value.retriable

@@ -281,7 +281,11 @@ def test_a_store_that_does_not_run_yet_has_no_figures():
     [
         (_replica(Role.LEADER), None, ""),
         (_replica(Role.FOLLOWER, leader="s2"), None, ""),
-        (_replica(Role.FOLLOWER, leader="s2", has_caught_up=False), None, "partition 0 catches up with s2"),
+        (
+            _replica(Role.FOLLOWER, leader="s2", has_caught_up=False),
+            None,
+            "partition 0 is catching up with s2",
+        ),
         (_replica(Role.FOLLOWER), None, "partition 0 has no leader that this replica follows (follower)"),
         (_replica(Role.CANDIDATE), None, "partition 0 has no leader that this replica follows (candidate)"),
         (_replica(Role.STARTING), None, "partition 0 has no leader that this replica follows (starting)"),

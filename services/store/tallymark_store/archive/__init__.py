@@ -1,45 +1,46 @@
-"""The archive: a partition's committed, accepted events as sorted Parquet files, beside its log.
+"""The archive: a partition's committed, accepted events as sorted Parquet files, kept alongside its log.
 
-What happens, and when:
+Scheduling and state:
 
-    archiver           when partitions are archived, and files merged
-    archiving          whether the store has an archiver yet
-    archives           which archive each partition has, and whether it can be used
-    partition_archive  one archive, and each step that changes it
-    snapshot_archives  how archives take part in snapshots
-    local_files        the files on this disk; files at the archive's home are fetched for readers
-    home_keeper        sends final files to the home
-    threads            threads for long work, which end early when the store closes
+    archiver           decides when partitions are archived and files are merged
+    switch             whether the store has an archiver yet
+    archives           each partition's archive, and whether it is usable
+    partition_archive  one archive, and the steps that change it
+    snapshot_archives  the archive's part in snapshots and backups
+    local_files        the files on this disk; fetches remote files for readers
+    home_keeper        uploads final files to remote storage
+    threads            threads for long work, which stop early at shutdown
 
-What it is decided by:
+Policies and caches:
 
-    merge_policy       which files are merged, and when archiving makes way for new events
-    retention_plan     which file to look into next for events whose time is over
-    pinned_files       which files stay because somebody reads them
-    home_cache         which files of the home are here as well
-    shared_cache       what memory keeps of files, within a bound
+    merge_policy       which files to merge, and when archiving yields to ingestion
+    retention_plan     which file to scan next for expired events
+    pinned_files       which files must stay because they are being read
+    home_cache         which remote files are also cached locally
+    shared_cache       in-memory caches of file contents, with a shared limit
 
-Files, written and read by threads:
+Files, written and read in threads:
 
-    slices             a part of the log as a file
-    merge              several files as one, in bounded memory
-    retention          a file without the events whose time is over
-    blanking           a file without the content of erased events
-    cut                a part of a file as a file of its own
-    manifest           which files there are; switched atomically
-    incoming_archive   an archive that comes in with a snapshot
-    home               a place elsewhere for final files
-    reading            mapped files, and views of an archive for queries
-    archived_events    events as queries list them
+    slices             writes a range of the log as a file
+    merge              merges several files into one, in bounded memory
+    retention          rewrites a file without its expired events
+    redaction          rewrites a file without the content of erased events
+    cut                writes an offset range of a file to a new file
+    manifest           the list of files; replaced atomically
+    incoming_archive   an archive that arrives with a snapshot
+    home               remote storage for final files
+    reader             memory-mapped files, and views of an archive for queries
+    archived_events    lists archived events for queries
 
 Columns:
 
-    decoded_columns    row groups as the arrays that queries take
-    event_columns      events of the log as sorted Arrow tables; the layout of the files
-    column_fields      the tables through which events go on their way there
-    metric_names       what metric codes mean at which offset
-    parquet_files      tables as files, and back
-    lazy_arrow         pyarrow, imported when it is first used
+    decoded_columns    decodes row groups to the arrays that queries use
+    event_columns      converts logged events to sorted Arrow tables; defines the file schema
+    column_fields      the fields of the intermediate tables of that conversion
+    metric_names       which metric a code refers to at each offset
+    name_column        the column of account names
+    parquet_files      writes tables to files, and reads them back
+    lazy_arrow         imports pyarrow on first use
 
-docs/archive.md describes the files for people who read them with other tools.
+docs/reference/archive.md describes the files for people who read them with other tools.
 """

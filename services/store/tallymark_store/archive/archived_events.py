@@ -1,4 +1,4 @@
-"""The events of an archive, as queries list them."""
+"""Lists the events of an archive for queries."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _EVENT_COLUMNS: Final = (*_NUMBERS, "account", "value_text", "id", "partition")
 
 
 class EventsCursor:
-    """Finds the first wanted events of an archive, file by file (`scan.archived_rows.ArchivedEvents`).
+    """Finds the first wanted events of an archive, file by file (`queries.scan.archived_rows.ArchivedEvents`).
 
     Rows of a file are not in the order of offsets. So the cursor first selects wanted rows by their offsets, in the row group with
     the lowest offset first, until no further group can have a lower offset than the selected rows. Then it makes the

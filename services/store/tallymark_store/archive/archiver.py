@@ -1,11 +1,10 @@
-"""When the partitions of a store are archived, and their files merged.
+"""Decides when a store's partitions are archived and their files are merged.
 
-The archiver looks after one partition after the other. It archives events that are committed, folded and on this store's own
-disk, once enough have gathered, and drops events whose time is over (`retention`). On a disk that is nearly full, slices of
-the log come first: with them archived, the log can be dropped. Merges and rewritten files have to leave room for the log's
-next segment.
+The archiver visits one partition at a time. Once enough events have accumulated that are committed, folded and on this store's
+own disk, it archives them. It also drops expired events (`retention`). On a nearly full disk, log slices have priority, because
+archiving them allows the log to be dropped. Merges and rewrites must leave enough free space for the log's next segment.
 
-While the store is busy, archiving waits for as long as there is room for the log.
+While the store is busy, archiving is postponed for as long as the log has space.
 """
 
 from __future__ import annotations
@@ -172,10 +171,11 @@ class Archiver:
                 places.append("archive")
         if self.keeper is None:
             if any(file.at_home for file in due) or await self._offload(has_had_objects, self._disk, number):
-                places.append("archive's former home: set archive_url again")
+                places.append("archive's former remote storage: set archive_url again")
         elif any(file.at_home for file in due) or not self.keeper.is_tidy(number, before):
             places.append(
-                "archive's home" + (f", which fails: {self.keeper.problem}" if self.keeper.problem else "")
+                "archive's remote storage"
+                + (f", which is failing: {self.keeper.problem}" if self.keeper.problem else "")
             )
         return places
 

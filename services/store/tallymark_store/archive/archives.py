@@ -1,11 +1,11 @@
-"""Which archive each partition of a store has, and whether that archive can be used.
+"""Tracks the archive of each partition in a store, and whether it is usable.
 
-An archive belongs to one copy of a partition, whose id it carries. When a copy begins anew, its archive is discarded, also
-where that is noticed only after a restart.
+An archive belongs to one replica, and carries that replica's id. When a replica is reset, its archive is discarded, even if the
+reset is only detected after a restart.
 
-A damaged archive is made again from the log, as long as the log has everything. Where the log begins later, the archive
-may be the only place that has its events: it is **refused** then. Its files stay as they are, nothing is added to them, and
-the log is dropped no further. An archive that ends before the log begins is refused, too: new files would hide the gap.
+A damaged archive is rebuilt from the log if the log is complete. If the log begins later, the archive may hold the only copy of
+its events, so it is **refused** instead: its files stay untouched, nothing is added, and no more of the log is dropped. An
+archive that ends before the log begins is also refused, because new files would hide the gap.
 """
 
 from __future__ import annotations
@@ -266,7 +266,7 @@ class Archives(Mapping[int, PartitionArchive]):
         self._shared.counters.failures += 1
         self._open.pop(number, None)
         self._refused[number] = _Refusal(self.copy_id(number), why)
-        self._report(f"partition {number}: its archive is left as it is, and nothing is added to it: {why}")
+        self._report(f"partition {number}: its archive is left untouched, and nothing is added to it: {why}")
 
 
 def _discard(disk: Disk) -> None:

@@ -1,7 +1,7 @@
-"""Writes a part of an archive's file, by offsets, to a file of its own.
+"""Writes an offset range of an archive file to a new file.
 
-A copy that begins with a snapshot needs this: the sender's archive may reach beyond the snapshot, and the copy's own files may
-overlap with the sender's. Memory holds one row group of the file, and one of the new file.
+A replica that installs a snapshot needs this: the sender's archive may extend beyond the snapshot, and the replica's own files
+may overlap the sender's. Memory holds one row group of the source file and one of the new file.
 """
 
 from __future__ import annotations
@@ -188,4 +188,4 @@ def row_groups(file: pq.ParquetFile) -> Iterator[pa.Table]:
         except (MemoryError, pa.ArrowCapacityError):  # is no damage
             raise
         except (pa.ArrowException, OSError) as error:
-            raise ArchiveError(f"an archive's file cannot be read: {error}") from error
+            raise ArchiveError(f"an archive file cannot be read: {error}") from error

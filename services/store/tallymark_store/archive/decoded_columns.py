@@ -1,4 +1,4 @@
-"""Row groups of archive files, decoded to the arrays that queries take."""
+"""Decodes row groups of archive files to the arrays that queries use."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ def _words_of(array: pa.DictionaryArray, name: str) -> npt.NDArray[np.int8]:
         # The last entry stands for NULL.
         numbers = [*(words.index(word) + base for word in array.dictionary.to_pylist()), 0]
     except ValueError:
-        raise ValueError(f"{name} has unknown words") from None
+        raise ValueError(f"{name} has unknown values") from None
     return np.array(numbers, np.int8)[_filled(array.indices, -1)] if any(numbers) else _NO_WORDS
 
 
@@ -174,7 +174,7 @@ def _tagged_texts(array: pa.Array, kinds: npt.NDArray[np.int8]) -> Texts:
     out: ByteArray = np.empty(int(ends[-1]) - int(ends[0]) + 9 * rows, np.uint8)
     bounds = np.empty((max(rows, 1), 2), np.int64)
     if core.tag_texts(kinds, data, ends, rows, out, bounds) < 0:
-        raise ValueError("value_text has texts that are no numbers")
+        raise ValueError("value_text contains strings that are not numbers")
     return Texts(read_only(out), read_only(bounds))
 
 
@@ -186,6 +186,6 @@ def _property_sets(array: pa.DictionaryArray, name: str) -> tuple[npt.NDArray[np
     out: ByteArray = np.empty(len(data), np.uint8)
     bounds = np.empty((len(ends), 2), np.int64)
     if core.parse_sets(data, ends, len(ends) - 1, out, len(out), bounds) < 0:
-        raise ValueError(f"{name} has texts that are no property sets")
+        raise ValueError(f"{name} contains strings that are not property sets")
     places = _filled(array.indices, -1).astype(np.int32) + np.int32(1)
     return places, Texts(read_only(out), read_only(bounds))

@@ -1,12 +1,11 @@
-"""From records of the log to sorted Arrow columns, with no Python per event.
+"""Converts log records to sorted Arrow columns, without running Python code per event.
 
-This module owns the columns of archive files (`file_schema`; docs/archive.md describes them). A `Slice` takes the runs of a
-`RecordCursor` one after the other. Then `tables` sorts the accepted events by (metric uid, account, time, offset) and makes
-Arrow tables of them, usually one. The caller bounds a slice in events and in bytes. A slice keeps no reference to the log's
-buffers.
+This module owns the columns of archive files (`file_schema`; docs/reference/archive.md describes them). A `Slice` consumes the
+runs of a `RecordCursor` in order. `tables` then sorts the accepted events by (metric uid, account, time, offset) and builds Arrow
+tables from them, usually one. The caller limits a slice's events and bytes. A slice keeps no reference to the log's buffers.
 
-The log has a property set once that many events share, but each metric splits it by its own dimensions. So a small record can
-become very many texts, and a table has only so many of them (`SETS_BYTES`).
+The log stores a property set once for all events that share it, but each metric splits the set by its own dimensions. A small
+record can therefore expand into very many strings, so their size per table is limited (`SETS_BYTES`).
 """
 
 from __future__ import annotations
@@ -75,7 +74,7 @@ def file_schema() -> pa.Schema:
 
 
 class MalformedError(Exception):
-    """A record makes no sense, though its checksum holds; `body` is its position in the buffer."""
+    """A record is malformed, though its checksum matches; `body` is its position in the buffer."""
 
     def __init__(self, why: str, body: int) -> None:
         super().__init__(why)
@@ -152,7 +151,7 @@ class Slice:
         )
         status = core.decode_records(data, len(data), records, len(records), names.table, columns)
         if status != k.DONE:
-            why = "it is malformed" if status == k.MALFORMED else "it names a metric that there is not"
+            why = "it is malformed" if status == k.MALFORMED else "it names a metric that doesn't exist"
             raise MalformedError(why, int(records[state[DecodingState.RECORD], Record.BODY]))
         places = places[: state[DecodingState.PLACES]]
         self._ids.append(self._strings(core.write_ids, data, places, int(state[DecodingState.ID_BYTES])))

@@ -1,12 +1,11 @@
-"""An archive's home: a folder or an object store elsewhere, for files that are never merged again.
+"""An archive's remote storage (`Home`): a folder or an object store for files that will never be merged again.
 
-The home holds immutable objects. Only the manifest, on this disk, says which files an archive has. Each copy of a partition has a
-folder of its own there, and an object's name contains its checksum: so no two writers meet, and to write an object again
-changes nothing::
+Remote objects are immutable. Only the manifest, on the local disk, determines which files an archive contains. Each replica has
+its own remote folder, and an object's name includes its checksum, so writers never collide and uploads are idempotent::
 
-    URL/p-0003/<copy id>/events-<from>-<to>-<checksum>.parquet
+    URL/p-0003/<replica id>/events-<from>-<to>-<checksum>.parquet
 
-`home_keeper` decides which files go there, and `local_files` fetches them.
+`home_keeper` decides which files are uploaded, and `local_files` fetches them.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ FREE_BYTES_MIN: Final = 256 * 1024 * 1024  # left on the disk by fetched files, 
 
 
 class HomeError(Exception):
-    """The home can't be reached, or an object is damaged; the message says how."""
+    """Remote storage is unreachable, or an object is damaged; the message says how."""
 
 
 @contextlib.contextmanager
@@ -40,12 +39,12 @@ def _reached(what: str) -> Iterator[None]:
 
 
 def objects_of(partition: int, copy_id: str) -> str:
-    """Return the folder at home for a copy's objects."""
+    """Return the remote folder for a replica's objects."""
     return f"p-{partition:04d}/{copy_id}"
 
 
 class Home:
-    """The objects at the archive's home. Call all methods in threads; they raise `HomeError`.
+    """The objects in the archive's remote storage. Call all methods in threads; they raise `HomeError`.
 
     Args:
         open_target: connects when that is first needed, so that a store also starts without its home.
@@ -62,7 +61,7 @@ class Home:
 
     def has(self, folder: str, file: ArchiveFile) -> bool:
         """Whether the home has a file at this moment, in its full size."""
-        with _reached(f"can't look for {file.object_name}"):
+        with _reached(f"can't check for {file.object_name}"):
             return self._reach().size(f"{folder}/{file.object_name}") == file.bytes
 
     def names(self, folder: str) -> list[str]:
@@ -104,7 +103,7 @@ class Home:
         finally:
             source.close()
         if not self._is_sound(path, file, check):
-            raise HomeError(f"{file.object_name} is not there what was copied")
+            raise HomeError(f"{file.object_name} doesn't match the local file after the upload")
 
     def _is_sound(self, path: str, file: ArchiveFile, check: Callable[[], None]) -> bool:
         size = crc = 0
@@ -128,7 +127,7 @@ class Home:
             if size == file.bytes:
                 return 0  # fetched before the last start
         if disk.free_bytes() < file.bytes + FREE_BYTES_MIN:
-            raise HomeError(f"there is no room on the disk to fetch the {file.bytes} bytes of {file.name}")
+            raise HomeError(f"not enough disk space to fetch the {file.bytes} bytes of {file.name}")
         part = file.local_name + PART
         written = disk.create(part)
         position = crc = 0
@@ -140,7 +139,7 @@ class Home:
                     position += len(data)
                     crc = google_crc32c.extend(crc, data)
             if (position, crc) != (file.bytes, file.crc32c):
-                raise HomeError(f"{file.object_name} is not what was copied there")
+                raise HomeError(f"{file.object_name} doesn't match the file that was uploaded")
             written.sync()
         except BaseException:
             written.close()

@@ -1,4 +1,4 @@
-"""Which files of the archive's home are on this disk as well, and which of them go first. Pure."""
+"""Tracks which remote archive files are also cached on this disk, and their eviction order. Pure."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ class Key(NamedTuple):
 
 
 class Cached(NamedTuple):
-    """A cached file, and the folder at home that has it."""
+    """A cached file, and the remote folder that holds it."""
 
     folder: str
     file: ArchiveFile
 
 
 class HomeCache:
-    """Cached files of the archive's home, in the order of their last use.
+    """Locally cached remote files, in the order of their last use.
 
     Args:
         bytes_max: of all files together; there may be more of them only while all others are pinned.

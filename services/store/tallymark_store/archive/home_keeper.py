@@ -1,10 +1,10 @@
-"""Sends final files of archives to their home, and removes there what no manifest lists.
+"""Uploads final archive files to remote storage, and deletes remote objects that no manifest lists.
 
-The keeper looks after one partition after the other. It copies a final file to the home, and then notes in the manifest that
-the file is there; the local one is a cached file from then on (`local_files`).
+The keeper visits one partition at a time. It uploads a final file and then marks the file as remote in the manifest. From then on
+the local file is only a cached copy (`local_files`).
 
-Only readers of files that are elsewhere ever wait for the home: it has threads of its own. The loop decides, between their
-calls.
+Remote storage is accessed from dedicated threads, so only readers of remote files ever wait for it. All decisions are made on the
+event loop, between those threads' calls.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ COPIES: Final = "HOMES.json"  # lists the copies of this store that may have obj
 
 
 class HomeKeeper:
-    """Looks after the files that a store's archives have at their home.
+    """Manages the files of a store's archives in remote storage.
 
     Args:
         archives: whose files they are.
@@ -125,7 +125,9 @@ class HomeKeeper:
             except (HomeError, DiskError, ArchiveError, UnavailableError) as error:
                 problems.append(f"partition {number}: {error}")
             except Exception as error:  # files would gather here in silence
-                _log.exception("partition %d: its archive's home is left alone", number)
+                _log.exception(
+                    "partition %d: unexpected error; its archive's remote storage is skipped", number
+                )
                 problems.append(f"partition {number}: {error!r}")
         try:
             await self._files.make_room()
@@ -139,11 +141,11 @@ class HomeKeeper:
     def _report_change(self, problem: str) -> None:
         if problem and not self.problem:
             self._report(
-                f"the archive's home fails, so final files stay here until that is mended, and what is there only can't be "
+                f"the archive's remote storage is failing; until it is fixed, final files stay local and remote-only files can't be "
                 f"read: {problem}"
             )
         elif self.problem and not problem:
-            self._report("the archive's home is in order again")
+            self._report("the archive's remote storage is working again")
         self.problem = problem
 
     # ------------------------------------------------------------ one partition
@@ -220,7 +222,9 @@ class HomeKeeper:
             if await self._threads.run(self._home.has, folder, file):
                 return
         if sent:
-            raise HomeError("what was copied there before isn't there: is it the same place, and mounted?")
+            raise HomeError(
+                "previously uploaded files are missing: is archive_url the same location, and is it mounted?"
+            )
 
     async def _tidy(self, archive: PartitionArchive, objects: str) -> None:
         """Find the cached files of a partition, and remove files and objects that its manifest doesn't list."""

@@ -1,18 +1,18 @@
-"""An archive that comes in with a snapshot: its files in the partition's archive folder, under names of their own.
+"""Stages an archive that arrives with a snapshot, under temporary names in the partition's archive folder.
 
-A copy that begins with a snapshot of offset X gets the events below X with it: the sender's files, except those that this
-copy has already. The sender's archive may reach beyond X, because stores archive when they like. Then the file that holds X
-is cut, so that the archive ends where the log begins. The sender's archive may also begin later than this copy's own, or have
-gaps. This copy keeps its own files there (`own_parts`). The manifest lists the offsets that neither archive has as gaps. The
-result carries the id of this copy::
+A replica that installs a snapshot of offset X also receives the events below X: the sender's files, except those that it already
+has. Stores archive independently, so the sender's archive may extend beyond X. The file that contains X is then cut, so that the
+archive ends where the log begins. The sender's archive may also begin later than this replica's, or have gaps; the replica keeps
+its own files for those ranges (`own_parts`). The manifest lists offsets that are in neither archive as gaps. The result carries
+this replica's id::
 
-    in-events-<from>-<to>.parquet ...                     incomplete: kept for another try, removed at a start
-    in-events-... in-MANIFEST.json                        complete: put in force once the log that begins at X is on disk
-    events-... in-events-... in-MANIFEST.json             the files get their names
-    events-... in-MANIFEST.json MANIFEST.json             in force; in-MANIFEST.json goes, and what isn't listed
+    in-events-<from>-<to>.parquet ...                     incomplete: kept for a retry, removed at startup
+    in-events-... in-MANIFEST.json                        complete: activated once the log that begins at X is on disk
+    events-... in-events-... in-MANIFEST.json             the files are being renamed
+    events-... in-MANIFEST.json MANIFEST.json             active; in-MANIFEST.json and unlisted files are removed
 
-`finish` does all of these steps, from whichever was the last. The checkpoint of the snapshot is published only after it. So a
-start that finds a log without a checkpoint calls `finish` (again).
+`finish` runs these steps, resuming after the last completed step. The snapshot's checkpoint is published only afterwards, so
+startup calls `finish` (again) when it finds a log without a checkpoint.
 """
 
 from __future__ import annotations
@@ -49,10 +49,10 @@ def offered(data: bytes, partition: int, offset: int) -> Manifest:
     manifest = manifests.decode(data)
     if manifest.partition != partition or manifest.end_offset < offset:
         raise ArchiveError(
-            f"the archive that is offered is of partition {manifest.partition}, and ends at offset {manifest.end_offset}"
+            f"the offered archive belongs to partition {manifest.partition}, and ends at offset {manifest.end_offset}"
         )
     if any(not 0 < file.bytes <= _FILE_BYTES_MAX for file in manifest.files):
-        raise ArchiveError("an archive is offered with a file of a size that cannot be")
+        raise ArchiveError("the offered archive has a file with an invalid size")
     return manifest
 
 
@@ -97,7 +97,7 @@ def is_sound(disk: Disk, name: str, file: ArchiveFile) -> bool:
 
 
 class FileRange(NamedTuple):
-    """Offsets [first, last) of a file of this copy's archive."""
+    """Offsets [first, last) of a file of this replica's archive."""
 
     file: ArchiveFile
     first: int
@@ -211,7 +211,7 @@ def _offered_part(
     is_whole = file.end_offset <= offset
     if not is_sound(disk, staged, file) and not (is_whole and is_sound(disk, file.name, file)):
         raise ArchiveError(
-            f"the archive's file {file.name} has another size or checksum than the leader has said"
+            f"the archive's file {file.name} doesn't match the size or checksum that the leader offered"
         )
     if is_whole:
         return [file]
@@ -277,7 +277,7 @@ def finish(disk: Disk, partition: int, offset: int, pinned: frozenset[str] = fro
     finally:
         file.close()
     if (manifest.partition, manifest.end_offset) != (partition, offset):
-        raise ArchiveError(f"the archive that has come in ends at offset {manifest.end_offset}")
+        raise ArchiveError(f"the received archive ends at offset {manifest.end_offset}")
     for listed in manifest.files:
         staged = staged_name(listed.name)
         if not listed.at_home or staged in names:

@@ -1,7 +1,7 @@
-"""pyarrow, imported on its first use.
+"""Imports pyarrow on first use.
 
-The first user is a thread that writes or reads a file of an archive. Without pyarrow a store starts sooner, and needs some tens of
-megabytes less.
+The first user is a thread that writes or reads an archive file. Without pyarrow, a store starts faster and uses some tens of
+megabytes less memory.
 """
 
 from __future__ import annotations

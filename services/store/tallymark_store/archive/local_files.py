@@ -1,7 +1,7 @@
-"""The files of archives as readers find them on this disk; files at the archive's home are fetched for them.
+"""Gives readers archive files on the local disk, fetching them from remote storage when needed.
 
-A fetched file stays in a cache (`home_cache`). When the cache has too much, files go, but only once each was seen at home in
-that moment.
+A fetched file stays in a cache (`home_cache`). When the cache exceeds its limit, files are evicted, but each only after a fresh
+check that it still exists in remote storage.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class LocalFiles:
         if task is None:
             if len(self._fetches) >= FETCHES_MAX:
                 raise UnavailableError(
-                    "too many files are being fetched from the archive's home: try again later"
+                    "too many files are being fetched from the archive's remote storage: try again later"
                 )
             self.cache.pin(key)  # until the fetch ends, also when nobody waits for it any more
             task = self._fetches[key] = asyncio.get_running_loop().create_task(self._fetch(key, cached))
@@ -105,12 +105,12 @@ class LocalFiles:
             await asyncio.shield(task)
         except (HomeError, DiskError) as error:
             raise UnavailableError(
-                f"partition {key.partition}: raw events that this needs are at the archive's home, which can't be "
+                f"partition {key.partition}: the required raw events are in the archive's remote storage, which can't be "
                 f"read now: {error}"
             ) from error
         except asyncio.CancelledError:
             if task.cancelled():
-                raise UnavailableError("the store closes") from None
+                raise UnavailableError("the store is shutting down") from None
             raise
 
     def _end_fetch(self, key: Key, done: asyncio.Task[None]) -> None:
@@ -155,7 +155,7 @@ class LocalFiles:
             key = self._dropped.pop()
             await self._threads.run(remove_if_there, self._archives.folder(key.partition), key.name)
         if missing:
-            raise HomeError(f"{missing} isn't there any more; the one here is kept")
+            raise HomeError(f"{missing} is missing from remote storage; the local copy is kept")
 
     async def _is_at_home(self, cached: Cached) -> bool:
         assert self._home is not None, "only files at home are cached"

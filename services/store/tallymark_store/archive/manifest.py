@@ -1,18 +1,18 @@
-"""The manifest of an archive: one small file of JSON that lists the archive's files, and is switched atomically.
+"""An archive's manifest: a small JSON file that lists the archive's files and is replaced atomically.
 
 A partition's archive folder holds::
 
-    MANIFEST.json                        the archive: its files, and the offset up to which they hold everything
-    events-<from>-<to>.parquet           accepted events at offsets of [from, to)
-    events-<from>-<to>-r<n>.parquet      the same, after events were dropped or blanked for the n-th time
-    home-events-...                      cached files of the archive's home (`home`)
-    in-...                               an archive that comes in with a snapshot (`incoming_archive`)
+    MANIFEST.json                        the list of files, and the offset up to which they are complete
+    events-<from>-<to>.parquet           accepted events with offsets in [from, to)
+    events-<from>-<to>-r<n>.parquet      the same, after the n-th rewrite that dropped or redacted events
+    home-events-...                      cached files from remote storage (`home`)
+    in-...                               an archive that is arriving with a snapshot (`incoming_archive`)
 
-First the files are written and synced, then the folder is synced. Then the manifest is written under another name, synced and
-renamed, and the folder synced again. Only then are the files removed that the new manifest doesn't list. So a crash at any
-step leaves the old archive whole, or the new one. Files that no manifest lists have no meaning: `load` removes them.
+First the files are written and synced, and the folder is synced. Then the manifest is written under a temporary name, synced and
+renamed, and the folder is synced again. Only then are files removed that the new manifest doesn't list. A crash at any step
+therefore leaves either the old archive or the new archive intact. Unlisted files are garbage: `load` removes them.
 
-Anyone can read the manifest, as it is JSON: one line that ends with the CRC-32C of the bytes before it.
+Other tools can read the manifest: it is one line of JSON that ends with the CRC-32C of the preceding bytes.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def dropped_within(dropped: Iterable[Dropped], ranges: Iterable[tuple[int, int]]
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """The archive of one copy of a partition.
+    """The archive of one replica.
 
     Files are in the order of their offsets, and no offset is in two of them. At offsets between two files, or behind the last
     one, no event was accepted.
@@ -108,7 +108,7 @@ class Lacks(msgspec.Struct, frozen=True):
 
 
 class ArchiveError(Exception):
-    """An archive is damaged, or belongs to another copy; the message says how."""
+    """An archive is damaged, or belongs to another replica; the message says how."""
 
 
 class UnreadableError(ArchiveError):
@@ -222,7 +222,7 @@ def decode(data: bytes) -> Manifest:
     manifest = msgspec.structs.replace(manifest, format_version=FORMAT_VERSION)
     problem = _problem(manifest)
     if problem:
-        raise ArchiveError(f"the archive's manifest makes no sense: {problem}")
+        raise ArchiveError(f"the archive's manifest is invalid: {problem}")
     return manifest
 
 
@@ -246,12 +246,12 @@ def _problem(manifest: Manifest) -> str:
         if item.events <= 0 or item.start_ns >= item.end_ns or item.start_offset >= item.end_offset:
             return f"{item.events} events of metric {item.metric!r:.80} were dropped"
     if any(a.metric_uid >= b.metric_uid for a, b in itertools.pairwise(manifest.dropped)):
-        return "metrics of which events were dropped are not in order"
+        return "the metrics with dropped events are not sorted"
     for file in manifest.files:
         if not 0 < file.rows <= file.end_offset - file.start_offset:
             return f"{file.name} has {file.rows} rows"
         if file.name != file_name(file.start_offset, file.end_offset, file.rewritten):
-            return f"{file.name!r} is no name of its range"
+            return f"{file.name!r} doesn't match its offset range"
         if not 0 <= file.tail_bytes <= file.bytes:
             return f"{file.name} has a tail of {file.tail_bytes} bytes"
     return ""
@@ -281,7 +281,9 @@ def load(disk: Disk, pinned: frozenset[str] = frozenset(), has_home: bool = Fals
         if not listed.at_home:
             check_size(disk, listed.name, listed)
         elif not has_home and listed.local_name not in names:
-            raise ArchiveError(f"the archive's file {listed.name} is at its home, and none is set")
+            raise ArchiveError(
+                f"the archive's file {listed.name} is in remote storage, but archive_url is not set"
+            )
     return manifest
 
 

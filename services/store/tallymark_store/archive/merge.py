@@ -1,11 +1,11 @@
-"""Merges several sorted files of adjacent offset ranges into one, in bounded memory.
+"""Merges several sorted files with adjacent offset ranges into one, in bounded memory.
 
-The merge has one row group of each file in memory. It takes the rows that come before all rows still to be read, sorts them
-and writes them. So memory holds at most a row group of each file and a part of the result, however large the files are.
-All checksums are verified before anything is read.
+The merge loads one row group of each file. It takes the rows that sort before all unread rows, sorts them and writes them. Memory
+therefore holds at most one row group per file and a part of the output, however large the files are. All checksums are verified
+before anything is read.
 
-Most columns of usual events have one value in all rows: a single metric, a single partition, NULL where a feature isn't used.
-Columns that are constant by their statistics aren't read, and constant columns aren't sorted.
+For typical events, most columns have the same value in every row: a single metric, a single partition, NULL for unused features.
+Columns whose statistics show them to be constant aren't read, and constant columns aren't sorted.
 """
 
 from __future__ import annotations
@@ -395,7 +395,7 @@ class _Sorter:
             # Files are in the order of offsets, and so are equal keys within each file: a stable merge needs no offsets.
             uids, accounts, times = self._keys
             if core.merge_runs(uids, accounts, times, at, ends, len(at), order, count) == NO_MEMORY:
-                raise MemoryError("there is no memory to merge files of the archive")
+                raise MemoryError("not enough memory to merge archive files")
             taken = zip(parts, before.tolist(), (at - starts).tolist(), strict=True)
             pieces = [part.part(first, last - first) for part, first, last in taken if last > first]
             yield _joined_pieces(pieces, self._repeated, pa.array(order))

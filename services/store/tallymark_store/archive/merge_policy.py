@@ -1,13 +1,13 @@
-"""When archiving makes way for new events, and which files of an archive are merged. Pure.
+"""Decides when archiving yields to ingestion, and which archive files are merged. Pure.
 
-To archive an event costs about half as much as to ingest it. So the archiver waits while the store is busy (`Load`), as long as
-there is room for the log, and catches up later. Where a store is always busy, the archiver falls behind up to that bound, and
-then keeps pace with new events.
+Archiving an event costs about half as much as ingesting it. The archiver therefore waits while the store is busy (`Load`), for as
+long as the log has space, and catches up later. If a store is always busy, the archiver falls behind up to that limit and then
+keeps pace with new events.
 
-Files are in **tiers** by their rows: below BASE_ROWS, below FAN_IN times that, and so on. FAN_IN adjacent files of a tier, or of
-lower tiers, become one file, up to the largest size. A file of more than half of that size is **full**, and never merged again.
-So an event is rewritten about once a tier, or once in all at a store under load. There are never FAN_IN adjacent files of one
-tier and the tiers below.
+Files are grouped into **tiers** by row count: below BASE_ROWS, below FAN_IN times that, and so on. FAN_IN adjacent files of one
+tier or lower tiers are merged into one, up to the maximum size. A file of more than half the maximum size is **full**, and is
+never merged again. An event is therefore rewritten about once per tier, or once in total on a store under load. No run of FAN_IN
+adjacent files of one tier and lower tiers remains.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The column `account_name` of archive files: names of accounts, as the partition knows them when it writes a file.
+"""The `account_name` column of archive files: the account names that the partition knows when it writes a file.
 
-A merge looks the names up again, so a forgotten name goes with the files that have it. Only partitions with names write the
-column: every store of their cluster can read it.
+A merge looks the names up again, so a forgotten name disappears when the files that contain it are replaced. Only partitions that
+have names write the column, because every store in their cluster can read it.
 """
 
 from __future__ import annotations

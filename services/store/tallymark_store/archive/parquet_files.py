@@ -1,16 +1,16 @@
-"""Writes sorted tables to Parquet files on a disk port, and reads files back in row groups.
+"""Writes sorted tables to Parquet files through a disk port, and reads the files back by row group.
 
-Each column has the encoding that keeps the usual event small: differences for sorted numbers, dictionaries for words and
-property sets. Columns that still shrink are compressed by zstd. Row groups are bounded, and have statistics of the columns that
-queries look for, so a reader fetches the few groups that may hold an account's events.
+Each column uses the encoding that keeps typical events small: deltas for sorted numbers, dictionaries for strings and property
+sets. Columns that shrink further are compressed with zstd. Row groups have a size limit, and statistics for the columns that
+queries filter on, so a reader fetches only the few groups that may contain an account's events.
 
-A file is written in pieces with a sync behind each, so that the log's own syncs come in between. Its content is durable when
-`close` returns, and its name once the caller has synced the folder.
+A file is written in pieces with a sync after each, so that the log's syncs can run in between. Its content is durable when
+`close` returns, and its name is durable once the caller syncs the folder.
 
-Parquet takes about 6 ns a row for each of 16 columns, whatever they hold. lz4 is no faster than zstd here, because only columns
-that shrink are compressed. A slice costs 281 to 493 ns an event, a merge 353 to 590 ns.
+Parquet takes about 6 ns per row for each of 16 columns, whatever their content. lz4 is no faster than zstd here, because only
+columns that shrink are compressed. A slice costs 281 to 493 ns per event, and a merge 353 to 590 ns.
 
-This module reads files and never maps them: so a bad sector is an error, and doesn't end the process.
+This module reads files and never memory-maps them, so a bad sector raises an error instead of killing the process.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The archive of one copy of a partition, and each step that changes it.
+"""The archive of one replica, and the steps that change it.
 
-A step runs in three parts: the loop plans it, a thread writes a file, and the loop switches the manifest once that file
-is durable. The copy may be discarded meanwhile; then the new file isn't listed.
+Each step has three phases: the event loop plans it, a thread writes a file, and the loop replaces the manifest once the file is
+durable. If the replica is discarded meanwhile, the new file isn't listed.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Shared(NamedTuple):
 
 
 class PartitionArchive:
-    """The archive of one copy of a partition.
+    """The archive of one replica.
 
     Whoever calls a method that changes it holds `Archives.lock`.
 

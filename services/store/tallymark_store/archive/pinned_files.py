@@ -1,4 +1,4 @@
-"""Which files of archives have to stay on the disk because somebody reads them."""
+"""Tracks the archive files that must stay on disk because they are being read."""
 
 from __future__ import annotations
 

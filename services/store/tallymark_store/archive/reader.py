@@ -1,16 +1,15 @@
-"""Reading an archive: its mapped files, and views that find the row groups a query needs.
+"""Reads an archive: memory-maps its files, and provides views that find the row groups a query needs.
 
-An `ArchiveReader` belongs to the archive of one copy. A query takes a `view` of one manifest on the loop; any thread may then
-read it, a row group or a footer at a time. Files that a merge removes are mapped before (`keep`), and stay mapped for as long
-as a view from before exists (`Generation`).
+An `ArchiveReader` belongs to one replica's archive. A query takes a `view` of one manifest on the event loop; any thread may then
+read the view, one row group or footer at a time. Files that a merge removes are mapped beforehand (`keep`), and stay mapped for
+as long as an older view exists (`Generation`).
 
-A query decodes little: the manifest's offsets and times tell the files, statistics in their footers the row groups, and only
-the needed columns of these are decoded. The reader parses each footer once. It keeps the statistics as small arrays
-(`FileIndex`), and the parsed footers and small decoded row groups that were used last. All readers of a store share one
-budget (`ReaderMemory`).
+A query decodes little: the manifest's offsets and times select the files, footer statistics select the row groups, and only the
+needed columns are decoded. The reader parses each footer once. It keeps the statistics as small arrays (`FileIndex`), and caches
+the most recently used footers and small decoded row groups. All readers of a store share one memory budget (`ReaderMemory`).
 
-Every byte is verified when it is read: a footer by its checksum in the manifest, and each page of a column by its own. So rot
-raises `ArchiveDamagedError`, and never changes an answer.
+Every byte is verified when it is read: a footer against its checksum in the manifest, and each column page against its own
+checksum. Corruption therefore raises `ArchiveDamagedError`, and never changes a result.
 """
 
 from __future__ import annotations
@@ -131,7 +130,7 @@ class Generation:
 
 
 class ArchiveReader:
-    """Opens the files of one copy's archive, and keeps what their footers say.
+    """Opens the files of one replica's archive, and caches their footers.
 
     `memory` is shared with the other readers of its store; None: the reader has its own.
     """
@@ -166,7 +165,7 @@ class ArchiveReader:
                 if listed.at_home:
                     continue  # a query that needs it has it fetched
                 # It doesn't go into the cache: a file that is about to go must not push out files in use.
-                found = self._map_anew(listed, self._generation)
+                found = self._remap(listed, self._generation)
             self._generation.kept[listed.name] = found
 
     def switch(self, manifest: Manifest) -> None:
@@ -200,12 +199,12 @@ class ArchiveReader:
             self._used.append(now.local_name)
         found = self._mapped.get(listed.name)
         if found is None:
-            found = self._map_anew(listed, generation)
+            found = self._remap(listed, generation)
             if generation.find(listed.name) is not found:
                 self._mapped.put(listed.name, found, 1)
         return found
 
-    def _map_anew(self, listed: ArchiveFile, generation: Generation) -> MappedFile:
+    def _remap(self, listed: ArchiveFile, generation: Generation) -> MappedFile:
         """Map a file, whatever the cache has."""
         try:
             file = self._opened(listed)
@@ -220,7 +219,7 @@ class ArchiveReader:
             now = self._at_home.get(listed.name, listed)
             if now.at_home:
                 raise FileAwayError(
-                    f"partition {self.partition}: the archive's file {listed.name} is at its home: ask again",
+                    f"partition {self.partition}: the archive's file {listed.name} is in remote storage: try again",
                     now,
                 ) from error
             raise self.damaged(listed, "it is missing") from error
@@ -254,7 +253,7 @@ class ArchiveReader:
     def _failed(self, listed: ArchiveFile, error: Exception, why: str) -> TallymarkError:
         """Return the error for a file that Arrow can't read. Lack of memory is no damage."""
         if isinstance(error, (MemoryError, pa.ArrowCapacityError)):
-            return UnavailableError(f"there is no memory to read the archive's file {listed.name}: {error}")
+            return UnavailableError(f"not enough memory to read the archive's file {listed.name}: {error}")
         return self.damaged(listed, why)
 
     def index(self, file: MappedFile) -> FileIndex:
@@ -268,7 +267,7 @@ class ArchiveReader:
         except (pa.ArrowException, OSError, ValueError) as error:
             raise self._failed(file.listed, error, str(error)) from error
         if int(found.rows.sum()) != file.listed.rows:
-            raise self.damaged(file.listed, "its footer doesn't tell of all rows")
+            raise self.damaged(file.listed, "its footer's row count doesn't match the manifest")
         self._indexes.put(name, found, found.bytes)
         return found
 
@@ -378,7 +377,7 @@ def _index_of(footer: pq.FileMetaData) -> FileIndex:
         for name in _KEYS:
             statistics = group.column(places[name]).statistics
             if statistics is None or not statistics.has_min_max:
-                raise ValueError(f"row group {number} doesn't say which {name} it has")
+                raise ValueError(f"row group {number} has no statistics for {name}")
             found += (statistics.min, statistics.max)
         bounds.append(found)
     columns = [[row[at] for row in bounds] for at in range(2 * len(_KEYS))]
@@ -388,7 +387,7 @@ def _index_of(footer: pq.FileMetaData) -> FileIndex:
 
 
 class ArchiveView:
-    """An archive as of one manifest (`scan.archived_rows.Archived`)."""
+    """An archive as of one manifest (`queries.scan.archived_rows.Archived`)."""
 
     def __init__(self, reader: ArchiveReader, manifest: Manifest, generation: Generation) -> None:
         self.start_offset = manifest.start_offset
@@ -492,7 +491,7 @@ class OpenedFiles:
 
 
 class RowsCursor:
-    """Reads one row group after the other (`scan.archived_rows.ArchivedRows`)."""
+    """Reads one row group after the other (`queries.scan.archived_rows.ArchivedRows`)."""
 
     def __init__(self, files: OpenedFiles, wanted: Wanted, names: Sequence[str], appends_from: int) -> None:
         self.columns: Columns | None = None

@@ -1,11 +1,11 @@
-"""Writes a file of the archive again without what erased accounts have left in it.
+"""Rewrites an archive file without the data of erased accounts.
 
-An erased event keeps its row, with metric, account number, times, value, operation and offset: totals of raw events stay exact. The
-row loses its id, its properties and the account's name. A dimension's value that the metric doesn't declare becomes `ERASED_TEXT`.
-A string value becomes its hash, by which the sets of joined accounts are still united.
+An erased event keeps its row, with metric, account number, times, value, operation and offset, so totals from raw events stay
+exact. The row loses its id, its properties and the account name. A dimension value that the metric doesn't declare becomes
+`ERASED_TEXT`. A string value is replaced by its hash, which still allows the union of the sets of joined accounts.
 
-Parquet keeps the words of a column in dictionaries, and a dictionary may have words of rows that were dropped or cut off. Nobody knows
-whose these words are, so a file with such words is written again as well.
+Parquet stores a column's strings in dictionaries, which may contain entries for rows that were dropped or cut off. The owners of
+such entries are unknown, so a file that contains any is rewritten too.
 """
 
 from __future__ import annotations
@@ -148,7 +148,7 @@ def blank(
         disk, clean, opened, every_row, name, metadata, check, accounts, change=blanking.blanked
     )
     if made is None or made.rows != file.rows:
-        raise ArchiveError(f"the archive's file {file.name} has other rows than its manifest says")
+        raise ArchiveError(f"the archive's file {file.name} has rows that don't match its manifest")
     return msgspec.structs.replace(made, name=name, rewritten=file.rewritten + 1)
 
 
@@ -166,7 +166,7 @@ def _has_content(opened: pq.ParquetFile, erased: Erased, clean_below: int, check
     except (MemoryError, pa.ArrowCapacityError):  # is no damage
         raise
     except (pa.ArrowException, OSError) as error:
-        raise ArchiveError(f"an archive's file cannot be read: {error}") from error
+        raise ArchiveError(f"an archive file cannot be read: {error}") from error
     return False
 
 

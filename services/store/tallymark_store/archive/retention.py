@@ -1,17 +1,17 @@
-"""Raw events whose time is over: which events these are, and how a file is written again without them.
+"""Retention of raw events: finds the expired events, and rewrites a file without them.
 
-A metric's schema says for how many days its raw events are kept (`retain_raw_days`). An event is dropped once both its event
-time and its append time lie before the metric's cutoff. The cutoff moves in steps of a day, or of an eighth of the retention
-time, so a file is rewritten a few times in all, and not every day.
+A metric's schema sets how many days its raw events are kept (`retain_raw_days`). An event is dropped once both its event time and
+its append time are before the metric's cutoff. The cutoff advances in steps of a day or of an eighth of the retention time, so a
+file is rewritten only a few times in total, not daily.
 
-The time is the partition's log time, or this node's clock where that is behind: so a leader's clock that ran ahead drops nothing
-too early on other nodes. All copies drop the same events in the same order, each at its own time. A copy answers exactly until
-then, and refuses queries afterwards that need a dropped event.
+The current time is the partition's log time, or this node's clock if that is earlier, so a leader whose clock ran ahead can't
+make other nodes drop events early. All replicas drop the same events in the same order, each at its own pace. Until then a
+replica answers exactly; afterwards it refuses queries that need a dropped event.
 
-Once a file was looked into, the manifest says for each metric when to look again (`ArchiveFile.due`). Nobody opens the file
-before, whatever rules come and go, and however often the store is started.
+After a file is scanned, the manifest records for each metric when the next scan is due (`ArchiveFile.due`). Retention doesn't
+open the file before then, regardless of rule changes and restarts.
 
-The manifest counts dropped events by metric, with their times, for ever.
+The manifest permanently records the number and times of dropped events for each metric.
 """
 
 from __future__ import annotations
@@ -160,7 +160,7 @@ def sweep(
     except (MemoryError, pa.ArrowCapacityError):  # is no damage
         raise
     except (pa.ArrowException, OSError) as error:
-        raise ArchiveError(f"an archive's file cannot be read: {error}") from error
+        raise ArchiveError(f"an archive file cannot be read: {error}") from error
     dropped = tuple(found[uid] for uid in sorted(found))
     due = coarse((uid, uid, due_ns) for uid, due_ns in earliest.items())
     gone = sum(item.events for item in dropped)
@@ -173,7 +173,7 @@ def sweep(
     made = write_part(disk, file, opened, lambda group, _: ~masks[group], name, metadata, check, accounts)
     assert made is not None, "something is left"
     if made.rows != file.rows - gone:
-        raise ArchiveError(f"{made.rows} rows are left of {file.rows} without {gone}")
+        raise ArchiveError(f"{made.rows} of {file.rows} rows are left after dropping {gone}")
     left = msgspec.structs.replace(made, name=name, rewritten=file.rewritten + 1, due=due)
     return Swept(left, dropped, due)
 

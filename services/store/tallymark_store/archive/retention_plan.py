@@ -1,4 +1,4 @@
-"""Which file of an archive to look into next for events whose time is over. Pure."""
+"""Chooses the next archive file to scan for expired events. Pure."""
 
 from __future__ import annotations
 

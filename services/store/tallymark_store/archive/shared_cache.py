@@ -1,10 +1,10 @@
-"""Caches that share one budget, so that memory is bounded however many archives a store reads.
+"""Caches that share one budget, so that memory use is bounded however many archives a store reads.
 
-Each reader has a `SharedCache` of its own, whose entries are named after files or their parts. Where the budget of all caches of a kind is
-used up, the least recently used entry goes, whichever cache it is in. Code that works with an entry still has it; a later
-reader makes the entry anew.
+Each reader has its own `SharedCache`, keyed by file or by part of a file. When the budget for all caches of a kind is exhausted,
+the least recently used entry of any of them is evicted. Code that is using the entry keeps its reference; a later reader
+recreates it.
 
-A cache that nobody refers to any more takes its entries with it at once. The budget finds out later.
+When the last reference to a cache is dropped, its entries are freed immediately. The budget notices this later.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class CacheBudget:
 
 
 class SharedCache(Generic[V]):
-    """One reader's entries, as far as the budget has room for them. For any thread."""
+    """One reader's entries, as far as the budget allows. For any thread."""
 
     def __init__(self, budget: CacheBudget) -> None:
         self._budget = budget

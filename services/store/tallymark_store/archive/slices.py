@@ -1,7 +1,7 @@
-"""Slices of the log: which records become the next file of an archive, and that file.
+"""Chooses the log records for the next archive file (a slice), and writes that file.
 
-The loop chooses a slice's records and pins them, which is short. A thread decodes, sorts and writes them, in the core and
-in Arrow, which release the interpreter. A slice is bounded in events, bytes and records, and so is the memory it takes.
+The event loop selects and pins a slice's records, which is quick. A thread decodes, sorts and writes them, in the native core and
+in Arrow, which both release the GIL. A slice has limits on events, bytes and records, which also bound its memory use.
 """
 
 from __future__ import annotations

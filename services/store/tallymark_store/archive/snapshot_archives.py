@@ -1,7 +1,7 @@
-"""How archives take part in snapshots and backups: files stay while they are read, and a snapshot's receiver takes them over.
+"""The archive's part in snapshots and backups: pins files while they are read, and adopts the files that arrive with a snapshot.
 
-A copy that begins with a snapshot gets the archive below the snapshot's offset with it. Until that archive is in force,
-nothing else is archived of the partition. `incoming_archive` has the steps in the folder, and what a crash leaves of them.
+A replica that installs a snapshot also receives the archive below the snapshot's offset. Until that archive is active, nothing
+else is archived for the partition. `incoming_archive` describes the steps on disk, and what a crash leaves behind at each.
 """
 
 from __future__ import annotations
@@ -142,7 +142,7 @@ class SnapshotArchives:
             ranges = ", ".join(f"{start} up to {end}" for start, end in made.gaps)
             self._report(
                 f"partition {number}: the archive that came with the snapshot of offset {offset} begins at offset "
-                f"{manifest.start_offset}; this copy keeps what it has from before, and neither has offsets {ranges}"
+                f"{manifest.start_offset}; this replica keeps its own earlier files, and neither archive has offsets {ranges}"
             )
 
     async def receive_none(self, number: int, offset: int) -> None:
@@ -197,6 +197,8 @@ class SnapshotArchives:
             except ArchiveError as error:
                 await self._threads.run(incoming_archive.clear, disk)
                 self._counters.failures += 1
-                self._report(f"partition {number}: the archive that had come in is left out: {error}")
+                self._report(
+                    f"partition {number}: the archive received with the snapshot is skipped: {error}"
+                )
             archives.awaited.discard(number)
             await archives.open(number)

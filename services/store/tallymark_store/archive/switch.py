@@ -1,4 +1,4 @@
-"""Whether a store archives. A store with the archive off turns it on for its first erasure, while it runs (ADR 29)."""
+"""Tracks whether a store archives. A store with archiving disabled enables it at runtime for its first erasure (ADR 29)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
 
 class Archiving:
-    """What the parts of a store know of its archive. `checkpoints.purging` alone changes it, and only turns things on.
+    """What the parts of a store know of its archive. `checkpoints.erasure_purge` alone changes it, and only turns things on.
 
     Attributes:
         archiver: None while there is no archive.

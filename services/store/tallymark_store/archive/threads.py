@@ -1,4 +1,4 @@
-"""Threads for long work on archives, which end early when the store closes."""
+"""Runs long archive work in threads, which stop early when the store shuts down."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tallymark_store.partition.freeze import to_the_end
 
 
 class StoreClosingError(UnavailableError):
-    """The store closes: a thread has left its work unfinished, and no manifest lists the result."""
+    """The store is shutting down: a thread has left its work unfinished, and no manifest lists the result."""
 
     default_code = ErrorCode.CLOSED
 
@@ -40,4 +40,4 @@ class Threads:
     def check(self) -> None:
         """Raise StoreClosingError if the store closes. Long functions call this between two pieces of work."""
         if self._is_closing:
-            raise StoreClosingError("the store closes")
+            raise StoreClosingError("the store is shutting down")

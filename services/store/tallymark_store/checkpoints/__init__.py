@@ -1,30 +1,31 @@
-"""Checkpoints: all that a restart needs besides the log's end.
+"""Checkpoints: everything that a restart needs besides the tail of the log.
 
-On the disk:
+On disk:
 
-    checkpoint              a partition's newest checkpoint: its folder, manifest and names of files
-    checkpoint_contents     what a checkpoint has of a partition's state and totals
+    checkpoint              a partition's newest checkpoint: its folder, manifest and file names
+    checkpoint_contents     which parts of a partition's state and totals a checkpoint contains
     container               the format of state files and manifests
-    writing                 the files of a new checkpoint
+    writer                  writes the files of a new checkpoint
     id_files                files of event ids
     spilled_files           files of cells and alert records
-    incoming_checkpoint     the files of a snapshot that is coming in
-    wal_start               the state of the log that recovery begins at
-    soundness               finds damage in any of these files
+    incoming_checkpoint     the files of an incoming snapshot
+    wal_start               the saved log state at which recovery begins
+    integrity               detects damage in these files
 
-At a start:
+At startup:
 
-    recovery                from a data directory to partitions
-    restoring               from a checkpoint to one partition
+    recovery                recovers the partitions from a data directory
+    loader                  loads one partition from a checkpoint
 
-While a store serves:
+While the store is serving:
 
-    manifests               publishes checkpoints, and removes files that nothing needs
-    pins                    keep files that are read or written
-    checkpointer            takes checkpoints when they are due (`turns`)
+    manifests               publishes checkpoints, and removes unused files
+    pins                    protect files that are being read or written from removal
+    checkpointer            takes checkpoints when they are due (`schedule`)
     partition_checkpoint    takes the checkpoint of one partition
-    snapshot_publishing     makes a snapshot the newest checkpoint of a copy that has begun with it
-    recycling               drops the log below checkpoints and archives
-    id_spilling             event ids leave memory (`id_budget`); `id_merging` merges their files, `id_damage` mends them
-    spilling                cells and alert records leave memory (`spill_writing`); `spill_merging` merges their files
+    snapshot_publisher      publishes an installed snapshot as the replica's newest checkpoint
+    log_recycler            drops the part of the log that checkpoints and archives cover
+    erasure_purge           removes the data of erased accounts from the store's files
+    id_spiller              spills event ids (`id_budget`); `id_merger` merges their files, `id_damage` handles damaged files
+    spiller                 spills cells and alert records (`spill_writer`); `spill_merger` merges their files
 """

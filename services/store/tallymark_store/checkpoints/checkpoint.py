@@ -1,21 +1,21 @@
-"""A partition's newest checkpoint on disk: all that a restart needs besides the log from one offset on.
+"""A partition's newest checkpoint on disk: everything that a restart needs besides the log from one offset onwards.
 
 A partition's folder holds::
 
-    MANIFEST              lists the files of the newest checkpoint (a container of one MessagePack part)
+    MANIFEST              lists the files of the newest checkpoint (a container with one MessagePack part)
     state-<offset>        cells, sets, thresholds, alerts, schemas, producer windows, recent outcomes, times
-    ids-<from>-<to>       remembered event ids of events in [from, to) (`partition.dedup.id_file`)
-    cells-...             cells that have left memory (`spilling`)
-    alerts-...            alert records that have left memory, the oldest ones
-    in-...                files of a snapshot that is coming in (`incoming_checkpoint`)
+    ids-<from>-<to>       remembered ids of the events in [from, to) (`partition.dedup.id_file`)
+    cells-...             spilled cells (`spiller`)
+    alerts-...            spilled alert records, which are the oldest
+    in-...                files of an incoming snapshot (`incoming_checkpoint`)
 
-A checkpoint's files are written and synced, and then the folder is. The manifest is written under another name, synced
-and renamed, and the folder is synced again. Only then are the files removed that the new manifest doesn't list. So a crash
-at any step leaves the old manifest or the new one, with all of its files. While a store runs, only `manifests.Manifests`
-publishes and removes.
+A checkpoint's files are written and synced, and then the folder is synced. The manifest is written under a temporary name, synced
+and renamed, and the folder is synced again. Only then are files removed that the new manifest doesn't list. A crash at any step
+therefore leaves the old or the new manifest, with all of its files. In a running store, only `manifests.Manifests` publishes and
+removes files.
 
-The log may begin where a checkpoint ends. So the manifest also says what else must be known of the log below: who the
-members were, and the epoch and time of the last record.
+The log may begin where a checkpoint ends, so the manifest also records what else is needed from the earlier log: the membership,
+and the epoch and time of the last record.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The contents of a partition's checkpoint: what is taken from the judge's state and from the totals, at one offset.
+"""Collects the contents of a partition's checkpoint from the judge's state and the totals, at one offset.
 
-`fold.snapshots` says what the totals consist of. Event ids lie in files of their own (`id_files`). `restoring` puts the same
-contents into a partition again.
+`fold.snapshots` defines what the totals consist of. Event ids are stored in separate files (`id_files`). `loader` loads the same
+contents back into a partition.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""When checkpoints are taken, and the log below them dropped.
+"""Takes checkpoints when they are due, and drops the log below them.
 
-Each partition has its turn when it is due (`turns`), one partition at a time (`partition_checkpoint`). After that the log is
-dropped as far as no partition needs it (`recycling`), and files of event ids are merged beside all of this (`id_merging`).
+Due partitions (`schedule`) are checkpointed one at a time (`partition_checkpoint`). Afterwards the part of the log that no
+partition needs is dropped (`log_recycler`). Files of event ids are merged concurrently (`id_merger`).
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Checkpointer:
         pins: keep log and files from being removed.
         clock: for intervals.
         interval_s: a partition's checkpoint is due so long after the last, if anything was folded since.
-        events_max: each partition has a checkpoint in turn for so many events of all partitions; see `turns`.
+        events_max: each partition has a checkpoint in turn for so many events of all partitions; see `schedule`.
         id_budget: how much memory event ids may take.
         archiving: says whether the log is dropped: only as far as the archive has its events, if there is one.
         expire: called before the log is dropped: removes the pins of readers that have asked for nothing in a while.

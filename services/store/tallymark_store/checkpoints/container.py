@@ -1,6 +1,6 @@
-"""A file of named arrays and byte strings, each with its own checksum.
+"""The file format of checkpoints: named arrays and byte strings, each with its own checksum.
 
-Checkpoints are written in it. Little-endian::
+Little-endian::
 
     0   8 bytes  magic "TMKFILE1"
     8   u32      header length
@@ -8,9 +8,9 @@ Checkpoints are written in it. Little-endian::
     16  header   MessagePack list of [name, dtype description or None, shape, length, CRC-32C]
         data     the parts, one after another, in the header's order
 
-A part with dtype None is a byte string. Reading checks every checksum. Parts are read in pieces, so that each piece is still in
-the processor's cache when it is checked and copied. A large array may be left for later (`StoredArray`), and is then read to its
-place at once.
+A part with dtype None is a byte string. Reading verifies every checksum. Parts are read in pieces, so that each piece is still in
+the CPU cache when it is verified and copied. Reading a large array may be deferred (`StoredArray`); it is then read directly into
+its destination.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class StoredArray:
         self.shape = tuple(entry.shape)
         self.dtype = _dtype(entry.dtype)
         if min(self.shape, default=0) < 0 or math.prod(self.shape) * self.dtype.itemsize != entry.length:
-            raise ValueError(f"{entry.length} bytes are no array of the shape {entry.shape}")
+            raise ValueError(f"{entry.length} bytes don't match an array of shape {entry.shape}")
         self._read = read
         self._position = position
         self._entry = entry
@@ -140,7 +140,7 @@ def read_parts(
     try:
         return _parts(entries, read, size, position, later)
     except (ValueError, TypeError) as error:
-        raise ContainerError(f"the file's header makes no sense: {error}") from None
+        raise ContainerError(f"the file's header is invalid: {error}") from None
 
 
 def check(read: Read, size: int) -> None:
@@ -166,7 +166,7 @@ def _entries(read: Read, size: int) -> tuple[list[_SectionHeader], int]:
     try:
         return msgspec.msgpack.decode(header, type=list[_SectionHeader]), _HEAD.size + header_length
     except msgspec.DecodeError as error:
-        raise ContainerError(f"the file's header makes no sense: {error}") from None
+        raise ContainerError(f"the file's header is invalid: {error}") from None
 
 
 def _parts(

@@ -1,12 +1,12 @@
-"""Getting erased accounts out of a store's files, and saying what is left of them.
+"""Purges erased accounts from a store's files, and reports where their data still remains.
 
-Behind its record, an erasure has changed the state in memory, and the log gets nothing of the account any more. The remaining data lies in
-the log up to that record, in older checkpoints, and in the archive, whose files the archiver blanks. No record of the log is ever
-changed. Instead the log leaves its present segment, all partitions are archived and get checkpoints, and the old segments are dropped.
+Once an erasure's record is applied, the in-memory state is erased and no more data of the account is logged. Data remains in the
+log up to that record, in older checkpoints, and in the archive, whose files the archiver redacts. Log records are never modified.
+Instead, the log rolls over to a new segment, all partitions are archived and checkpointed, and the old segments are dropped.
 
-A store notes for each erasure a **mark**: the newest segment when its copy had folded the erasure, or when it had no copy. Records
-that were truncated, and those of discarded copies, lie in the segments up to that one as well. Marks are in memory only: after a start
-the store purges its log once more, and so relies on nothing that it has done before a crash.
+For each erasure the store records a **mark**: the newest segment at the time when its replica had folded the erasure, or when it
+had no replica. Truncated records and records of discarded replicas are also in segments up to the mark. Marks are kept only in
+memory: after a restart the store purges its log again, so it relies on nothing that it did before a crash.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _LEAVE_S: Final = 2.0  # the log may take so long to begin its next segment
 
 
 class _Marks(NamedTuple):
-    """The marks of one copy of a partition."""
+    """The marks of one replica."""
 
     copy_id: str  # "": the store has no copy
     segments: dict[int, int]  # by account
@@ -99,16 +99,16 @@ class Purger:
         marks = self._marks[number]
         partition = self._store.partitions.get(number) if marks.copy_id else None
         if partition is not None and partition.error is not None:
-            return [f"copy, which isn't served: {partition.error.message}"]
+            return [f"replica, which isn't served: {partition.error.message}"]
         offset = -1 if partition is None else partition.fold.erased.offset_of(account)
         if account not in marks.segments or (partition is not None and offset < 0):
-            return ["copy, which has yet to learn of the erasure"]
+            return ["replica, which hasn't applied the erasure yet"]
         try:
             places = await self._left_in_files(number, offset, marks.segments[account])
         except Exception as error:
             places = [f"disk, which can't be read: {error}"]
         if self._marks[number] is not marks or self._copy_id(number) != marks.copy_id:
-            return ["copy, which has begun anew"]
+            return ["replica, which was reset"]
         if places:
             self._due[number] = max(self._due.get(number, 0), marks.segments[account])
         return [*places, f"last purge failed: {self._problem}"] if places and self._problem else places
@@ -174,10 +174,12 @@ class Purger:
             archiver = await self._make_archiver()
             async with self._manifests.lock:
                 if self._is_receiving():
-                    raise UnavailableError("the archive is turned on once no snapshot is coming in")
+                    raise UnavailableError("archiving will be enabled once no snapshot is being received")
                 archiving.archiver = archiver
             self._run_archiver(archiver)
-            self._report("the archive is on from now on, whatever the setting says: an account was erased")
+            self._report(
+                "archiving is enabled from now on, regardless of the setting, because an account was erased"
+            )
         archiving.drops_log = True
 
     async def _purge(self) -> bool:

@@ -1,7 +1,7 @@
-"""How much memory event ids may take in a store, and which of them have to leave it.
+"""The memory budget for a store's event ids, and the choice of ids to spill.
 
-Pure. The budget is for all partitions together: their tables, and the memory that files of spilled ids take, which can't be given
-back. When the budget is exceeded, every partition gives up the same part of its memory, until four fifths of the budget are left.
+Pure. The budget covers all partitions: their tables, plus the memory overhead of spilled id files, which can't be freed. When the
+budget is exceeded, every partition frees the same fraction of its memory, until usage is down to four fifths of the budget.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _DUE_BYTES_MIN = 48 * 1024 * 1024  # no checkpoint is taken early for smaller ta
 
 
 class IdBudget:
-    """The memory for a store's event ids. `limit_bytes` None: there is no bound."""
+    """The memory for a store's event ids. `limit_bytes` None: there is no limit."""
 
     def __init__(self, limit_bytes: int | None) -> None:
         self.limit_bytes = limit_bytes

@@ -1,7 +1,7 @@
-"""What becomes of a file of event ids that can't be opened or merged.
+"""Handles a file of event ids that can't be opened or merged.
 
-A start would need the file. Where memory has its ids, the next checkpoint writes them to a new file. Where memory lacks them,
-the copy is damaged.
+A restart would need the file. If its ids are still in memory, the next checkpoint writes them to a new file. Otherwise the
+replica is damaged.
 """
 
 from __future__ import annotations

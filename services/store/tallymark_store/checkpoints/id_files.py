@@ -1,6 +1,6 @@
-"""A checkpoint's files of remembered event ids: opened, counted, and several made one.
+"""Opens, counts and merges a checkpoint's files of remembered event ids.
 
-The files' format is that of `partition.dedup.id_file`. Here a file that is missing or damaged is a `CheckpointError`.
+`partition.dedup.id_file` defines the file format. This module raises `CheckpointError` for a missing or damaged file.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""Merging the files of event ids, beside the checkpoints that write and list them.
+"""Merges files of event ids, concurrently with the checkpoints that write and list them.
 
-A thread makes one file of several neighbouring ones, a bounded piece of the work at a time. Checkpoints are taken meanwhile,
-and snapshots are sent and installed. `Manifests.lock` is held only to create the file, and to put it in the place of the
-others in the manifest that is the newest by then, if that still lists them. The new file is pinned until then, as no manifest
-lists it.
+A thread merges several adjacent files into one, in steps of limited size. Meanwhile checkpoints are taken, and snapshots are sent
+and installed. `Manifests.lock` is held only to create the output file, and to substitute it for the input files in the latest
+manifest, if that manifest still lists them. Until then the output file is pinned, because no manifest lists it.
 """
 
 from __future__ import annotations

@@ -1,16 +1,16 @@
-"""The files of a snapshot that is coming in, in the partition's checkpoint folder, under names of their own.
+"""Stages the files of an incoming snapshot, under temporary names in the partition's checkpoint folder.
 
-Files arrive as `in-<place>`, in pieces. When all files are there, synced and checked, `in-COMPLETE` is written: a container
-with the manifest that will be published. From then on a start can publish the snapshot (`finish`). Publishing gives the
-files the names that the manifest lists, and writes the manifest::
+Files arrive in pieces, as `in-<index>`. When all files are present, synced and verified, `in-COMPLETE` is written: a container
+with the manifest to publish. From then on, startup can publish the snapshot (`finish`). Publishing renames the files to the names
+in the manifest, and writes the manifest::
 
     in-0 in-1 ...                         the next start removes them
-    in-0 in-1 ... in-COMPLETE             the log is emptied, so that it begins at the snapshot, and synced
+    in-0 in-1 ... in-COMPLETE             the log is reset to begin at the snapshot, and synced
     state-<X> in-1 ... in-COMPLETE        the log begins at X, and no checkpoint reaches X: the next start publishes
     state-<X> ids-... in-COMPLETE MANIFEST
     state-<X> ids-... MANIFEST
 
-An offer comes from another store and isn't trusted: names of files only have to say what a checkpoint's names say.
+An offer comes from another store and isn't trusted: its file names may only express what a checkpoint's file names express.
 """
 
 from __future__ import annotations
@@ -100,15 +100,13 @@ def _check_numbers(offer: Offer) -> None:
         or len({node for node, _ in offer.members}) != len(offer.members)
         or not -1 <= offer.members_offset < offer.offset
     ):
-        raise RemoteProtocolError("a snapshot is offered with members that cannot be")
+        raise RemoteProtocolError("a snapshot is offered with invalid members")
     if any(not 0 < size <= FILE_BYTES_MAX or not 0 <= crc < 2**32 for _, size, crc in offer.files):
-        raise RemoteProtocolError("a snapshot is offered with a file of a size or checksum that cannot be")
+        raise RemoteProtocolError("a snapshot is offered with an invalid file size or checksum")
     if offer.archive is not None:
         size, crc = offer.archive
         if not 0 < size <= ARCHIVE_MANIFEST_BYTES_MAX or not 0 <= crc < 2**32:
-            raise RemoteProtocolError(
-                "a snapshot is offered with an archive of a size or checksum that cannot be"
-            )
+            raise RemoteProtocolError("a snapshot is offered with an invalid archive size or checksum")
 
 
 # ------------------------------------------------------------ files
@@ -130,7 +128,7 @@ def check_offered(disk: Disk, offer: Offer) -> None:
     """See that the files that have come in have the offer's lengths and checksums. Raises CheckpointError."""
     for place, (_, size, crc) in enumerate(offer.files):
         if measure(disk, incoming_name(place)) != (size, crc):
-            raise checkpoint.CheckpointError(f"file {place} of the snapshot is not the offered one")
+            raise checkpoint.CheckpointError(f"file {place} of the snapshot doesn't match the offer")
 
 
 def staged(manifest: checkpoint.Manifest) -> checkpoint.Manifest:

@@ -1,8 +1,8 @@
-"""Every byte of a checkpoint's files, checked before another store or a backup gets them.
+"""Verifies every byte of a checkpoint's files before they go to another store or a backup.
 
-Only starts read the state file. Files of cells, alerts and event ids are read where they lie, and only the blocks that are
-needed are compared with their checksums. A copy of such a file would carry its rot on, into all copies and each backup,
-before anybody reads it. So a store checks a checkpoint's files before it hands them out, and before it takes them over.
+The state file is read only at startup. Files of cells, alerts and event ids are read in place, and only the blocks that are
+needed are verified. Copying such a file could spread undetected corruption to every replica and backup. A store therefore
+verifies a checkpoint's files both before sending them and before adopting them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Loading a checkpoint into a new partition: for a start, for a snapshot, and to verify a stopped store."""
+"""Loads a checkpoint into a new partition: at startup, for a snapshot, or to verify a stopped store."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def restore(
     partition.judged.keeps_chunks = "keeps-chunks" in state
     if partition.applied != manifest.offset:
         raise checkpoint.CheckpointError(
-            f"the state file is of offset {partition.applied}, not {manifest.offset}"
+            f"the state file is for offset {partition.applied}, not {manifest.offset}"
         )
     partition.judged.outcomes = Outcomes.decode(state["outcomes"])
     times = state["times"]
@@ -73,13 +73,11 @@ def restore(
     try:
         partition.judged.names = AccountNames.of_parts(state)
     except (KeyError, ValueError, TypeError) as error:
-        raise checkpoint.CheckpointError(
-            f"the state file holds no sound names of accounts: {error}"
-        ) from None
+        raise checkpoint.CheckpointError(f"the state file holds no valid account names: {error}") from None
     try:
         partition.judged.ledger = restored_ledger(state, salt)
     except (KeyError, ValueError, TypeError, msgspec.DecodeError, RemoteProtocolError) as error:
-        raise checkpoint.CheckpointError(f"the state file holds no sound grants: {error}") from None
+        raise checkpoint.CheckpointError(f"the state file holds no valid grants: {error}") from None
     partition.judged.ledger.billings.use_rules(partition.fold.rules)
     partition.fold.billings.follow(partition.judged.ledger.billings, manifest.offset)
     _restore_ids(partition, disk, manifest, id_bytes)

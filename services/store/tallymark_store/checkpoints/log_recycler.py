@@ -1,9 +1,9 @@
-"""Dropping the log: segments go that no partition needs any more.
+"""Removes the log segments that no partition needs.
 
-All partitions share the log's segments, so a segment goes when no partition needs a record in it. A partition needs the
-records that lie above its newest checkpoint or above the end of its archive, and those that are pinned (`pins`). The order:
-checkpoints and archives of all partitions are durable; the indexes forget the records; the log's state without them is
-durable; a thread removes the files. A crash at any point leaves a log with everything that a checkpoint lacks.
+All partitions share the segments, so a segment is removed only when no partition needs any of its records. A partition needs the
+records above its newest checkpoint or above the end of its archive, and pinned records (`pins`). The order is: the checkpoints
+and archives of all partitions are durable; the indexes forget the records; the log's state without the records is durable; a
+thread removes the files. A crash at any point leaves a log that contains everything that the checkpoints lack.
 """
 
 from __future__ import annotations

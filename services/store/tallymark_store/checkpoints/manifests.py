@@ -1,8 +1,8 @@
-"""The manifests of a store's checkpoints. One object publishes them, and removes files that none of them lists.
+"""Publishes the manifests of a store's checkpoints, and removes files that no manifest lists. One object does both.
 
-Others write files and hand over the manifest that lists them. The order is always: the files are durable, the manifest is
-published, the copy's memory goes with it, and files that are not listed any more are removed, but for pinned ones (`pins`).
-So at each crash point the manifest on the disk has all of its files.
+Other components write files and pass in the manifest that lists them. The order is always: the files are durable, the manifest is
+published, the replica's in-memory state is updated to match, and unlisted files are removed unless pinned (`pins`). After a crash
+at any point, all files of the manifest on disk therefore exist.
 """
 
 from __future__ import annotations
@@ -150,7 +150,7 @@ class Manifests(Mapping[int, checkpoint.Manifest]):
             error = caught
         if not self._is_here(partition):
             checkpoint.discard(disk, keeps_spilled=True)
-            raise UnavailableError(f"this copy of partition {number} was discarded")
+            raise UnavailableError(f"this replica of partition {number} was discarded")
         if error is not None:
             raise error
         if found is not None:

@@ -1,12 +1,12 @@
-"""Taking the checkpoint of one partition while the store serves.
+"""Takes the checkpoint of one partition while the store is serving.
 
-The checkpoint is of one offset, the applied one. A thread copies the fold's arrays while nothing is folded. Producer windows
-are listed at once. Event ids never change once they are written, so they are gathered shard by shard, with the loop running
-in between. A thread writes and syncs the files.
+The checkpoint is taken at the applied offset. A thread copies the fold's arrays while folding is paused. Producer windows are
+listed in one step. Event ids never change once written, so they are collected shard by shard, yielding to the event loop in
+between. A thread writes and syncs the files.
 
-The judge goes on meanwhile, and newer records may have shaped the gathered state. So the manifest is published only when all records
-are committed that the judge had seen by then, and when this store's own disk has the log up to the offset: other stores may have been
-faster.
+The judge continues meanwhile, so newer records may have affected the collected state. The manifest is therefore published only
+when all records that the judge had seen by then are committed, and when this store's own disk holds the log up to the offset:
+other stores may have synced sooner.
 """
 
 from __future__ import annotations
@@ -180,7 +180,7 @@ class PartitionCheckpoints:
                 self._store.refuse(partition, DamagedError(f"partition {number}: {error}", partition=number))
                 return None
             # The damage was found while files were joined, and memory has all ids that are still needed.
-            _log.warning("writing all event ids of partition %d anew: %s", number, error)
+            _log.warning("rewriting all event ids of partition %d: %s", number, error)
         return await write(None, await self._gather_ids(partition, state.id_floor, state.manifest.offset))
 
     async def _wait_seen(self, partition: Partition, seen: int, generation: int) -> None:
@@ -200,6 +200,6 @@ class PartitionCheckpoints:
                     return
             replica = self._store.replicas.get(partition.partition)
             if self._store.wal.full and replica is not None and replica.epoch:
-                reason = "the log is full, and what is not committed keeps it so"
+                reason = "the log is full, and uncommitted records prevent freeing space"
                 self._store.replicating.call(partition.partition, replica.resign, reason)
                 raise _LeadershipGivenUpError(reason)

@@ -1,7 +1,7 @@
-"""Pins: they keep files of a partition from being removed while they are read or written.
+"""Pins, which protect a partition's files from removal while they are being read or written.
 
-Pure. The log below a checkpoint is dropped, and checkpoint files that no manifest lists are removed. A backup, a snapshot
-on its way to another store and a file that is still being written need such files for longer, so each of them has a pin.
+Pure. Normally the log below a checkpoint is dropped, and checkpoint files that no manifest lists are removed. A backup, an
+outgoing snapshot and a file that is still being written need such files for longer, so each holds a pin.
 """
 
 from __future__ import annotations

@@ -1,14 +1,14 @@
-"""From a data directory to partitions: the log, checkpoints, and the committed records that the log has beyond them.
+"""Recovers partitions from a data directory: opens the log, loads checkpoints, and replays the committed records after them.
 
-The log is the truth. Where a partition's log is whole, a checkpoint that is missing, damaged or unreadable only costs time:
-the partition is folded again from its first record. Where the log begins later, only the checkpoint has the state from
-before. Without a checkpoint that reaches the log's start the copy is damaged, unless a whole snapshot had come in when the
-process ended, which is published now. Damage in the log is another matter: its partitions are refused, with a sentence that
-says where the damage lies and what to do, and the others are served.
+The log is the source of truth. If a partition's log is complete, a missing, damaged or unreadable checkpoint only costs time: the
+partition is folded again from its first record. If the log begins later, only the checkpoint holds the earlier state. Without a
+checkpoint that reaches the log's start the replica is damaged, unless a complete snapshot arrived before the process ended, in
+which case recovery publishes it. Damage in the log itself is different: the affected partitions are refused, with a message that
+says where the damage is and what to do, and the other partitions are served.
 
-The log doesn't say which of its records are committed. A checkpoint holds committed records only, and the file REPLICAS notes
-the high watermark now and then. Where this is a partition's only copy, all records are committed, as a majority's disks have
-them when this one has. Records beyond that stay in the log and out of all state until a leader says that they are committed.
+The log doesn't record which of its records are committed. A checkpoint contains only committed records, and the REPLICAS file
+records the high watermark periodically. On a partition's only replica all records are committed, because its disk alone is a
+majority. Records not known to be committed stay in the log, and are not applied until a leader reports them committed.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Recovered(msgspec.Struct, frozen=True):
 
 
 class _UnreadableError(DamagedError):
-    """A file that a copy needs can't be read: a bad sector, or a failure of the disk that passes."""
+    """A file that a replica needs can't be read: a bad sector, or a transient disk failure."""
 
 
 def recover(
@@ -213,7 +213,7 @@ def _recover_partition(
 
 
 _BELOW = (
-    "the state below that offset was in the checkpoint only, and can't be counted again here; raw events from below are "
+    "the state below that offset was only in the checkpoint, and can't be recounted here; earlier raw events are "
     "in the archive, if there is one"
 )
 
@@ -255,7 +255,7 @@ def _load(
             return partition, None
         if foreign:
             # The checkpoint is most probably that log's, too. A wrong total that nobody notices is the worst that can happen.
-            raise checkpoint.CheckpointError("the start of the log that is kept beside it is another log's")
+            raise checkpoint.CheckpointError("the saved start state (wal-start) belongs to another log")
         if manifest.offset > partition.log_end:
             # A checkpoint is published only when its records are durable, so the log has lost acknowledged records.
             raise DamagedError(
@@ -305,7 +305,7 @@ def _newest(
             raise
         manifest, reason = None, str(error)
     if manifest is not None and manifest.offset < start:
-        reason = f"the checkpoint is of offset {manifest.offset}"
+        reason = f"the checkpoint is at offset {manifest.offset}"
         manifest = None
     if start > 0 and manifest is None:
         if incoming_checkpoint.is_noted(disk):
@@ -316,7 +316,7 @@ def _newest(
                 f"partition {number}: the log begins at offset {start}, and {reason}; {_BELOW}",
                 partition=number,
             )
-        report(f"partition {number}: the snapshot of offset {start} that had come in is in force now")
+        report(f"partition {number}: the received snapshot of offset {start} is now in use")
     incoming_checkpoint.clear(disk)
     return manifest
 
@@ -328,7 +328,7 @@ def _finish_archive(root: Disk, number: int, start: int, report: Callable[[str],
         incoming_archive.finish(disk, number, start)
     except ArchiveError as error:
         # The state doesn't need the archive, and nothing is added to an archive that ends below the log.
-        report(f"partition {number}: the archive that had come in is left out: {error}")
+        report(f"partition {number}: the archive received with the snapshot is skipped: {error}")
         incoming_archive.clear(disk)
 
 
@@ -338,4 +338,4 @@ def _remove_unlisted(disk: Disk, manifest: checkpoint.Manifest | None) -> None:
         if names := checkpoint.unlisted(disk.list(), manifest):
             checkpoint.remove(disk, names)
     except DiskError as error:
-        _log.warning("files that were left over could not be removed: %s", error)
+        _log.warning("leftover files could not be removed: %s", error)

@@ -1,13 +1,13 @@
-"""Which partitions' checkpoints are due.
+"""Decides which partitions are due for a checkpoint.
 
-Pure. A start folds the events that the log has beyond the checkpoints, so there must never be many of them. But a checkpoint
-writes all of a partition's cells, so there must not be many checkpoints either. Hence each partition has its turn once for as
-many events as there are cells in memory, or as a setting says, if those are more. So at most about a hundred bytes are written
-for each event.
+Pure. Startup folds the events logged after the checkpoints, so there must never be many such events. But a checkpoint writes all
+of a partition's cells, so checkpoints must not be frequent either. Each partition is therefore checkpointed once per N events,
+where N is the number of cells in memory or a configured number, whichever is larger. At most about a hundred bytes are then
+written per event.
 
-The partitions' turns come one after the other, not together. The partition whose turn it is has its whole share of those events
-beyond its checkpoint, the next one a part less, and the partition that had its turn last has hardly any. Many partitions have together half as many
-events beyond their checkpoints as if all turns came at once, for as many bytes that are written.
+The partitions' checkpoints are staggered. The partition that is due has its full share of the N events after its checkpoint, the
+next partition somewhat fewer, and the most recently checkpointed partition hardly any. With many partitions, this halves the
+events to replay compared with checkpointing all partitions at once, for the same number of bytes written.
 """
 
 from __future__ import annotations

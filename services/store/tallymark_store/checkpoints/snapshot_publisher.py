@@ -1,7 +1,7 @@
-"""Publishing the snapshot that a copy has begun with, once everything that goes with it is durable.
+"""Publishes the snapshot that a replica installed, once everything that it depends on is durable.
 
-The log that begins at the snapshot's offset is durable first, then the snapshot's archive is the copy's archive, and then
-its checkpoint is published. Until that, the files that came in are all of the copy's state on the disk.
+First the log that begins at the snapshot's offset becomes durable, then the snapshot's archive becomes the replica's archive, and
+then the snapshot's checkpoint is published. Until then, the received files are the replica's only state on disk.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Merging the files of cells and of alert records, so that reads look into few files.
+"""Merges files of spilled cells and alert records, so that reads touch few files.
 
-Neighbours of about one size become one file, the smallest first. Where the disk refuses, a merge is tried again later, the
-later the more often it has failed. Smaller files are merged meanwhile, and spilling goes on.
+Adjacent files of similar size are merged, smallest first. After a disk error the merge is retried, with a delay that grows with
+each failure. Meanwhile smaller files are still merged, and spilling continues.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""New files of cells and alert records, each pinned from its first byte until the fold reads from it.
+"""Writes new files of cells and alert records, and pins each from its first byte until the fold reads from it.
 
-Spilling and merging both write such files while the store serves.
+Both spilling and merging write such files while the store is serving.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class SpillWriter:
             UnavailableError: the copy was discarded, or is refused.
         """
         if self._partitions.get(partition.partition) is not partition or partition.error is not None:
-            raise UnavailableError(f"this copy of partition {partition.partition} was discarded")
+            raise UnavailableError(f"this replica of partition {partition.partition} was discarded")
 
     def cells(self, partition: Partition, *what: Any) -> contextlib.AbstractAsyncContextManager[SpilledFile]:
         """Write a file of units, and yield it; `what` are the last arguments of `write_cells`.

@@ -1,7 +1,7 @@
-"""Files of cells and alert records that have left memory: how they are written and opened, and which are merged.
+"""Writes and opens files of spilled cells and alert records, and chooses which to merge.
 
-The formats are those of `fold.unit_files` and `fold.alert_files`. A file that can't be written to its end is removed at once,
-and none is begun where the disk has no room for it: a full disk must not be kept full by failed attempts.
+`fold.unit_files` and `fold.alert_files` define the formats. A file that can't be completed is removed immediately, and no file is
+started without enough free space for it: failed attempts must not keep a full disk full.
 """
 
 from __future__ import annotations

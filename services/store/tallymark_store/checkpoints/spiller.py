@@ -1,16 +1,16 @@
-"""Spilling: cells and alert records leave memory for files, so that memory is bounded whatever the history.
+"""Spills cells and alert records from memory to files, so that memory use is bounded however long the history is.
 
-All partitions of a store share a budget. When their cells take more, the coldest go until they take 80 % of it, a
-bounded piece at a time (ADR 12):
+All partitions of a store share one budget. When their cells exceed it, the coldest cells are spilled until usage is down to 80 %
+of the budget, in steps of limited size (ADR 12):
 
-1. cold units are copied to a buffer, in slices with the loop running in between;
-2. a thread sorts them, writes them to a file beside the partition's checkpoint, and syncs it;
-3. the fold is given the file, and in slices the units that haven't changed since leave memory.
+1. cold units are copied to a buffer, in slices, yielding to the event loop in between;
+2. a thread sorts them, writes them to a file next to the partition's checkpoint, and syncs it;
+3. the fold receives the file, and the units that haven't changed meanwhile are evicted from memory, in slices.
 
-A cell in a file takes about 100 bytes of disk and 2 bytes of memory.
+A spilled cell takes about 100 bytes of disk and 2 bytes of memory.
 
-Alert records have a budget of their own. They never change, and the newest are asked for, so the oldest go. Files are merged
-by `spill_merging`. A file stays as long as the fold, the newest checkpoint or a pin needs it (`Manifests.remove_unlisted`).
+Alert records have a separate budget. They never change, and readers want the newest, so the oldest are spilled. `spill_merger`
+merges the files. A file stays for as long as the fold, the newest checkpoint or a pin needs it (`Manifests.remove_unlisted`).
 """
 
 from __future__ import annotations
@@ -145,8 +145,8 @@ class Spilling:
             return
         self._is_crowded = not self._is_crowded
         why = (
-            f"there is no memory for more events: sets of open periods and values of dimensions take {taken:,} bytes, more "
-            f"than memory_bytes allows; raise it, and start the store again"
+            f"there is no memory for more events: sets of open periods and dimension values use {taken:,} bytes, more "
+            f"than memory_bytes allows; raise it, and restart the store"
         )
         if self._is_crowded:
             _log.error("%s", why)

@@ -1,8 +1,8 @@
-"""The log's own state at a synced position, so that recovery reads only the log behind it.
+"""Saves and loads the log's state at a synced position, so that recovery reads only the log after that position.
 
-It lies beside the partitions' folders, and has an age of its own: neither needs the other. Once a part of the log was
-dropped, nothing else says where each partition's log begins, and no partition can be used without that. So from then on
-there are two copies of the file.
+The file is stored next to the partitions' folders, and is independent of their checkpoints: neither needs the other. Once part of
+the log is dropped, only this file records where each partition's log begins, and no partition is usable without it. From then on,
+two copies of the file are kept.
 """
 
 from __future__ import annotations

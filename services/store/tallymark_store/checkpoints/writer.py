@@ -1,8 +1,8 @@
-"""The files of a new checkpoint, written in a thread.
+"""Writes the files of a new checkpoint, in a thread.
 
-Event ids are by far the largest part, and an id never changes once it is written. So each checkpoint writes only the ids
-since the one before, and lists the older files again. Small files are merged beside that (`id_merging`). Where there are
-too many all the same, a checkpoint joins them itself, if there is room for that.
+Event ids are by far the largest part, and an id never changes once written. Each checkpoint therefore writes only the ids added
+after the previous checkpoint, and lists the older files again. Small files are merged in the background (`id_merger`). If there
+are still too many files, the checkpoint merges them itself, provided that the disk has space.
 """
 
 from __future__ import annotations

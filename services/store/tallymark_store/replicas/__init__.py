@@ -1,13 +1,14 @@
-"""Copies of partitions: which ones a store has, and how their files get to another store or a backup.
+"""The replicas that a store hosts, and the transfer of their files to another store or a backup.
 
-    hosting           takes copies up, and removes them
-    placement         which partitions this store shall have
-    loans             keep a partition's files while another store or a backup reads them
-    backups           the store's part of `tallymark cluster backup`; `packed_records` is the log in a backup
-    snapshots         which snapshots are sent and taken
-    sending           offers a snapshot, and sends its pieces
-    fetching          fetches the files of a snapshot (`transfers`)
-    installing        puts a snapshot in the place of a copy's log and state
+    hosted               creates, resets and removes replicas
+    placement            which partitions this store should host
+    loans                pins a partition's files while another store or a backup reads them
+    backups              the store's side of `tallymark cluster backup`
+    packed_records       the format of log records in a backup
+    snapshots            decides which snapshots are sent and accepted
+    snapshot_sender      offers a snapshot, and sends its pieces
+    snapshot_fetcher     fetches the files of a snapshot (`transfers` tracks the pieces)
+    snapshot_installer   replaces a replica's log and state with a snapshot
 
-Snapshots and backups have messages of their own, and lend files by the same loans.
+Snapshots and backups use separate messages, but both pin files through `loans`.
 """

@@ -1,20 +1,21 @@
-"""The store's part of `tallymark cluster backup`: a partition is lent as it is at one moment, and read piece by piece.
+"""The store's side of `tallymark cluster backup`: pins a partition as of one moment, and serves it in pieces.
 
-A partition's backup is made of its newest checkpoint, its archive's files, and its log from the first record that is left to
-the last one that was written at that moment, once that is committed. So it has every event that a receipt named before. That is
-one state, whatever happens meanwhile: committed records never change, and the loan (`loans`) keeps files and log.
+A partition's backup consists of its newest checkpoint, its archive files, and its log from the first remaining record to the
+last record written at that moment, once that record is committed. It therefore contains every event that an earlier receipt
+acknowledged. The backup is consistent whatever happens meanwhile: committed records never change, and a `loans.Loan` pins the
+files and the log.
 
-A backup borrows all partitions at the same moment, and reads them one after the other, which may take hours. So a loan begins
-without reading the checkpoint, and the calls come in this order::
+A backup pins all partitions at the same moment and then reads them one by one, which may take hours. Pinning therefore doesn't
+read the checkpoint, and the calls arrive in this order::
 
-    StoreBackup(token)        lends the partition, and lists the archive's files
-    StoreBackupRead           reads the log; the last call releases it
-    StoreBackup(is_kept)      checks the checkpoint's files, and lists them
-    StoreBackupRead           reads files; the last call ends the loan
+    StoreBackup(token)        pins the partition, and lists the archive files
+    StoreBackupRead           reads the log; the last call unpins it
+    StoreBackup(is_kept)      verifies the checkpoint files, and lists them
+    StoreBackupRead           reads files; the last call unpins them
 
-A move borrows a partition in the same way, and then follows it by loans of the log alone (`StoreBackup.log_from`).
+A move pins a partition in the same way, and then follows it by pinning only the log (`StoreBackup.log_from`).
 
-Backup commands of earlier releases name no token. They get all files listed at once.
+The backup commands of earlier releases send no token. For them, all files are listed at once.
 """
 
 from __future__ import annotations
@@ -87,7 +88,7 @@ class Backups:
             return await self._list_checkpoint(self._asked(call.token))
         number = call.partition
         if len(call.token) > _TOKEN_CHARACTERS_MAX or self._loans.get(call.token) is not None:
-            raise InvalidRequestError("a backup's token is short, and its own")
+            raise InvalidRequestError("the backup token is too long or already in use")
         if call.log_from >= 0:
             return await self._lend_log(call)
         partition = self._store.serving(number)
@@ -118,7 +119,7 @@ class Backups:
             if not call.token:
                 await self._loans.check(loan)
             if self._store.serving(number) is not partition:
-                raise UnavailableError(f"this copy of partition {number} was discarded")
+                raise UnavailableError(f"this replica of partition {number} was discarded")
             self._loans.open(loan)
         except BaseException:
             self._loans.end(loan)
@@ -138,7 +139,9 @@ class Backups:
     def _begin_loan(self, token: str, partition: Partition, log_start: int) -> Loan:
         loan = self._loans.begin(token, partition, TERMS, log_start=log_start)
         if loan is None:
-            raise UnavailableError("this store keeps as much for other backups as it may; try again later")
+            raise UnavailableError(
+                "this store has reached its limit of data pinned for other backups; try again later"
+            )
         return loan
 
     async def _lend_log(self, call: StoreBackup) -> BackupPlan:
@@ -177,7 +180,7 @@ class Backups:
         if start == 0 or not {archives.NAME, archives.LACKS} & set(names):
             return ""  # the partition never had an archive, or its log has everything
         if archives.NAME in names:
-            return "archiving is off, and the archive that there is gets no new events"
+            return "archiving is off, and the existing archive gets no new events"
         return "it was restored without its archive"
 
     async def read(self, call: StoreBackupRead) -> BackupPiece:
@@ -195,7 +198,7 @@ class Backups:
             return BackupPiece(b"")
         length = min(call.length, PIECE_BYTES_MAX)
         if length < 0 or call.position < 0 or call.skip < 0:
-            raise InvalidRequestError("a piece of a backup has a length, and a place")
+            raise InvalidRequestError("the length, position and skip of a backup read must not be negative")
         if call.has_log:
             self._loans.release_log(loan)
             return BackupPiece(b"")
@@ -203,14 +206,16 @@ class Backups:
             return await self._read_log(loan, call, length)
         file = next((file for file in loan.files if file.name == call.name), None)
         if file is None or call.position > file.size:
-            raise InvalidRequestError(f"{call.name!r:.80} is no file of this backup, or not so long")
+            raise InvalidRequestError(
+                f"{call.name!r:.80} is not a file of this backup, or the position is beyond its end"
+            )
         return BackupPiece(await self._read_file(loan, file, call.position, length))
 
     def _asked(self, token: str) -> Loan:
         loan = self._loans.asked(token, TERMS)
         if loan is None:
             raise UnavailableError(
-                "the files of this backup are not kept any more: begin again", retriable=False
+                "the files of this backup are not pinned any more: begin again", retriable=False
             )
         return loan
 
@@ -250,11 +255,11 @@ class Backups:
         partition = self._store.partitions.get(number)
         index = self._store.wal.partitions.get(number)
         if partition is None or index is None or not loan.log_start <= offset <= loan.log_end:
-            raise InvalidRequestError("the log of this backup does not reach there")
+            raise InvalidRequestError("the offset is outside the log of this backup")
         if offset < index.log_start:
             raise _gone(number)
         if not index.is_boundary(offset):
-            raise InvalidRequestError("no record begins there")
+            raise InvalidRequestError("no record begins at that offset")
         epoch, append_ns = index.epoch_before(offset), index.append_ns_before(offset)
         data, next_offset, next_skip = await self._offload(
             self._packed, number, offset, loan.log_end, call.skip, length

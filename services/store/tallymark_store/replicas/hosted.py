@@ -1,7 +1,7 @@
-"""The copies of partitions on a store: taken up, begun anew, removed.
+"""Creates, resets and removes the replicas that a store hosts.
 
-A copy's id, its log, its checkpoint and its state in memory belong together. Where one of them is lost, the others are
-discarded. Replicas and leaders decide what becomes of a copy; here it is done.
+A replica's id, log, checkpoint and in-memory state belong together: if one is lost, the others are discarded. The replication
+state machines decide what happens to a replica, and this module carries it out.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ WATERMARKS_EVERY = 5  # so many looks later the high watermarks are recorded aga
 
 
 class HostedReplicas:
-    """The copies on one store.
+    """The replicas on one store.
 
     Args:
         store: the driver.
@@ -85,9 +85,9 @@ class HostedReplicas:
             # A copy that was begun after the log was lost is as good as any: its records lie in the present log.
             damage = ""
             if file.is_lost(number):
-                damage = "its log is gone: another one was begun in its place"
+                damage = "its log is gone: a new log replaced it"
             elif number in older:
-                damage = "the data directory is older than what this store has noted: it was put back from a backup"
+                damage = "the data directory is older than this store's record at the coordinator: it was restored from a backup"
             self._add(number, state, foundings.get(number), damage)
 
     def _add(self, number: int, state: DurableState, founding: Membership | None, damage: str) -> None:
@@ -129,7 +129,7 @@ class HostedReplicas:
     async def _take_up(self, number: int) -> None:
         store, coordination = self._store, self._coordination
         if number in store.replicas and not await self._settle_removal(number):
-            raise UnavailableError(f"partition {number}: the copy that was removed is still there")
+            raise UnavailableError(f"partition {number}: the removed replica is still present")
         item = await coordination.registration(number)
         copy = None if item is None else decode_value(ReplicaRecord, item)
         registered = "" if copy is None or copy.is_removed else copy.copy_id
@@ -150,7 +150,7 @@ class HostedReplicas:
             # perhaps somebody only forgot to mount its disk.
             state = DurableState(registered, is_damaged=True)
             store.replicating.persist(number, state)  # the next start knows of the damage from the beginning
-            damage = "its files are gone, though the copy is registered"
+            damage = "its files are gone, though the replica is registered"
         else:
             state = begun or DurableState(self._new_copy_id())
             store.replicating.persist(number, state)
@@ -158,7 +158,9 @@ class HostedReplicas:
                 number, state.copy_id, item, is_founded=founding is not None
             ) and not await self._is_registered(number, state.copy_id):
                 store.replicating.persist(number, None)
-                raise UnavailableError(f"partition {number}: its founding or its copies have just changed")
+                raise UnavailableError(
+                    f"partition {number}: its founding members or its replicas just changed"
+                )
         self._add(number, state, founding, damage)
         replica = store.replicas[number]
         store.replicating.call(number, replica.set_wish, coordination.assignment(number))
@@ -202,7 +204,7 @@ class HostedReplicas:
                     async with self._snapshots.installer.changing(number):
                         await self._settle_removal(number)
             except (TallymarkError, DiskError) as error:
-                _log.warning("removed copies are left where they are for now: %s", error)
+                _log.warning("removed replicas can't be deleted yet: %s", error)
 
     async def _settle_removal(self, number: int) -> bool:
         """Discard a copy that a leader has removed, or take the leader's mark back; return False to be called again.
@@ -226,7 +228,7 @@ class HostedReplicas:
         ):
             return await coordination.take_back_removal(removal, replica.copy_id)
         if replica.is_contending:
-            store.replicating.call(number, replica.resign, "this copy was removed")
+            store.replicating.call(number, replica.resign, "this replica was removed")
             return False
         store.replicating.silence(number)
         try:
@@ -235,7 +237,7 @@ class HostedReplicas:
         finally:
             store.replicating.speak(number)
         store.forget(number)
-        self._report(f"partition {number}: this copy was removed")
+        self._report(f"partition {number}: this replica was removed")
         coordination.tell_leader(number)  # no replica is left that could give up a leader key of this node
         return await coordination.unregister_copy(removal)
 

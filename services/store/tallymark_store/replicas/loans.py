@@ -1,8 +1,8 @@
-"""Loans: a partition's files are kept as they are while another store or a backup reads them, piece by piece.
+"""Pins a partition's files while another store or a backup reads them in pieces. One reader's pinned files are a `Loan`.
 
-Snapshots (`sending`) and backups (`backups`) have messages of their own, and lend files here. A loan pins the files of the
-newest checkpoint, and the log from an offset on. The files are checked before anybody reads them. Files of the archive may be
-lent, too. A loan ends when its reader says so, when the reader has asked for nothing in a while, or with the copy.
+Snapshots (`snapshot_sender`) and backups (`backups`) use separate messages, but both pin files here. A loan covers the files of
+the newest checkpoint, the log from a given offset, and optionally archive files. The files are verified before they are read.
+A loan ends when its reader releases it, when the reader has been idle for a while, or when the replica is discarded.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class LentFile(NamedTuple):
 
 
 class Loan:
-    """The files of one partition that are lent to a reader.
+    """The files of one partition that are pinned for one reader.
 
     Attributes:
         name: by which the reader asks.
@@ -179,7 +179,7 @@ class Loans:
             UnavailableError: the loan has ended, as the copy was discarded.
         """
         if self._loans.get(loan.name) is not loan:
-            raise UnavailableError(f"this copy of partition {loan.number} was discarded")
+            raise UnavailableError(f"this replica of partition {loan.number} was discarded")
         loan.is_ready = True
         loan.asked_ns = self._clock.monotonic_ns()
 

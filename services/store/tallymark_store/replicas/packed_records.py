@@ -1,4 +1,4 @@
-"""Records of the log as they travel and lie in a backup: a head, and the payload as it was logged.
+"""The format of log records in a backup, in transit and on disk: a header, then the payload exactly as it was logged.
 
 ::
 
@@ -53,7 +53,7 @@ def unpack_records(partition: int, data: memoryview) -> Iterator[tuple[RecordMet
     at = 0
     while at < len(data):
         if len(data) - at < _HEAD.size:
-            raise RemoteProtocolError("a packed record is cut short")
+            raise RemoteProtocolError("a packed record is truncated")
         crc, length, count, kind, epoch, base, append_ns, low, high = _HEAD.unpack_from(data, at)
         end = at + _HEAD.size + length
         if end > len(data) or google_crc32c.value(bytes(data[at + 4 : end])) != crc:

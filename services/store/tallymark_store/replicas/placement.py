@@ -1,7 +1,7 @@
-"""Which partitions this store holds: those that are assigned to it.
+"""Makes this store host the partitions that are assigned to it.
 
-A new cluster has no assignments yet, and its partitions have no first members. Every store writes both, as soon as enough
-stores and copies are registered; what one store has begun another one completes (`tallymark_runtime.cluster.placement`).
+A new cluster has no assignments, and its partitions have no founding members. Every store writes both as soon as enough stores
+and replicas are registered, so any store can complete what another store started (`tallymark_runtime.cluster.placement`).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ RETRY_S: Final = 0.2  # between attempts
 
 
 class Placement:
-    """Has this store take up the partitions that are assigned to it.
+    """Makes this store host the partitions that are assigned to it.
 
     Attributes:
         is_complete: every partition is assigned and founded.
@@ -60,7 +60,7 @@ class Placement:
                 try:
                     await self._establish()
                 except (TallymarkError, DiskError) as error:
-                    _log.warning("the partitions could not be taken up yet: %s", error)
+                    _log.warning("the assigned partitions could not be hosted yet: %s", error)
                 if not changed.is_set():
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(RETRY_S):
@@ -83,7 +83,7 @@ class Placement:
             try:
                 await self._copies.take_up(number)
             except (TallymarkError, DiskError) as error:
-                _log.warning("partition %d could not be taken up yet: %s", number, error)
+                _log.warning("partition %d could not be hosted yet: %s", number, error)
                 await asyncio.sleep(RETRY_S)
             else:
                 return

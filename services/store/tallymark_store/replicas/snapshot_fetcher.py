@@ -1,8 +1,8 @@
-"""Fetching the files of a snapshot from the store that has offered it.
+"""Fetches the files of a snapshot from the store that offered it.
 
-Messages go one way, as everywhere between stores: pieces are asked for, written as they come, and asked for again where they
-don't come (`transfers`). Where both stores have an archive, its files of the offsets below the snapshot are fetched, too, but
-for those that this store has already.
+Like all messages between stores, these are one-way: the fetcher requests pieces, writes them as they arrive, and requests
+missing pieces again (`transfers`). If both stores have an archive, it also fetches the archive files below the snapshot's
+offset that this store doesn't already have.
 """
 
 from __future__ import annotations
@@ -160,7 +160,7 @@ class Fetcher:
                     await news.wait()
             except TimeoutError:
                 if transfer.is_silent(self._clock.monotonic_ns()):
-                    raise GivenUpError(f"{transfer.leader} has sent no piece of it for long") from None
+                    raise GivenUpError(f"{transfer.leader} stopped sending the snapshot") from None
         transfer.check()
 
     def _ask(self, transfer: Transfer, file: int, position: int) -> None:
@@ -191,5 +191,5 @@ def _offered_archive(disk: Disk, size: int, crc: int, number: int, offset: int) 
     finally:
         file.close()
     if google_crc32c.value(data) != crc:
-        raise archives.ArchiveError("the archive's manifest is not the offered one")
+        raise archives.ArchiveError("the archive's manifest doesn't match the offer")
     return incoming_archive.offered(data, number, offset)

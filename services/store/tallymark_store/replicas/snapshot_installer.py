@@ -1,15 +1,14 @@
-"""Installing a snapshot whose files are here: it takes the place of a copy's log and state.
+"""Installs a fetched snapshot in place of a replica's log and state.
 
-1. The files' checksums are compared with the offer's, and the state is loaded beside the present one. That the files are whole
-   is noted durably (`checkpoints.incoming_checkpoint` and `archive.incoming_archive` draw the files of each step).
-2. In one step, between two messages, the log is emptied to begin at the snapshot's offset, the loaded state takes its place,
-   and the replica is told. The copy follows, acknowledges and votes from here on. Nothing of that counts before the emptied log
-   is on the disk, as with any log.
-3. Then the archive is published, and the checkpoint last. A process that ends before that has a log that begins where no
-   checkpoint reaches, and its next start publishes. A process that ends before the emptied log is on the disk finds the copy as
-   it was.
+1. The files' checksums are compared with those in the offer, and the new state is loaded alongside the current state. The files
+   are durably marked complete (`checkpoints.incoming_checkpoint` and `archive.incoming_archive` show the files at each step).
+2. Atomically, between two messages, the log is reset to begin at the snapshot's offset, the loaded state replaces the current
+   state, and the replica is notified. From then on the replica follows, acknowledges and votes. As with any log, none of this
+   takes effect until the reset log is on disk.
+3. The archive is published, and then the checkpoint. A crash before that leaves a log that begins beyond every checkpoint, and
+   the next start publishes the snapshot. A crash before the reset log is on disk leaves the replica unchanged.
 
-`Manifests.lock` is held for steps 2 and 3, so nobody takes, publishes or removes a checkpoint meanwhile.
+`Manifests.lock` is held for steps 2 and 3, so no checkpoint is taken, published or removed meanwhile.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ _ROOM_TRIES: Final = 30
 
 
 class Installer:
-    """Puts snapshots in the place of copies' logs and states.
+    """Replaces replicas' logs and states with snapshots.
 
     Args:
         store: the driver.
@@ -111,7 +110,7 @@ class Installer:
             if await self._try(transfer, disk, partition):
                 return
             await asyncio.sleep(_ROOM_S)
-        raise GivenUpError("the log has no room to begin with it")
+        raise GivenUpError("the log has no space to install the snapshot")
 
     def _load(self, transfer: Transfer, disk: Disk) -> Partition:
         """Return the state of a snapshot, beside the copy's present one."""
@@ -146,14 +145,14 @@ class Installer:
             if not self._is_wanted(transfer):
                 await self._offload(incoming_checkpoint.clear, disk)
                 await self.clear_archive(transfer.number)
-                raise GivenUpError("the copy doesn't need it any more")
+                raise GivenUpError("the replica doesn't need the snapshot any more")
             if not is_complete:
-                raise checkpoint.CheckpointError("files of the snapshot that had come in are gone")
+                raise checkpoint.CheckpointError("files of the received snapshot are missing")
             try:
                 self._replace(transfer, partition)
             except BackpressureError as error:
                 _log.warning(
-                    "partition %d: no room to begin with a snapshot: %s", transfer.number, error.message
+                    "partition %d: no space to install a snapshot: %s", transfer.number, error.message
                 )
                 return False
             await self._publish(transfer, partition)
@@ -187,7 +186,7 @@ class Installer:
         store.replicating.call(
             number, replica.installed, offer.offset, Membership(members, offer.members_offset)
         )
-        _log.info("partition %d: began with the snapshot of offset %d", number, offer.offset)
+        _log.info("partition %d: installed the snapshot of offset %d", number, offer.offset)
 
     async def _publish(self, transfer: Transfer, partition: Partition) -> None:
         """Publish the snapshot, once the log that begins with it is on the disk."""
@@ -198,4 +197,4 @@ class Installer:
             )
         except (DiskError, checkpoint.CheckpointError) as error:
             # Whoever writes or removes checkpoint files next publishes first (`publish_late`), and so does a start.
-            _log.warning("partition %d: the snapshot is in force, but was not published: %s", number, error)
+            _log.warning("partition %d: the snapshot is installed, but was not published: %s", number, error)

@@ -1,7 +1,7 @@
-"""Sending snapshots: a leader offers its newest checkpoint to a copy that its log no longer reaches, and sends the files.
+"""Sends snapshots: a leader offers its newest checkpoint to a replica that is behind the start of the leader's log.
 
-The files are lent (`loans`) while the other store asks for them; that store also says how fast. Where there is an archive,
-its files of the offsets below the checkpoint go along, and events that the archive lacks are archived first.
+The files stay pinned (`loans`) while the receiver requests them, and the receiver sets the pace. If there is an archive, its
+files below the checkpoint's offset are sent too, and events that the archive still lacks are archived first.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Snapshots: a checkpoint of a copy that leads gets to a copy that the leader's log no longer reaches.
+"""Coordinates snapshots, which bring a leader's checkpoint to a replica that is behind the start of the leader's log.
 
-The replicas say which node is offered a snapshot (`offer`), and which offer is of use (`install`). `sending` does the leader's part,
-`fetching` and `installing` do the other store's part. This module decides which snapshot is taken, and when the next one is taken
-after a failure.
+The replicas decide which node is offered a snapshot (`offer`) and which offer is useful (`install`). `snapshot_sender` is the
+leader's side; `snapshot_fetcher` and `snapshot_installer` are the receiver's side. This module decides which snapshot to accept,
+and when to try the next one after a failure.
 """
 
 from __future__ import annotations

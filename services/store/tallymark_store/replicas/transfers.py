@@ -1,6 +1,6 @@
-"""A snapshot on its way to this store: which pieces to ask for, and which have come.
+"""Tracks the download of one snapshot: which pieces to request, and which have arrived.
 
-Pure. A few pieces are asked for at a time, at a bounded rate, and again when they don't come.
+Pure. A few pieces are requested at a time, at a limited rate. Pieces that don't arrive are requested again.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _BURST_NS: Final = 250_000_000  # a rate that wasn't used is saved up for no lon
 
 
 class GivenUpError(Exception):
-    """Nobody waits for a snapshot any longer; the next one that is offered may be taken at once."""
+    """The snapshot was abandoned; the next offer may be accepted immediately."""
 
 
 class Place(NamedTuple):
@@ -132,7 +132,7 @@ class Transfer:
     def check(self) -> None:
         """See that the snapshot is still wanted, after an await. Raises GivenUpError."""
         if self.is_dropped:
-            raise GivenUpError("it is not wanted any more")
+            raise GivenUpError("the snapshot is not needed any more")
 
     def is_silent(self, now_ns: int) -> bool:
         """Return whether nothing has come for so long that the snapshot is given up."""

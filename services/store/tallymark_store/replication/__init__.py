@@ -1,1 +1,1 @@
-"""Replication of one partition: the pure state machine. See docs/replication.md."""
+"""Replication of partitions: the pure state machine, and its driver. See docs/internals/replication.md."""

@@ -1,4 +1,4 @@
-"""Tasks that run beside their owner, and end with it."""
+"""Background tasks that end when their owner closes."""
 
 from __future__ import annotations
 

@@ -1,12 +1,13 @@
-"""The coordinator's records of partitions, as far as this store knows them, and the registrations of its own copies.
+"""Watches the coordinator's partition records, and registers this store's replicas there.
 
-The coordinator may be away at any moment. This store follows its records, and hears of each change when it is back.
+The coordinator may be unreachable at any time. The store watches the records, and learns of each change once the coordinator is
+back.
 
     leaders/<partition>          the node that leads, or is about to; `Replica.key_changed`
-    assignments/<partition>      the nodes that shall hold the partition; `Replica.set_wish`
+    assignments/<partition>      the nodes that should host the partition; `Replica.set_wish`
     founding/<partition>         the first members; `Replica.set_founding`
-    copies/<partition>/<node>    ids of copies, registered before the copies take part; `Replica.set_registered`
-    epoch_base                   the number that new epochs are counted from
+    copies/<partition>/<node>    replica ids, registered before the replicas participate; `Replica.set_registered`
+    epoch_base                   the number from which new epochs are counted
 """
 
 from __future__ import annotations
@@ -87,7 +88,7 @@ class RecordNews(Protocol):
 
 
 class Removal(NamedTuple):
-    """A leader's mark on a registration of this node: the copy is to be discarded."""
+    """A leader's mark on a registration of this node: the replica must be discarded."""
 
     item: KeyValue
     copy: ReplicaRecord
@@ -126,7 +127,7 @@ class _Followed(Catalog):
         try:
             callback(int(name), item)
         except RemoteProtocolError as error:
-            _log.warning("a record of the coordinator is passed over: %s", error.message)
+            _log.warning("ignoring a coordinator record: %s", error.message)
 
 
 class _FollowedBase(Catalog):
@@ -142,7 +143,7 @@ class _FollowedBase(Catalog):
 
 
 class Coordination:
-    """Follows the records, and registers this node's copies. `start` it, `close` it.
+    """Follows the records, and registers this node's replicas. `start` it, `close` it.
 
     Args:
         coordinator: of the cluster.
@@ -320,7 +321,7 @@ class Coordination:
                 try:
                     await self.register_copy(partition, copy_id)
                 except TallymarkError as error:
-                    _log.warning("the copy of partition %d could not be registered: %s", partition, error)
+                    _log.warning("the replica of partition %d could not be registered: %s", partition, error)
                     await asyncio.sleep(RETRY_S)
                 else:
                     return

@@ -1,7 +1,7 @@
-"""The driver of all replicas of a store: it tells them of messages, time, syncs and keys, and carries out their effects.
+"""Drives all replicas of a store: feeds them messages, time, syncs and key changes, and executes their effects.
 
-Calls into a replica go through `call`, one at a time: the effects of a call are carried out before the next call. Messages of
-one turn of the loop are gathered by peer and go out together at its end (`wire`). One timer of the loop serves all replicas.
+Calls into a replica go through `call`, one at a time: a call's effects are executed before the next call. The messages of one
+event loop iteration are grouped by peer and sent together at its end (`wire`). A single timer serves all replicas.
 """
 
 from __future__ import annotations
@@ -247,7 +247,7 @@ class Replicating:
         try:
             self.logs[number].reset()
         except BackpressureError as error:
-            _log.warning("partition %d: its copy cannot be removed now: %s", number, error.message)
+            _log.warning("partition %d: its replica cannot be removed now: %s", number, error.message)
             return False
         self.persist(number, None)
         for where in (
@@ -398,7 +398,7 @@ class Replicating:
 
     def _on_fault(self, number: int, effect: Fault) -> None:
         partition = self._partitions[number]
-        message = f"partition {number}: this copy cannot be trusted: {effect.reason}"
+        message = f"partition {number}: this replica cannot be trusted: {effect.reason}"
         _log.error("%s", message)
         if partition.error is None:
             error = WireError(int(ErrorCode.PARTITION_DAMAGED), False, message)
@@ -435,7 +435,9 @@ class Replicating:
                 self._let_go[number] = None
             self.logs[number].reset()
         except BackpressureError as error:
-            _log.warning("partition %d: the discarded copy cannot be emptied now: %s", number, error.message)
+            _log.warning(
+                "partition %d: the discarded replica cannot be emptied now: %s", number, error.message
+            )
             return False
         del self._reset_due[number], self._let_go[number]
         self._emptying.add(number)
@@ -493,7 +495,7 @@ class Replicating:
         if bundle.receiver != identity.node_id:
             raise RemoteProtocolError(f"this is {identity.node_id!r}, not {bundle.receiver!r}")
         if (sender and bundle.sender != sender) or bundle.sender == identity.node_id or not bundle.sender:
-            raise RemoteProtocolError(f"{bundle.sender!r} cannot be who speaks here")
+            raise RemoteProtocolError(f"{bundle.sender!r} is not a valid sender on this connection")
         known = self.fitness.rules_known
         self.fitness.heard(bundle.sender, bundle.standing)
         if self.fitness.rules_known is not known:

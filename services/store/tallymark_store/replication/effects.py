@@ -1,4 +1,4 @@
-"""Effects: what a replica has its driver do."""
+"""Effects: the actions that a replica asks its driver to perform."""
 
 from __future__ import annotations
 
@@ -65,13 +65,13 @@ class Truncated(NamedTuple):
 
 
 class Committed(NamedTuple):
-    """All records below are committed, and in this copy's log."""
+    """All records below are committed, and in this replica's log."""
 
     high_watermark: int
 
 
 class Discarded(NamedTuple):
-    """Discard the copy, whose new id is persisted: reset the log, forget all state, register the new copy id."""
+    """Discard the replica, whose new id is persisted: reset the log, forget all state, register the new replica id."""
 
     copy_id: str
 
@@ -94,7 +94,7 @@ class Install(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """This copy can't be trusted: it counts for nothing from now on, also after a restart."""
+    """This replica can't be trusted: it counts for nothing from now on, also after a restart."""
 
     reason: str
 
@@ -118,7 +118,7 @@ Effect = (
 
 
 class Role(enum.Enum):
-    """The role of a replica. See docs/replication.md for the transitions."""
+    """The role of a replica. See docs/internals/replication.md for the transitions."""
 
     # Obeys the leader that has its promise; also a learner, and a copy without any contact.
     FOLLOWER = "follower"

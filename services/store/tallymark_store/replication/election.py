@@ -1,7 +1,7 @@
-"""Candidacy: when a replica tries for the leader key, and how a candidate with a majority becomes the leader.
+"""Leader election: when a replica competes for the leader key, and how a candidate with a majority becomes the leader.
 
-The key gives the epoch, the promises exclude every lower one, and the most advanced log of a majority has every committed
-record.
+The key determines the epoch, the promises fence off all lower epochs, and the most advanced log in a majority contains every
+committed record.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ def key_changed(replica: ReplicaState, holder: str, epoch: int, now_ns: int) -> 
     elif replica.epoch and holder == "" and epoch >= replica.epoch:
         replica.step_down("the leader key was deleted", now_ns)
     elif replica.epoch and holder == replica.node_id and epoch > replica.epoch:
-        replica.step_down("the leader key was created anew", now_ns)
+        replica.step_down("the leader key was recreated", now_ns)
     if holder:
         replica.candidacy_ns = NEVER
     else:
@@ -155,7 +155,7 @@ def _evaluate(replica: ReplicaState, now_ns: int) -> None:
     while replica.role is Role.CANDIDATE and not replica.fetching:
         membership = replica.membership
         if not membership.has(replica.node_id, replica.copy_id):
-            replica.step_down("by the most advanced log, this copy is no member", now_ns)
+            replica.step_down("according to the most advanced log, this replica is not a member", now_ns)
             return
         granted = [
             (node, promise)
@@ -182,8 +182,8 @@ def _evaluate(replica: ReplicaState, now_ns: int) -> None:
         )
         if point < promise.log_start:
             replica.step_down(
-                f"what this log lacks from {point} on is no longer in that of {best}, which begins at "
-                f"{promise.log_start}: it has to lead",
+                f"the records that this log lacks from {point} on were dropped from the log of {best}, which begins at "
+                f"{promise.log_start}: that node must lead",
                 now_ns,
                 backoff_ns=waiting_times.resigned_ns(replica.config),
             )
@@ -203,7 +203,7 @@ def _begin(replica: ReplicaState, granted: list[tuple[str, Promised]], now_ns: i
     if known > replica.log.log_end:
         # A majority lacks committed records: going on would lose them silently.
         replica.fault(
-            f"the log of a majority ends at {replica.log.log_end}, below what was committed, {known}", now_ns
+            f"the log of a majority ends at {replica.log.log_end}, below the committed offset {known}", now_ns
         )
         return
     replica.announce_due_ns = replica.fetch_due_ns = NEVER
@@ -233,7 +233,7 @@ def on_fetched(
     replica.fetch_due_ns = NEVER
     if replica.log.log_end == end and replica.log.log_end < records[-1].end:
         replica.step_down(
-            "there is no room for what this log lacks",
+            "there is no space for the records that this log lacks",
             now_ns,
             backoff_ns=waiting_times.resigned_ns(replica.config),
         )

@@ -1,7 +1,7 @@
-"""A store's fitness to lead: by its clock, and by the room in its log.
+"""Decides whether a store is fit to lead, based on its clock and on the free space in its log.
 
-`peer_states` has the rules. `Fitness` acts on them: it gives up leaderships that this node can't exercise, and tells leaders
-which members couldn't either.
+`peer_states` defines the rules. `Fitness` applies them: it resigns leaderships that this node can't exercise, and tells leaders
+which other members are unfit.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ class Fitness:
             return False
         by_ns = by_ns or unfit_to_begin_by_ns(differences)
         if by_ns:
-            self._call(number, replica.resign, _clock_words(by_ns, "the members that were heard of"))
+            self._call(number, replica.resign, _clock_words(by_ns, "the reachable members"))
             return False
         return True
 
@@ -200,7 +200,7 @@ class Fitness:
             ):
                 best, best_end = node, progress.match_end
         if best:
-            _log.warning("partition %d: there is no room in the log: %s is to lead", number, best)
+            _log.warning("partition %d: the log is full: handing leadership to %s", number, best)
             self._call(number, replica.hand_over, best)
 
 
@@ -208,4 +208,4 @@ def _clock_words(by_ns: int, whose: str) -> str:
     if not by_ns:
         return ""
     side = "behind" if by_ns > 0 else "ahead of"
-    return f"this node's clock is {abs(by_ns) / 1e9:.1f} s {side} the clocks of {whose}: set it right"
+    return f"this node's clock is {abs(by_ns) / 1e9:.1f} s {side} the clocks of {whose}: correct the clock"

@@ -1,4 +1,4 @@
-"""Following: a replica takes records from a leader, promises epochs to candidates, and begins with snapshots."""
+"""The follower role: accepts records from a leader, promises epochs to candidates, and installs snapshots."""
 
 from __future__ import annotations
 
@@ -214,7 +214,7 @@ def installed(replica: ReplicaState, offset: int, membership: Membership, now_ns
     replica.has_caught_up = False
     founding = replica.history[:1] if replica.history and replica.history[0].offset < 0 else []
     replica.history = [membership] if membership.offset < 0 else [*founding, membership]
-    replica.why = f"began with a snapshot of offset {offset}"
+    replica.why = f"installed a snapshot of offset {offset}"
     replica.consider_candidacy(now_ns)
 
 
@@ -233,7 +233,7 @@ def on_rebuild(replica: ReplicaState, message: Rebuild) -> None:
     replica.effects.append(Persist(replica.state))
     replica.effects.append(Discarded(replica.state.copy_id))
     replica.role = Role.FOLLOWER
-    replica.why = "the damaged copy was discarded"
+    replica.why = "the damaged replica was discarded"
     replica.high_watermark = replica.durable_end = 0
     replica.has_caught_up = False
     replica.verified_epoch = replica.verified_end = 0

@@ -1,7 +1,7 @@
-"""The requests of replicas for keys at the coordinator.
+"""A queue for the replicas' requests to create and delete keys at the coordinator.
 
-Replicas ask for keys, and the coordinator's answers go to replicas. So a store and `LeasedKeys` need each other. Both are given
-this object: the store puts requests in, `LeasedKeys` takes them out.
+Replicas request keys, and the coordinator's responses go back to replicas, so the store and `LeasedKeys` depend on each other.
+Both are given this queue: the store adds requests, and `LeasedKeys` consumes them.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class DeleteKey(NamedTuple):
 
 
 class RegisterCopy(NamedTuple):
-    """Register this node's copy of a partition, which has begun anew."""
+    """Register this node's replica of a partition, which was reset."""
 
     partition: int
     copy_id: str

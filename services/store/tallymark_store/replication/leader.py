@@ -1,4 +1,4 @@
-"""Leading: the leader sends its log to the followers, and commits what a majority has on disk."""
+"""The leader role: sends the log to the followers, and commits what a majority has on disk."""
 
 from __future__ import annotations
 
@@ -281,7 +281,7 @@ def tick_leader(replica: ReplicaState, now_ns: int) -> None:
     """Send again what was lost, and make the changes that are due; step down where no majority answers."""
     if not _hears_majority(replica, now_ns):
         replica.step_down(
-            "no majority was heard within the lease time",
+            "no majority responded within the lease time",
             now_ns,
             backoff_ns=waiting_times.unanswered_ns(
                 replica.config, replica.rank() if replica.is_member else 0

@@ -1,9 +1,9 @@
-"""This store's lease at the coordinator, and the keys that live under it.
+"""Maintains this store's lease at the coordinator, and the keys attached to it.
 
     nodes/store/<node>     this store and its address
-    leaders/<partition>    the partitions that this store leads, or is about to lead; replicas ask for them (`KeyRequests`)
+    leaders/<partition>    the partitions that this store leads, or is about to lead; replicas request them (`KeyRequests`)
 
-The coordinator may be away at any moment. A call that fails is tried again for as long as its result is of use.
+The coordinator may be unreachable at any time. A failed call is retried for as long as its result is still needed.
 """
 
 from __future__ import annotations
@@ -131,7 +131,7 @@ class LeasedKeys:
                         await self._lease.grant()
                     break
                 except (TallymarkError, TimeoutError) as error:
-                    _log.warning("no lease can be had: %s", str(error) or "no answer in time")
+                    _log.warning("a lease could not be acquired: %s", str(error) or "timed out")
                     await asyncio.sleep(RETRY_S)
             # Replicas lead under the new lease already: it is renewed, however long the registration takes.
             self._background.spawn(self._register_again(self._lease.lease))
@@ -143,7 +143,7 @@ class LeasedKeys:
                 async with asyncio.timeout(CALL_S):
                     await self._register()
             except (TallymarkError, TimeoutError) as error:
-                _log.warning("this store could not be registered: %s", str(error) or "no answer in time")
+                _log.warning("this store could not be registered: %s", str(error) or "timed out")
                 await asyncio.sleep(RETRY_S)
             else:
                 return
@@ -153,7 +153,7 @@ class LeasedKeys:
             async with asyncio.timeout(CALL_S):
                 await self._coordinator.lease_revoke(lease)
         except (TallymarkError, TimeoutError) as error:
-            _log.info("the lease was not given back: %s", str(error) or "no answer in time")
+            _log.info("the lease was not released: %s", str(error) or "timed out")
 
     # ------------------------------------------------------------ leader keys
 

@@ -1,8 +1,8 @@
-"""Links to other stores over TCP: one connection to each, for bundles, one way.
+"""TCP links to other stores: one connection per peer, which carries bundles in one direction.
 
-Owns the connections, and knows nothing of what is in the bundles. A link connects when there is something to send, and
-again with a growing, jittered wait after it broke. Nothing is kept for later: a bundle is dropped while there is no
-link, or while too much waits in it already, and the replicas' own timers send again what matters.
+This module owns the connections, and knows nothing about the bundles' contents. A link connects when there is something to send,
+and reconnects with a growing, jittered backoff. Nothing is queued for later: a bundle is dropped if the link is down or its
+buffer is too full, and the replicas' own timers resend what matters.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class Peers:
                         self._links.pop(node_id, None)
                         link.abort_transport()
                     if isinstance(link.fault, RemoteProtocolError):
-                        _log.warning("the link to %s was cut: %s", node_id, link.fault.message)
+                        _log.warning("the link to %s was closed: %s", node_id, link.fault.message)
                 await asyncio.sleep(wait_s * (0.5 + self._rng.random()))
                 wait_s = min(2 * wait_s, BACKOFF_MAX_S)
         finally:
@@ -105,13 +105,13 @@ class Peers:
                 address, self._hello, owner=LinkOwner(), options=OPTIONS, timeout_s=CONNECT_S
             )
         except TallymarkError as error:
-            _log.debug("%s is not reached: %s", node_id, error.message)
+            _log.debug("%s is unreachable: %s", node_id, error.message)
             return None
         welcome = link.connection.welcome
         assert welcome is not None, "the handshake is done"
         if welcome.node_id == node_id:
             return link
-        _log.warning("%s was to be at %s, where %s is", node_id, address, welcome.node_id)
+        _log.warning("expected %s at %s, but found %s", node_id, address, welcome.node_id)
         link.abort_transport()
         return None
 

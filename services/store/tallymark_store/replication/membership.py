@@ -1,4 +1,4 @@
-"""The members of a partition's quorum: the bytes of a membership record, and the next change. Pure functions."""
+"""A partition's membership: encodes and decodes membership records, and chooses the next change. Pure functions."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def decode_members(data: bytes) -> tuple[Member, ...]:
 
 
 class ReplicaView(NamedTuple):
-    """A node's copy, as the leader knows it."""
+    """A node's replica, as the leader knows it."""
 
     copy_id: str  # "" while it was not heard of
     is_alive: bool  # heard of within a lease time, undamaged

@@ -1,4 +1,4 @@
-"""Changes that a leader makes: it adds or removes a member, hands over, or lets a damaged copy begin anew."""
+"""Changes that a leader initiates: adding or removing a member, handing over leadership, or rebuilding a damaged replica."""
 
 from __future__ import annotations
 

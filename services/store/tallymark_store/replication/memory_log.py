@@ -1,4 +1,4 @@
-"""The `Log` port in memory: for tests, and for reading what the port means."""
+"""An in-memory implementation of the `Log` port, for tests and as a readable reference for the port's semantics."""
 
 from __future__ import annotations
 

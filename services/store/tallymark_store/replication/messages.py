@@ -1,7 +1,7 @@
-"""Messages between the replicas of a partition. Every message is one way and may be lost, doubled or late.
+"""Messages between the replicas of a partition. Every message is one-way, and may be lost, duplicated or delayed.
 
-Offsets are exclusive ends where they are called ends. A `tail` tells where a log's last epochs end, oldest first:
-two logs agree up to the lower end of the highest epoch that both have.
+An offset that is called an end is exclusive. A `tail` lists where a log's last epochs end, oldest first: two logs agree up to the
+lower of their ends for the highest epoch that both contain.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ class Mismatch(Message, frozen=True, gc=False):
 
 
 class Rebuild(Message, frozen=True, gc=False):
-    """A leader with a majority tells a damaged copy to discard itself and begin anew as a learner."""
+    """A leader with a majority tells a damaged replica to discard itself and restart as a learner."""
 
     epoch: int
     copy_id: str  # the damaged copy's
@@ -144,7 +144,7 @@ class Offer(Message, frozen=True, gc=False):
 
 
 class Ask(Message, frozen=True, gc=False):
-    """A copy asks the leader that has offered a snapshot for a piece of a file."""
+    """A replica asks the leader that has offered a snapshot for a piece of a file."""
 
     snapshot: str
     file: int  # its place in the offer; -1: no piece, but the copy still wants the snapshot

@@ -1,12 +1,12 @@
-"""Other stores' clocks and room, and the rule of log time.
+"""Tracks the clocks and free log space of other stores, and defines which clocks may set log time.
 
-Appends are stamped with the leader's wall time, and log time never goes back: the windows of event ids and producers go by
-it, and it seals periods. So a leader whose clock is more than `CLOCK_DIFFERENCE_MAX_NS` from the clocks of a majority stamps
-nothing, and lets others lead.
+Appends are stamped with the leader's wall clock, and log time never moves backwards: it drives the windows of event ids and
+producers, and it seals periods. A leader whose clock differs from a majority's clocks by more than `CLOCK_DIFFERENCE_MAX_NS`
+therefore stamps nothing, and lets another member lead.
 
-A peer's clock is kept as its distance from this node's monotonic time, so a step of the own wall clock shows at once. The
-time in a bundle is old by the bundle's way: the largest distance within a second counts, as its bundle was the quickest.
-Pure: time is an argument.
+A peer's clock is stored as its offset from this node's monotonic time, so a step of the local wall clock is detected immediately.
+The timestamp in a bundle is stale by the bundle's transit time, so the largest offset within a second is used: its bundle was the
+fastest. Pure: time is an argument.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class _Peer:
 
 
 class PeerStates:
-    """The last messages of each peer about its clock and its room, by node id.
+    """The last messages of each peer about its clock and its free log space, by node id.
 
     Attributes:
         low_ns, high_ns: while this node's wall time less its monotonic time lies between them, no clock that was ever heard

@@ -1,6 +1,6 @@
-"""The port between a replica and its log, and values that replicas and their driver share.
+"""The port between a replica and its log, and the value types that replicas share with their driver.
 
-The log's methods never wait. Records are durable only once the driver says so (`Replica.synced`).
+The log's methods never block. Records are durable only once the driver reports it (`Replica.synced`).
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Log(Protocol):
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """A copy that counts for the quorum."""
+    """A replica that counts for the quorum."""
 
     node_id: str
     copy_id: str

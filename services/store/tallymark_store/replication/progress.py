@@ -1,4 +1,4 @@
-"""A leader's record of one other copy: which records it has, and which are on their way to it."""
+"""A leader's view of one other replica: which records the replica has, and which are in flight to it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import deque
 
 
 class Progress:
-    """The state of one other copy, as the leader knows it."""
+    """The state of one other replica, as the leader knows it."""
 
     __slots__ = (
         "allowance_bytes",

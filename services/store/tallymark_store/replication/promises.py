@@ -1,24 +1,25 @@
-"""REPLICAS: the file with the state of a store's copies that must outlive every crash, besides their logs.
+"""The REPLICAS file: the state of a store's replicas that must survive every crash, apart from their logs.
 
-For each partition with a copy here, it has the `DurableState` (copy id, highest promise, a known high watermark) and the id
-of the log with the copy's records. A log that was lost and begun anew has another id, so the copies of the lost log are known
-to be gone. `save` returns once the state is durable, and is called before any message that relies on it. The file also counts
-the store's starts: a disk that was put back from a backup has fewer.
+For each local replica, the file holds the `DurableState` (replica id, highest promise, a known high watermark) and the id of the
+log that contains the replica's records. A log that was lost and recreated has a different id, which shows that the replicas of
+the lost log are gone. `save` returns once the state is durable, and is called before sending any message that relies on it. The
+file also counts the store's starts: a disk that was restored from a backup has a lower count.
 
-The file is made once, with room for all partitions of a cluster, and has two slots of `SLOT_BYTES`. A save writes the first
-slot, syncs, and writes the second. So a replica can make a promise on a full disk, and at any moment one of the slots is
-whole. A slot is, little-endian::
+The file is created once, with space for all partitions of a cluster, and has two slots of `SLOT_BYTES`. A save writes the first
+slot, syncs, and writes the second. A replica can therefore make a promise on a full disk, and one slot is always intact. The
+layout of a slot, little-endian::
 
     0   8s   magic "TMREPLC1"       16  u32  length of the body
     8   u64  sequence of the save   20  u32  CRC-32C of [0, 20) and the body
-    24       the body, MessagePack: (log id, life, list of (partition, state, log id of this copy))
+    24       the body, MessagePack: (log id, life, list of (partition, state, log id of this replica))
 
-The magic is "TMREPLC2" once some log here follows newer rules (`fold.rules`). A store of a release that knows only the first rules
-would read such a log and count on by the first ones. It takes this file for damaged instead, and doesn't start.
+The magic is "TMREPLC2" once any local log uses newer rules (`fold.rules`). A release that knows only the first rules would read
+such a log and keep counting by the first rules. The changed magic makes that release treat this file as damaged, and refuse to
+start.
 
-Reading takes the whole slot with the higher sequence. No message relied on a torn first slot, as the second had not been
-written; and where one slot is damaged later, the other one has the same state. With neither whole, the promises are unknown:
-every copy here counts as damaged.
+Reading uses the intact slot with the higher sequence. No message relied on a torn first slot, because the second slot was not yet
+written; and if one slot is damaged later, the other holds the same state. If neither is intact, the promises are unknown, and
+every local replica counts as damaged.
 """
 
 from __future__ import annotations
@@ -89,7 +90,9 @@ class ReplicasFile:
         slots = [self._file.read(slot * SLOT_BYTES, SLOT_BYTES).tobytes() for slot in (0, 1)]
         whole = [item for slot in slots if (item := _parse(slot)) is not None]
         if not whole:
-            raise ReplicasFileError(f"{NAME} is damaged: what its copies have promised is not known")
+            raise ReplicasFileError(
+                f"{NAME} is damaged: the epochs that this store's replicas promised are not known"
+            )
         self._sequence, body = max(whole, key=lambda item: item[0])
         self.log_id = body.log_id
         self.life = body.life

@@ -1,13 +1,13 @@
-"""The replica of one copy of a partition: who leads, and what is committed. Pure; see docs/replication.md.
+"""The state machine of one replica, which decides who leads and what is committed. Pure; see docs/internals/replication.md.
 
-A method that takes `now_ns` (monotonic, of this process life) may add to `effects`. After each such call the driver takes
-these and carries them out, in order, before the next call. `follower`, `election` and `leader` have the three parts that a
-copy may play. Transitions of the role:
+A method that takes `now_ns` (monotonic, valid within this process) may add to `effects`. After each such call the driver takes
+the effects and executes them, in order, before the next call. `follower`, `election` and `leader` implement the three roles of a
+replica. Role transitions:
 
     FOLLOWER --key created--> CANDIDATE --majority, most advanced log--> STARTING --start committed--> LEADER
         ^                         |                                         |                            |
         +-----<--- higher epoch, no majority within the lease, key or lease lost, handed over ---<-------+
-    any --damage--> DAMAGED --Rebuild of a leader--> FOLLOWER, as another copy, a learner
+    any --damage--> DAMAGED --Rebuild from a leader--> FOLLOWER, as a learner with a new replica id
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from tallymark_store.replication.replica_state import ReplicaState
 
 
 class Replica(ReplicaState):
-    """The state machine of one copy.
+    """The state machine of one replica.
 
     Args:
         partition: its number.
@@ -69,9 +69,11 @@ class Replica(ReplicaState):
             RemoteProtocolError: the message makes no sense; nothing has changed.
         """
         if message.partition != self.partition:
-            raise RemoteProtocolError(f"a message for partition {message.partition} came to {self.partition}")
+            raise RemoteProtocolError(
+                f"a message for partition {message.partition} arrived at partition {self.partition}"
+            )
         if records and not isinstance(message, Append | Fetched):
-            raise RemoteProtocolError("records came with a message that has none")
+            raise RemoteProtocolError("records arrived with a message type that carries none")
         match message:
             case Append():
                 follower.on_append(self, sender, message, records, now_ns)

@@ -1,7 +1,7 @@
-"""The state of a replica: its role, its promises, and its log.
+"""The state of a replica: its role, its promises and its log.
 
-The functions in `follower`, `election`, `membership_changes` and `leader` step it, each module for one part that a copy may play.
-Nothing here waits: methods change the state and add to `effects`, which the driver carries out.
+The functions in `follower`, `election`, `membership_changes` and `leader` advance this state, each module for one part of the
+protocol. Nothing here blocks: methods change the state and add to `effects`, which the driver executes.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def members_of(record: Record) -> tuple[Member, ...]:
 
 
 class ReplicaState:
-    """State of one copy; see the module."""
+    """State of one replica; see the module."""
 
     def __init__(
         self,
@@ -320,7 +320,7 @@ class ReplicaState:
         """Cut the log; where that would cut committed records, note a fault and return False. Raises BackpressureError."""
         if new_end < self.high_watermark:
             self.fault(
-                f"the leader's log parts from this one at {new_end}, below the high watermark {self.high_watermark}",
+                f"the leader's log diverges from this log at {new_end}, below the high watermark {self.high_watermark}",
                 now_ns,
             )
             return False
@@ -347,12 +347,10 @@ class ReplicaState:
                 or meta.count < 1
                 or meta.epoch < epoch
             ):
-                raise RemoteProtocolError(
-                    f"partition {self.partition}: records that do not follow each other"
-                )
+                raise RemoteProtocolError(f"partition {self.partition}: the records are not consecutive")
             if meta.epoch > epoch_max:
                 raise RemoteProtocolError(
-                    f"partition {self.partition}: a record of a later epoch than its leader's"
+                    f"partition {self.partition}: a record has a later epoch than its leader"
                 )
             if meta.kind == RecordKind.MEMBERSHIP:
                 members_of(record)

@@ -1,6 +1,6 @@
-"""How long a replica waits before it tries for the leader key again, after it was deposed or did not become the leader.
+"""Election backoff: how long a replica waits before competing for the leader key again, after it was deposed or lost an election.
 
-How long the other replicas wait for a silent leader is the lease's time, the setting `lease_ttl_seconds`.
+The time that other replicas wait for an unresponsive leader is the lease duration, set by `lease_ttl_seconds`.
 """
 
 from __future__ import annotations

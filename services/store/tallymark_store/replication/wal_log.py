@@ -1,6 +1,6 @@
-"""One partition's log in the write-ahead log, as its replica sees it: the `Log` port's real twin.
+"""The production implementation of the `Log` port: one partition's records in the write-ahead log.
 
-The log's index tells how much of it is durable (`PartitionIndex.durable_end`).
+The log's index records how much of the log is durable (`PartitionIndex.durable_end`).
 """
 
 from __future__ import annotations

@@ -1,15 +1,15 @@
-"""The bytes between stores: bundles of replicas' messages, with the messages' records.
+"""The wire format between stores: bundles of replica messages and their records.
 
-A bundle holds all messages of one store to another at the end of one turn of its loop, for all partitions, and is the body of
-one REPLICATE frame. Little-endian::
+A bundle contains all messages that one store sends to another at the end of one event loop iteration, for all partitions. It is
+the body of one REPLICATE frame. Little-endian::
 
-    0   u32  CRC-32C of the bytes behind it up to the records' payloads
+    0   u32  CRC-32C of the following bytes, up to the records' payloads
     4   u32  length of the head
     8        the head: MessagePack of `Envelope` (cluster, sender, receiver, the sender's clock and
-            room, the messages)
+            free log space, the messages)
         records' payloads, one after another, in the order of the head
 
-Beside each message the head carries its records' metas, `_META.size` bytes each::
+With each message, the head carries the metadata of its records, `_META.size` bytes each::
 
     0   i64  epoch               40  i64  highest event time
     8   i64  base offset         48  u32  length of the payload
@@ -18,8 +18,8 @@ Beside each message the head carries its records' metas, `_META.size` bytes each
     24  i64  append time
     32  i64  lowest event time
 
-Pure: no socket, no clock. Whatever the bytes of a peer are, `decode` gives a bundle that makes sense or raises
-`RemoteProtocolError`. `Transport` is the port by which bundles travel: one way, and never surely.
+Pure: no socket, no clock. For any bytes from a peer, `decode` either returns a valid bundle or raises `RemoteProtocolError`.
+`Transport` is the port that carries bundles: one-way, and without a delivery guarantee.
 """
 
 from __future__ import annotations
@@ -242,7 +242,7 @@ def _check(message: AnyMessage, metas: bytes) -> None:
             raise RemoteProtocolError(f"malformed bundle: {name} is {value}")
     tail = getattr(message, "tail", ())
     if len(tail) > _TAIL_MAX or any(not 0 <= x < 2**63 for pair in tail for x in pair):
-        raise RemoteProtocolError("malformed bundle: a tail is too long, or makes no sense")
+        raise RemoteProtocolError("malformed bundle: a tail is too long or invalid")
 
 
 # Fields of messages that are epochs or offsets, and so from 0 to 2^63-1.
@@ -276,11 +276,13 @@ def _record(
     epoch, base, count, kind, append_ns, low_ns, high_ns, length, checksum = fields
     end = at + length
     if length > PAYLOAD_BYTES_MAX or end > len(view):
-        raise RemoteProtocolError("malformed bundle: a record is longer than what is left, or than allowed")
+        raise RemoteProtocolError(
+            "malformed bundle: a record is longer than the remaining bytes or the limit"
+        )
     if epoch < 0 or base < 0 or append_ns < 0 or not 0 < count <= _COUNT_MAX or base + count >= 2**63:
-        raise RemoteProtocolError("malformed bundle: a record's numbers make no sense")
+        raise RemoteProtocolError("malformed bundle: a record's metadata is invalid")
     if kind not in _KINDS:
-        raise RemoteProtocolError(f"malformed bundle: there are no records of kind {kind}")
+        raise RemoteProtocolError(f"malformed bundle: unknown record kind {kind}")
     payload = view[at:end]
     if crc_of_parts(0, [payload]) != checksum:
         raise RemoteProtocolError(f"malformed bundle: the record at offset {base} fails its checksum")

@@ -1,4 +1,4 @@
-"""A successor's share of what a checkpoint has of accounts beside their totals: names, the ledger, corrections and erasures. Pure."""
+"""Splits the per-account state of a checkpoint, other than totals: names, the ledger, corrections and erasures. Pure."""
 
 from __future__ import annotations
 

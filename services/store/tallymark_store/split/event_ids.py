@@ -1,7 +1,7 @@
-"""The successors' files of remembered ids.
+"""Splits a partition's files of remembered event ids among its successors.
 
-An id is a hash, and doesn't tell its account. The archive does, by the offset of the id's event. Where the archive has dropped that
-event, every successor gets the id, which matches no event of another account.
+An id is stored as a hash, which doesn't reveal the account. The account is found in the archive, by the offset of the id's event.
+If the archive dropped that event, every successor gets the id; it can't match an event of another account.
 """
 
 from __future__ import annotations

@@ -1,16 +1,16 @@
-"""One old partition on its way into its successors: a copy that follows the log, and the files that are written from it.
+"""Splits one source partition: keeps a replica that follows its log, and writes the successors' files from that replica.
 
-The steps, each of which may take long and belongs into a thread, one at a time:
+Each step may take long. Run the steps in a thread, one at a time:
 
-    add_archived    for each file of the old archive
-    begin           with the old checkpoint
-    take            the log's records, again and again
-    split_cold      once: the cells of periods and days that are over go to the successors
-    flush           raw events and event ids go to the successors; `take` does that by itself when many wait
-    finish          the successors get checkpoints and manifests at the log's end; again after further records
+    add_archived    once for each file of the source archive
+    begin           starts from the source checkpoint
+    take            applies log records; called repeatedly
+    split_cold      once: writes the cells of past periods and days to the successors
+    flush           writes raw events and event ids to the successors; `take` also does this when many are pending
+    finish          writes the successors' checkpoints and manifests at the log's end; repeat it after further records
 
-So `finish` writes only the state that is in use, however old the partition is. A successor gets no record of the old log: its own log
-begins behind the checkpoint.
+`finish` therefore writes only the active state, however old the partition is. A successor gets no records of the source log: its
+own log begins at the end of the checkpoint.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The successors' archives: each file of the old archive becomes a file of each successor, with the same range of offsets."""
+"""Splits a partition's archive: each source file becomes one file per successor, with the same offset range."""
 
 from __future__ import annotations
 

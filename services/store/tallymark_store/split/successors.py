@@ -1,4 +1,4 @@
-"""The successors of a partition, and which of them has an account or an event. A successor is known by its place among them."""
+"""The successors of a partition, and which of them owns an account or an event. A successor is identified by its index."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""The successors' totals: cells, sets and thresholds, in a file and in memory, with the dimension values that they use.
+"""Splits a partition's totals: cells, sets and thresholds, in files and in memory, with the dimension values that they use.
 
-The old partition's files of cells are split once, while the old cluster serves. The switch splits only the cells in memory, which take
-the place of older ones in the files, as in any store.
+The source partition's cell files are split once, while the source cluster is still serving. The cutover splits only the cells in
+memory, which supersede older cells in the files, as in any store.
 
-A free value that only erased accounts of a successor use gets another text there: the later erasure of the value's last account
-reaches only that account's partition.
+An undeclared ("free") dimension value that only erased accounts of a successor use has its text replaced in that successor,
+because a later erasure of the value's last account reaches only that account's partition.
 """
 
 from __future__ import annotations

@@ -1,16 +1,16 @@
-"""Reads the files of a stopped store again, and counts its events again.
+"""Offline verification: checks the files of a stopped store, and recounts its events.
 
-directory        one store's folder as a whole
-partition_check  one partition: checkpoint, archive, recount
-log_files        the segments of the log, byte by byte
-archived_files   the files of an archive, by themselves and against the log
-recount          totals of billing periods from archived events
-differences      which totals of two states differ
-row_hashes       hashes of archived events
-overlay_disk     a disk that recovery can run on without a change
-scratch_room     files for a recount that is larger than memory
-findings         what was found
-advice           what to do about it
+directory        verifies one store's data directory
+partition_check  verifies one partition: checkpoint, archive, recount
+log_files        verifies the log's segments, byte by byte
+archived_files   verifies archive files, on their own and against the log
+recount          computes billing period totals from archived events
+differences      finds the totals that differ between two states
+row_hashes       hashes archived events
+overlay_disk     lets recovery run without changing the disk
+scratch_room     temporary files for a recount that exceeds memory
+findings         the report
+advice           what the operator should do about each finding
 """
 
 from tallymark_store.verify.directory import StoreDirectory, verify_store

@@ -1,6 +1,7 @@
-"""What to do about findings: advice for each cause, which fits what a start does with the damage.
+"""Advice to the operator for each cause of a finding, consistent with how startup handles that damage.
 
-A start counts damaged state again if the log is whole. Otherwise other copies bring the partition back, or a backup does.
+If the log is complete, startup rebuilds damaged state from it. Otherwise the partition is restored from other replicas or a
+backup.
 """
 
 from __future__ import annotations
@@ -8,82 +9,83 @@ from __future__ import annotations
 from typing import Final
 
 _RESTORE: Final = (
-    "restore the newest backup into a new directory, and keep this one: what came later can be sent again from its archive "
-    "(docs/operations.md)"
+    "restore the newest backup into a new directory, and keep this one: later events can be resent from its archive "
+    "(docs/guides/back-up-and-restore.md)"
 )
 
 DIRECTORY: Final = (
-    f"no server starts on this directory. Put back the file that is named, if you have it; else {_RESTORE}. A store of a "
-    f"cluster on etcd gets an empty directory instead, and other stores fill it"
+    f"no server starts on this directory. Put the named file back if you have it; otherwise {_RESTORE}. In a "
+    f"cluster on etcd, start the store with an empty directory instead: the other stores refill it"
 )
-VERSION: Final = "the log was written by another version of Tallymark: start that one"
+VERSION: Final = "the log was written by another version of Tallymark: start that version"
 MIXED: Final = "no server starts while files of another log are in the log's folder: move them elsewhere"
-REPLICAS: Final = "start the server: it mends REPLICAS by itself"
-WAL_START: Final = "start the server: it goes by the copy of wal-start, or reads the whole log, and the next checkpoint writes it again"
+REPLICAS: Final = "start the server: it repairs REPLICAS automatically"
+WAL_START: Final = "start the server: it uses the backup copy of wal-start or reads the whole log; the next checkpoint rewrites it"
 TAIL: Final = (
-    "start the server, stop it, and verify again: what a crash has cut short at the log's end is gone then, and what is "
+    "start the server, stop it, and verify again: the start drops an incomplete write at the end of the log, so anything "
     "still found is damage"
 )
 UNNEEDED: Final = (
-    "the log has lost no record: what is damaged is none. The server can be started; this is found until that file of the "
-    "log is dropped"
+    "the log has lost no record: the damage is outside the records. You can start the server; the finding remains until that "
+    "log segment is dropped"
 )
 DEFECT: Final = (
-    "files that are as they were written say something else than the events they were made of: that is a defect of "
-    "Tallymark. Keep this directory as it is, and report what was found"
+    "undamaged files disagree with the events that they were built from: this is a bug in "
+    "Tallymark. Keep this directory as it is, and report the findings"
 )
 OTHER: Final = (
-    f"keep this directory as it is; where other stores have its partitions, start it empty; else {_RESTORE}"
+    f"keep this directory as it is; if other stores have its partitions, start this store with an empty directory; "
+    f"otherwise {_RESTORE}"
 )
 
 
 def cluster_file(path: str, cluster_id: str) -> str:
     """Return advice for a damaged CLUSTER file: it only has the cluster's id, which the coordinator knows, too."""
-    return f"no server starts without {path}: write {cluster_id} into it, without an end of line; nothing is lost"
+    return f"no server starts without {path}: write {cluster_id} into it, without a trailing newline; nothing is lost"
 
 
 def refused(partition: int) -> str:
     """Return advice for a copy whose log is damaged, or whose checkpoint is damaged while the log's beginning is gone."""
     return (
         f"partition {partition} is refused, from the next start on or as soon as the damage is read, and the others are "
-        f"served. Where other stores have copies of it, just start this one: they bring it back. Where this is the only "
-        f"copy, {_RESTORE}"
+        f"served. If other stores have replicas of it, just start this store: they restore it. If this is the only "
+        f"replica, {_RESTORE}"
     )
 
 
 def counted_again(partition: int) -> str:
     """Return advice for a damaged checkpoint beside a whole log."""
     return (
-        f"partition {partition}: nothing is lost, as its log is whole. Move its folder checkpoints/p-{partition:04d} out of "
-        f"this directory, and start the server: it counts everything again from the log"
+        f"partition {partition}: nothing is lost, as its log is complete. Move its folder checkpoints/p-{partition:04d} out of "
+        f"this directory, and start the server: it recounts everything from the log"
     )
 
 
 def archived_again(partition: int) -> str:
     """Return advice for a damaged archive beside a whole log."""
     return (
-        f"partition {partition}: nothing is lost, as its log is whole. Move its folder archive/p-{partition:04d} out of this "
-        f"directory, and start the server: it makes the archive again from the log"
+        f"partition {partition}: nothing is lost, as its log is complete. Move its folder archive/p-{partition:04d} out of this "
+        f"directory, and start the server: it rebuilds the archive from the log"
     )
 
 
 def _archive_given_up(partition: int) -> str:
     return (
-        f"move the folder archive/p-{partition:04d} out of this directory, and keep it: any reader of Parquet reads what is "
-        f"left. The next start begins another one where the log begins. Where `archive_url` is set, copy what lies there "
-        f"before that: a server removes what its manifest doesn't list"
+        f"move the folder archive/p-{partition:04d} out of this directory, and keep it: any Parquet reader can read what is "
+        f"left. The next start creates a new archive from the start of the log. If `archive_url` is set, copy the remote files "
+        f"first: the server removes files that its manifest doesn't list"
     )
 
 
 def archive_file_lost(partition: int) -> str:
     """Return advice for a damaged file that is the only place of old raw events."""
     return (
-        f"partition {partition}: its totals are right, and old raw events can't be read. A backup may have the file, as "
+        f"partition {partition}: its totals are correct, but old raw events can't be read. A backup may have the file, as "
         f"objects/archive-{partition:04d}/<checksum>-<length>-<name>: copy it here under its name while the server is "
-        f"stopped, and verify again. Without one, {_archive_given_up(partition)}"
+        f"stopped, and verify again. Without a backup, {_archive_given_up(partition)}"
     )
 
 
 def archive_lost(partition: int) -> str:
     """Return advice for an archive without a readable manifest."""
-    return f"partition {partition}: its totals are right, and old raw events can't be read: {_archive_given_up(partition)}"
+    return f"partition {partition}: its totals are correct, but old raw events can't be read: {_archive_given_up(partition)}"

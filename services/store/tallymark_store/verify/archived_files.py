@@ -1,9 +1,9 @@
-"""Verifies the files of an archive, by themselves and against the log.
+"""Verifies archive files, on their own and against the log.
 
-Length and checksum show that a file is as it was written. Further checks show that it was written rightly: its rows are in order
-and within the file's offsets and times, and no offset is in it twice. Where the log still has the offsets, the log is archived
-again in memory, slice by slice, and hashes of the rows are added up and compared. So memory holds a row group, a slice, and the
-offsets of one file. Events that may have been dropped after their retention time are left out on both sides, and counted.
+Length and checksum show that a file is unchanged. Further checks show that it was written correctly: its rows are sorted, lie
+within the file's offset and time ranges, and contain no offset twice. If the log still holds the offsets, it is archived again
+in memory, slice by slice, and the sums of the row hashes are compared. Memory therefore holds one row group, one slice and the
+offsets of one file. Events that retention may have dropped are excluded on both sides, and counted.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class ArchiveFiles:
         names = disk.list()
         if manifests.NAME not in names:
             for name in names:
-                report.note(f"{folder}/{name} is listed by no manifest, and means nothing")
+                report.note(f"{folder}/{name} is listed by no manifest, and is ignored")
             return
         try:
             file = disk.open(manifests.NAME)
@@ -95,7 +95,7 @@ class ArchiveFiles:
         if self.manifest.partition != number:
             self._find(
                 manifests.NAME,
-                "the archive is of another partition",
+                "the archive belongs to another partition",
                 expected=number,
                 found=self.manifest.partition,
             )
@@ -106,11 +106,11 @@ class ArchiveFiles:
         }
         if self.away:
             report.note(
-                f"{len(self.away)} files of {folder} are at the archive's home only, and were not looked at"
+                f"{len(self.away)} files of {folder} are only in remote storage, and were not checked"
             )
         for name in names:
             if name not in listed:
-                report.note(f"{folder}/{name} is not listed by the manifest, and means nothing")
+                report.note(f"{folder}/{name} is not listed by the manifest, and is ignored")
 
     @property
     def is_sound(self) -> bool:
@@ -156,7 +156,7 @@ class ArchiveFiles:
     def _check_file(self, file: ArchiveFile) -> None:
         size, crc = checksum(self._disk, file.local_name)
         if size != file.bytes:
-            self._find_damage(file.name, "the file has another length", expected=file.bytes, found=size)
+            self._find_damage(file.name, "the file has the wrong length", expected=file.bytes, found=size)
             return
         if crc != file.crc32c:
             self._find_damage(
@@ -168,7 +168,7 @@ class ArchiveFiles:
         low, high = 2**63 - 1, -(2**63)
         for table in tables_of(open_file(self._disk, file.local_name)):
             if not table.schema.equals(file_schema()):
-                self._find(file.name, "the file has other columns")
+                self._find(file.name, "the file has the wrong columns")
                 return
             keys = [table.column(name).to_numpy() for name in SORT_KEY]
             if not _is_sorted(keys, before):
@@ -176,12 +176,14 @@ class ArchiveFiles:
             before = tuple(int(key[-1]) for key in keys)
             partitions = table.column("partition").to_numpy()
             if self._rules is not None and (partitions != self._rules.origins(self._number, keys[3])).any():
-                self._find(file.name, "rows are of another partition")
+                self._find(file.name, "rows belong to another partition")
             low, high = min(low, int(keys[2].min())), max(high, int(keys[2].max()))
             offsets.append(keys[3])
         found = np.concatenate(offsets) if offsets else np.empty(0, np.int64)
         if len(found) != file.rows:
-            self._find(file.name, "the file has another number of rows", expected=file.rows, found=len(found))
+            self._find(
+                file.name, "the file has the wrong number of rows", expected=file.rows, found=len(found)
+            )
             return
         found.sort()
         if found[0] < file.start_offset or found[-1] >= file.end_offset:
@@ -194,12 +196,12 @@ class ArchiveFiles:
         twice = np.flatnonzero(np.diff(found) == 0)
         if len(twice):
             self._find(
-                file.name, f"{len(twice)} events are in the file twice, first that of {found[twice[0]]}"
+                file.name, f"{len(twice)} events are in the file twice, the first at offset {found[twice[0]]}"
             )
         if (low, high) != (file.min_time_ns, file.max_time_ns):
             self._find(
                 file.name,
-                "event times are not those that the manifest says",
+                "event times don't match the manifest",
                 expected=f"{file.min_time_ns} to {file.max_time_ns}",
                 found=f"{low} to {high}",
             )
@@ -242,7 +244,7 @@ class ArchiveFiles:
             if gone > item.events or (is_all and gone < item.events):
                 self._find(
                     manifests.NAME,
-                    f"not so many events of metric {item.metric!r} as were written down as dropped are missing",
+                    f"the number of missing events of metric {item.metric!r} differs from the number recorded as dropped",
                     expected=item.events,
                     found=gone,
                 )
@@ -291,7 +293,7 @@ class ArchiveFiles:
         named = self._differences(file, source, names, first, end)
         self._find(
             file.name,
-            f"what it holds of the offsets from {first} up to {end} is not what the log accepted: offsets "
+            f"its events from offset {first} up to {end} differ from those that the log accepted: offsets "
             f"{', '.join(map(str, named[:NAMED_MAX])) or 'unknown'}",
             expected=f"{int(said.rows[different[0]])} events",
             found=f"{int(rows[different[0]])} events",
@@ -347,7 +349,7 @@ def log_tables(
                 taken.take(*run)
             except MalformedError as error:
                 raise DamagedError(
-                    f"partition {number}: a record from offset {start} on makes no sense: {error}",
+                    f"partition {number}: a record from offset {start} on is malformed: {error}",
                     partition=number,
                 ) from error
         yield start, taken.tables()

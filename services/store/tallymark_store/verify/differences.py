@@ -1,4 +1,4 @@
-"""Names the totals that differ between two states of a partition at one offset, by account, metric and time."""
+"""Reports the totals that differ between two states of a partition at the same offset, by account, metric and time."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def report_differences(running: Partition, recounted: Partition, folder: str, re
     for total in found[:NAMED_MAX]:
         report.find(
             f"the running total of account {total.account}, metric {total.code!r}, in the period from "
-            f"{total.start_ns} ns is not what its events say",
+            f"{total.start_ns} ns doesn't match its events",
             file=folder,
             partition=number,
             expected=total.recounted,
@@ -53,7 +53,7 @@ def report_differences(running: Partition, recounted: Partition, folder: str, re
     for part in {**one, **other}:
         if one.get(part) != other.get(part) and not (part == _TOTALS and report.count > before):
             report.find(
-                f"the digest of {part} in the checkpoint is not that of a recount",
+                f"the digest of {part} in the checkpoint doesn't match the recount",
                 file=folder,
                 partition=number,
                 expected=other.get(part),
@@ -82,14 +82,14 @@ def _report_days(
         key = account, slot, start, combination
         report.find(
             f"the total of account {account}, metric {recounted.schemas.record(slot).schema.code!r}, on the day from "
-            f"{start} ns, dimensions {list(combination)}, is not what its events say",
+            f"{start} ns, dimensions {list(combination)}, doesn't match its events",
             file=folder,
             partition=number,
             expected=other.get(key, "none"),
             found=one.get(key, "none"),
         )
     if len(keys) > NAMED_MAX:
-        report.find(f"{len(keys) - NAMED_MAX} further totals of days differ", file=folder, partition=number)
+        report.find(f"{len(keys) - NAMED_MAX} further daily totals differ", file=folder, partition=number)
 
 
 _Key = tuple[int, int, int, tuple[str, ...]]

@@ -1,14 +1,14 @@
-"""Verifies the folder of a stopped store: that every byte is as it was written, and that every total is what its events say.
+"""Verifies a stopped store's data directory: every byte is as it was written, and every total matches its events.
 
-It looks at CLUSTER and REPLICAS, at the log's files byte by byte (`log_files`), and at what recovery finds in the log
-(`overlay_disk`). Then it looks at each partition: at the checkpoint, at the archive's files (`archived_files`), and at a recount.
+It checks CLUSTER and REPLICAS, the log files byte by byte (`log_files`), and the result of recovering the log (`overlay_disk`).
+Then, for each partition, it checks the checkpoint and the archive files (`archived_files`), and recounts the totals.
 
-Where the log has a partition's first record, the recount folds the whole log, and compares all of the state with the newest
-checkpoint. Cells that don't fit into memory go to files (`scratch_room`). Where the log's beginning was dropped, the recount covers
-the totals of billing periods, from archive and log (`recount`). Day cells, sets of dimensions and ids of dropped records are
-then taken from the checkpoint as they are.
+If the log still holds a partition's first record, the recount folds the whole log and compares the entire state with the newest
+checkpoint. Cells that don't fit in memory are spilled (`scratch_room`). If the start of the log was dropped, the recount covers
+only billing period totals, from the archive and the log (`recount`). Day cells, dimension sets and the ids of dropped records
+are then taken from the checkpoint unchecked.
 
-Nothing is changed on the disk. Damage is a finding, never an exception; only a disk that can't be read raises DiskError.
+Nothing on disk is changed. Damage is reported as a finding, never raised; only an unreadable disk raises DiskError.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class StoreDirectory:
         report = self.report
         for name in self.disk.list():
             if name not in _OWN:
-                report.note(f"{self.prefix}{name} is none of the store's files, and means nothing")
+                report.note(f"{self.prefix}{name} is not one of the store's files, and is ignored")
         self._check_cluster_file()
         self._check_replicas()
         count = report.count
@@ -88,7 +88,7 @@ class StoreDirectory:
         count = report.count
         files = LogFiles(self.disk.at("wal"), f"{self.prefix}wal", report)
         files.check()
-        report.progress("log: what it adds up to")
+        report.progress("log: replaying the records")
         try:
             wal, found = open_wal(
                 OverlayDisk(self.disk.at("wal")), new_log_id=bytes(16), config=_SCRATCH_LOG, start=start
@@ -147,13 +147,13 @@ class StoreDirectory:
         elif self._cluster is not None:
             if found != self._cluster.cluster_id.encode():
                 self.report.find(
-                    "the store's data belongs to another cluster than the coordinator's state",
+                    "the store's data and the coordinator's state belong to different clusters",
                     file=path,
                     expected=self._cluster.cluster_id,
                     found=found.decode(errors="replace"),
                 )
         elif not _CLUSTER_ID.fullmatch(found):
-            self.report.find("the file holds no cluster's id", file=path)
+            self.report.find("the file holds no cluster id", file=path)
 
     def _check_replicas(self) -> None:
         path = f"{self.prefix}{REPLICAS}"
@@ -164,13 +164,16 @@ class StoreDirectory:
             return
         if len(data) < 2 * SLOT_BYTES:
             self.report.find(
-                "the file is cut", file=path, expected=f"{2 * SLOT_BYTES} bytes", found=f"{len(data)} bytes"
+                "the file is truncated",
+                file=path,
+                expected=f"{2 * SLOT_BYTES} bytes",
+                found=f"{len(data)} bytes",
             )
         slots = [_parse(data[at : at + SLOT_BYTES]) for at in (0, SLOT_BYTES)]
         for place, slot in enumerate(slots):
             if slot is None:
                 self.report.find(
-                    f"slot {place} of 2 is not whole; a start goes by the other one, if that is",
+                    f"slot {place} of 2 is damaged; startup uses the other slot, if that slot is intact",
                     file=path,
                     position=place * SLOT_BYTES,
                 )
@@ -182,13 +185,13 @@ class StoreDirectory:
             self.report.advise(advice.REPLICAS)
         if len(whole) == 2 and whole[0][0] != whole[1][0]:
             self.report.note(
-                f"{path}: a save was cut short between its two slots; the next start finishes it"
+                f"{path}: a save was interrupted between its two slots; the next start finishes it"
             )
         body: _Body = max(whole, key=lambda item: item[0])[1]
         self.copies = {entry.partition: entry.state.copy_id for entry in body.entries}
         for entry in body.entries:
             if entry.state.is_damaged:
-                self.report.find("this copy is recorded as damaged", file=path, partition=entry.partition)
+                self.report.find("this replica is recorded as damaged", file=path, partition=entry.partition)
                 self.refuse(entry.partition)
 
     def _wal_start(self) -> WalStart | None:
@@ -212,7 +215,7 @@ class StoreDirectory:
             )
         if found.unproven:
             self.report.find(
-                "partitions may have been in the log of which no trace is left", file=f"{self.prefix}wal"
+                "the log may have held partitions of which no trace is left", file=f"{self.prefix}wal"
             )
 
     def numbers(self, wal: Wal) -> list[int]:

@@ -1,8 +1,8 @@
 """Verifies the files of the write-ahead log, byte by byte.
 
-Every byte of a segment is verified. It belongs to one of the two headers, to a group, to the zeros between groups, or to the zeros
-behind the last group. A group's header, its records' headers and payloads, and a marker's table have checksums. All segments
-are read, also those that a start needn't read. Recovery then says what the records add up to (`directory`).
+Every byte of a segment belongs to one of the two headers, to a group, to the zeros between groups, or to the zeros after the last
+group, and is checked. Group headers, record headers, payloads and marker tables have checksums. All segments are read, including
+those that startup skips. Recovery then checks that the records are consistent with each other (`directory`).
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class LogFiles:
         for name in self._disk.list():
             number = segment_number(name)
             if number is None:
-                self._report.note(f"{self._folder}/{name} is no segment of the log, and means nothing")
+                self._report.note(f"{self._folder}/{name} is not a segment of the log, and is ignored")
             else:
                 numbers.append(number)
         numbers.sort()
@@ -76,7 +76,7 @@ class LogFiles:
         if self._open_end is not None:
             name, position = self._open_end
             self._report.find(
-                "bytes at the end of the log are no whole group: a write that a crash cut short (then nothing "
+                "bytes at the end of the log are not a complete group: either a write that a crash interrupted (then nothing "
                 "acknowledged is in them, and the next start drops them), or damage",
                 file=name,
                 position=position,
@@ -115,10 +115,12 @@ class LogFiles:
             if header is None:
                 self._find(number, position, "the segment's header is bad")
             elif header.version != VERSION:
-                self._find(number, position, f"the segment is of version {header.version}, not {VERSION}")
+                self._find(number, position, f"the segment has version {header.version}, not {VERSION}")
                 return
             elif (header.segment, header.log_id, header.size) != (number, log_id, size):
-                self._find(number, position, "the segment's header is of another segment, log or length")
+                self._find(
+                    number, position, "the segment's header has the wrong segment number, log id or length"
+                )
         known = front or back
         limit = size if known is None else min(size, known.size - SEGMENT_HEADER_BYTES)
         salt = salt_of(log_id, number)
@@ -138,7 +140,7 @@ class LogFiles:
                 self._find(
                     number,
                     bad,
-                    f"what lies between position {position} and the group at {group.header.position} cannot be read",
+                    f"the data between position {position} and the group at {group.header.position} cannot be read",
                 )
             self._closed()
             self._group(number, data, group)

@@ -1,7 +1,7 @@
-"""A disk that keeps all changes in memory, so that recovery can run on a log without changing it.
+"""A disk overlay that keeps all changes in memory, so that recovery can run on a log without modifying it.
 
-Created files live in memory. Removed and renamed files are so only for users of this object. Writes to files of the real disk are
-dropped: recovery writes bytes that are there already, zeros over a torn tail, and markers, and never reads them back.
+New files exist only in memory. Removals and renames are visible only through this object. Writes to files on the real disk are
+discarded: recovery only rewrites existing bytes, zeros a torn tail and writes markers, and never reads any of them back.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Verifies one partition of a stopped store: its checkpoint, its archive's files, and a recount; see `directory`."""
+"""Verifies one partition of a stopped store: checks its checkpoint and archive files, and recounts its totals. See `directory`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tallymark_store.verify.archived_files import ArchiveFiles
     from tallymark_store.verify.directory import StoreDirectory
 
-_OTHER_INDEX = "the kept start of the log says something else of a record than the record itself"
+_OTHER_INDEX = "the saved start state (wal-start) disagrees with a record in the log"
 _PASS_CELLS = 4_000_000  # totals that are recounted in one pass over the archive
 
 
@@ -60,12 +60,12 @@ class PartitionCheck:
         recounted: Partition | None = None
         if self._is_damaged or index is None:
             if index is not None:
-                self._report.note(f"partition {self._number} was not counted again: its log is damaged")
+                self._report.note(f"partition {self._number} was not recounted: its log is damaged")
         elif index.log_start == 0:
             recounted = self._recounted(running)
         elif running is None:
             self._report.find(
-                f"the log begins at offset {index.log_start}, and no checkpoint that can be used holds what lies below",
+                f"the log begins at offset {index.log_start}, and no usable checkpoint holds the earlier state",
                 file=self._checkpoints,
                 partition=self._number,
             )
@@ -87,14 +87,14 @@ class PartitionCheck:
         lost = self._lost_archive(names)
         if lost:
             self._report.find(
-                f"the log begins at offset {index.log_start}, and the archive of what lies below is gone: {lost}",
+                f"the log begins at offset {index.log_start}, and the archive of the earlier events is gone: {lost}",
                 file=self._archive,
                 partition=self._number,
             )
             self._report.advise(advice.archive_lost(self._number))
         else:
             self._report.note(
-                f"partition {self._number} was not counted again: its log begins at offset {index.log_start}, and "
+                f"partition {self._number} was not recounted: its log begins at offset {index.log_start}, and "
                 f"there is no archive"
             )
 
@@ -107,13 +107,13 @@ class PartitionCheck:
         if manifests.LACKS in names:
             return "it was not in the backup that this was restored from"
         if any(name.startswith("events-") for name in names):
-            return "files of one are there, and no manifest"
+            return "archive files exist, but no manifest"
         root = self._disk.at("archive")
         for number in self._directory.numbers(self._wal):
             if manifests.NAME in root.at(folder(number)).list():
                 return f"archiving was on, as the archive of partition {number} shows"
         if not any(name == "wal-0000000000000000.seg" for name in self._disk.at("wal").list()):
-            return "files of the log were removed, which is done only once an archive has what is in them"
+            return "files of the log were removed, which happens only after their events are archived"
         return ""
 
     # ------------------------------------------------------------ checkpoint
@@ -140,7 +140,7 @@ class PartitionCheck:
             report.looked_at("checkpoints")
             index = self._wal.partitions.get(number)
             if manifest.partition != number:
-                raise checkpoint.CheckpointError(f"the manifest is of partition {manifest.partition}")
+                raise checkpoint.CheckpointError(f"the manifest belongs to partition {manifest.partition}")
             log_end = 0 if index is None else index.log_end
             if manifest.offset > log_end and not self._is_damaged:
                 report.find(
@@ -178,7 +178,7 @@ class PartitionCheck:
                 self._report.progress(f"partition {self._number}: {file.name}")
                 if position >= 0:
                     self._report.find(
-                        "a block of this file of cells or alert records is not as it was written",
+                        "a block of this file of cells or alert records is corrupt",
                         file=f"{self._checkpoints}/{file.name}",
                         position=position,
                         partition=self._number,
@@ -220,7 +220,7 @@ class PartitionCheck:
                 return False
             if row % 1_000 == 0:
                 self._report.progress(
-                    f"partition {self._number}: counting again, offset {partition.applied} of {upto}"
+                    f"partition {self._number}: recounting, offset {partition.applied} of {upto}"
                 )
         return True
 
@@ -303,7 +303,7 @@ class PartitionCheck:
             return
         copy_id = self._directory.copies.get(number)
         if copy_id is not None and copy_id != manifest.copy_id:
-            report.note(f"{self._archive} is of a copy that was there before: the next start begins it anew")
+            report.note(f"{self._archive} belongs to an earlier replica: the next start replaces it")
             return
         if not files.is_sound or newest is None or not has_log:
             return
@@ -341,7 +341,7 @@ class PartitionCheck:
                 return
             if manifest.end_offset < index.log_start:
                 report.find(
-                    "what the log has dropped is not all in the archive",
+                    "the archive lacks some events that were dropped from the log",
                     file=f"{self._archive}/MANIFEST.json",
                     partition=number,
                     expected=f"at least {index.log_start}",
@@ -351,21 +351,21 @@ class PartitionCheck:
                 return
             if manifest.covered(index.log_start) != [(0, index.log_start)]:
                 report.note(
-                    f"partition {number} was not counted again: its archive begins at offset {manifest.start_offset}, or "
+                    f"partition {number} was not recounted: its archive begins at offset {manifest.start_offset}, or "
                     f"has gaps"
                 )
                 return
             if files.away:
-                report.note(f"partition {number} was not counted again: files of its archive are elsewhere")
+                report.note(
+                    f"partition {number} was not recounted: files of its archive are in remote storage"
+                )
                 return
             gone = Gone(
                 running.fold.schemas, manifest.dropped, running.applied, len(running.fold.corrections.out)
             )
             passes = max(1, -(-period_cell_count(running.fold) // _PASS_CELLS))
             for part in range(passes):
-                report.progress(
-                    f"partition {number}: counting again from the archive, {part + 1} of {passes}"
-                )
+                report.progress(f"partition {number}: recounting from the archive, {part + 1} of {passes}")
                 counted = PeriodTotals(
                     running.fold.schemas,
                     running.applied,
@@ -382,7 +382,7 @@ class PartitionCheck:
                         counted.take(table)
                 for uid in sorted(counted.unknown):
                     report.find(
-                        f"archived events are of a metric with uid {uid}, of which the checkpoint knows nothing",
+                        f"archived events belong to a metric with uid {uid}, which is not in the checkpoint",
                         file=self._archive,
                         partition=number,
                     )
@@ -395,7 +395,7 @@ class PartitionCheck:
                 for total in compare(running.fold.schemas, gone.without(told), gone.without(recounted)):
                     report.find(
                         f"the running total of account {total.account}, metric {total.code!r}, in the period from "
-                        f"{total.start_ns} ns is not what archive and log say",
+                        f"{total.start_ns} ns doesn't match the archive and the log",
                         file=self._checkpoints,
                         partition=number,
                         expected=total.recounted,
@@ -404,7 +404,7 @@ class PartitionCheck:
                 report.looked_at("totals compared", len(recounted))
             for item, missing in gone.differences():
                 report.find(
-                    f"not so many events of metric {item.metric!r} as were written down as dropped are missing",
+                    f"the number of missing events of metric {item.metric!r} differs from the number recorded as dropped",
                     file=f"{self._archive}/MANIFEST.json",
                     partition=number,
                     expected=item.events,
@@ -414,7 +414,7 @@ class PartitionCheck:
                 report.advise(advice.DEFECT)
             if manifest.dropped:
                 report.note(
-                    f"partition {number}: totals of {gone.skipped} billing periods were compared by their events' number "
+                    f"partition {number}: totals of {gone.skipped} billing periods were compared by event count "
                     f"only, as raw events of {', '.join(item.metric for item in manifest.dropped)} were dropped"
                 )
         except DamagedError as error:

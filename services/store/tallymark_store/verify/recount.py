@@ -1,8 +1,9 @@
-"""Recounts the totals of billing periods from archived events, and compares them with the cells of a fold.
+"""Recounts billing period totals from archived events, and compares them with the cells of a fold.
 
-This serves partitions whose log no longer has the first record. Tables of events come in the order of an archive file. Each table is
-cut where metric, account or period change, and the sums of the parts are merged with the earlier ones. So memory is bounded by
-the number of totals, however many events there are. Several passes, each over a share of the accounts, need less.
+This is used for partitions whose first record was dropped from the log. Event tables arrive in the sort order of an archive file.
+Each table is split wherever the metric, account or period changes, and the partial sums are merged with the earlier sums. Memory
+use therefore depends on the number of totals, not of events. Several passes, each over a share of the accounts, reduce it
+further.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A 64-bit hash of each archived event, so that two sets of events can be compared by the sums of their hashes.
+"""Computes a 64-bit hash of each archived event, so that two sets of events can be compared by the sums of their hashes.
 
-The hash depends on an event's values, not on their encoding: words of dictionaries are hashed as texts. It finds defects and rot, and
-doesn't resist an attacker who wants two sets to look alike.
+The hash depends on an event's values, not on their encoding: dictionary entries are hashed as strings. It detects bugs and
+corruption, but does not resist deliberate collisions.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Files for the cells and alert records of a recount that memory has no room for.
+"""Temporary files for the cells and alert records of a recount that doesn't fit in memory.
 
-A recount of a large store is as large as the store's totals. Its cells are spilled like a store's (`checkpoints.spilling`), but at
-once, and into a temporary folder.
+A recount needs as much space as the store's totals. Its cells are spilled as in a running store (`checkpoints.spiller`), but
+synchronously, and to a temporary folder.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ from tallymark_protocol.errors import BackpressureError, ErrorCode, ServerError,
 
 
 class LogFullError(BackpressureError):
-    """There is no room for the record. Nothing of it was taken; earlier records are safe.
+    """There is no space for the record. Nothing of it was taken; earlier records are safe.
 
     Appends succeed again once there is space and `Wal.prepare_ahead` has found it.
     """
@@ -19,7 +19,7 @@ class LogBusyError(BackpressureError):
 
 
 class DamagedError(UnavailableError):
-    """Stored bytes of a partition can't be trusted. The copy is of no use until `reset` discards it.
+    """Stored bytes of a partition can't be trusted. The replica is unusable until `reset` discards it.
 
     Attributes:
         partition: the partition with the damaged bytes.

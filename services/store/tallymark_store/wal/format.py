@@ -1,18 +1,18 @@
-"""The write-ahead log's bytes on disk: layouts, checksums, and how a single structure is checked.
+"""The on-disk format of the write-ahead log: layouts, checksums, and validation of individual structures.
 
-This module knows structures one at a time; `group_scan` knows how they follow each other. Everything is
-little-endian. Every checksum is CRC-32C.
+This module handles one structure at a time; `group_scan` handles their sequence. Everything is little-endian. Every checksum is
+CRC-32C.
 
-A log is a row of **segment** files `wal-<16 digits>.seg`, numbered without gaps, each filled with zeros before
-it gets its name. The header is written then, at the start and once more in the last 64 bytes, so that one bad
-spot can't hide which log this is; it is never written again::
+A log is a sequence of **segment** files `wal-<16 digits>.seg`, numbered without gaps. Each is filled with zeros before it gets
+its name. The header is written at that time, both at the start and in the last 64 bytes, so that a single bad spot can't hide
+which log the segment belongs to. The header is never rewritten::
 
     0   8s   magic "TMWALSEG"      24  16s  log id, random, the same in all segments of a log
     8   u32  version               40  u64  length of the file
     12  u32  0                     48  12s  0
     16  u64  segment number        60  u32  CRC of [0, 60)
 
-Behind it lie **groups**, one for each sync, at multiples of 64 bytes, each right behind the one before::
+After the header come **groups**, one per sync, aligned to 64 bytes, each directly after the previous group::
 
     0   u32  magic "TMWG"          32  u64  synced_end: segment
     4   u16  flags                 40  u64  synced_end: position
@@ -21,8 +21,8 @@ Behind it lie **groups**, one for each sync, at multiples of 64 bytes, each righ
     16  u64  own position          56  u32  0
     24  u64  length of the body    60  u32  salted CRC of [0, 60)
 
-Groups are numbered through the whole log, so a missing one is noticed. `synced_end` says up to where the log
-was on disk before this group was written: bad bytes below it are damage, not a torn tail.
+Groups are numbered across the whole log, so a missing group is detected. `synced_end` is the position up to which the log was on
+disk before this group was written: bad bytes below it are damage, not a torn tail.
 
 The body is either **records**, each at a multiple of 8 bytes from the group's start::
 
@@ -40,11 +40,11 @@ or, in a group flagged MARKER, the **table** of all partitions in the log::
     0   u32  partition             8   i64  log end offset
     4   u32  flags                 16  u64  next sequence
 
-`sequence` numbers all records of a partition, truncations and resets included: as long as it has no gap,
-nothing is missing, whatever became of the bytes in between. Offsets alone would not show that (a lost
-truncation followed by new appends ends where the old log ended).
+`sequence` numbers all records of a partition, including truncations and resets. If it has no gap, no record is missing, whatever
+happened to the bytes in between. Offsets alone can't show this: a lost truncation followed by new appends may end where the old
+log ended.
 
-The payload of an event batch, a record of kind EVENTS, is what the leader adds to the gateway's bytes, and these::
+The payload of an event batch, a record of kind EVENTS, is a prefix added by the leader, followed by the gateway's bytes::
 
     0   u32 checksum of the gateway's bytes (its CRC-32C, not salted)
     4   u32 number of events, n
@@ -54,10 +54,10 @@ The payload of an event batch, a record of kind EVENTS, is what the leader adds 
         originals  i64[]: for each DUPLICATE and CONFLICT, in order, the offset of the stored event
         the gateway's bytes, to the end
 
-The leader writes verdicts once, at first append; nobody judges these events again.
+The leader writes the verdicts once, at the first append; the events are never judged again.
 
-The salt is the CRC of log id and segment number. So neither bytes of another log, nor of another segment, nor
-of this segment at another position (every structure holds its own) ever look valid.
+The salt is the CRC of the log id and the segment number, and every structure contains its own position. Bytes from another log,
+another segment or another position in this segment therefore never appear valid.
 """
 
 from __future__ import annotations

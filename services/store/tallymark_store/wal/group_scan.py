@@ -1,14 +1,14 @@
-"""Reading a log from its files: `Scan` finds the groups, tells a torn tail from damage, and salvages records.
+"""Reads a log from its files: `Scan` finds the groups, distinguishes a torn tail from damage, and salvages records.
 
-The rule: bytes below the highest synced end that any later group records were once durable. If such bytes are bad, that is
-damage, and `Replay` finds out which partitions it hits. Above that end, everything from the first bad group on is a torn
-tail: it was never acknowledged, and is dropped, whole groups at a time.
+The rule: bytes below the highest synced end recorded by any later group were once durable. If such bytes are bad, they are
+damage, and `Replay` determines which partitions are affected. Above that end, everything from the first bad group onwards is a
+torn tail: it was never acknowledged, and is dropped in whole groups.
 
-So the groups behind a bad spot decide whether it is damage. From the spot on, the scan looks for the next group at every
-multiple of 64 bytes, through the rest of the segment and all later ones. It recognises a group by its salted checksum, its
-own position, and a number that is not behind. If that number is the next one, nothing was lost: the spot lay in unused room.
-Otherwise the spot waits until a group's synced end covers it (damage) or the log has ended (tail). Inside damage the scan
-looks for single records, as each has its own checksum and position.
+The groups after a bad spot therefore decide whether it is damage. From the spot onwards, the scan searches for the next group at
+every multiple of 64 bytes, through the rest of the segment and all later segments. It recognises a group by its salted checksum,
+its own position, and a number no lower than expected. If the number is the expected one, nothing was lost: the spot was in unused
+space. Otherwise the spot is undecided until a group's synced end covers it (damage) or the log ends (torn tail). Within damage,
+the scan searches for individual records, since each has its own checksum and position.
 """
 
 from __future__ import annotations

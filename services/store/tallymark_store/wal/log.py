@@ -1,7 +1,7 @@
-"""The write-ahead log as a whole: one object per store process, for all its partitions.
+"""The write-ahead log's public interface: one object per store process, for all its partitions.
 
-`open_wal` recovers what is there and returns a `Wal`. It appends and syncs as a `WalWriter`, reads records back, and
-drops old segments. `threads.WalThreads` syncs it beside the loop; a driver without threads, such as a simulator, calls
+`open_wal` recovers the existing files and returns a `Wal`, which appends and syncs as a `WalWriter`, reads records back, and
+drops old segments. `threads.WalThreads` syncs it off the event loop; a driver without threads, such as a simulator, calls
 `sync_all` instead.
 """
 

@@ -1,10 +1,10 @@
-"""Where the records of one partition lie in the log: columns in offset order, for binary search.
+"""The index of one partition's records in the log: columns in offset order, for binary search.
 
-An index stands for a partition's log in the rest of the process: its rows tile `[log_start, log_end)` without gaps. It
-holds no bytes of records and does no I/O. A row number is good until the next `trim` or `truncate`.
+The index represents a partition's log to the rest of the process: its rows cover `[log_start, log_end)` without gaps. It holds no
+record bytes and does no I/O. A row number is valid until the next `trim` or `truncate`.
 
-Where a log has been trimmed, or began with a snapshot, its index still has the epoch and the append time of the last record
-before the log's start: both are needed to append to the log, and to compare it with other copies.
+If a log was trimmed or began with a snapshot, its index still keeps the epoch and append time of the last record before the log's
+start. Both are needed to append to the log, and to compare it with other replicas.
 """
 
 from __future__ import annotations

@@ -1,16 +1,16 @@
-"""Opening a log: from the files that a crash, or anything else, left behind to a log that takes records.
+"""Opens a log: turns the files left by a crash, or by anything else, into a log that accepts records.
 
-Opening changes no synced bytes. It takes these steps, each durable before the next:
+Recovery changes no synced bytes. It runs these steps, each durable before the next:
 
-1. Good groups that may not be durable are written again in their places: their bytes may be in the page cache only, and the
-   store is about to rely on them.
-2. Files behind the log's end are removed.
+1. Valid groups that may not be durable are rewritten in place: their bytes may be only in the page cache, and the store
+   is about to rely on them.
+2. Files after the log's end are removed.
 3. A torn tail is overwritten with zeros.
 
 A crash at any point leaves a log that recovers to the same state.
 
-Files that may belong to another log have nothing removed or overwritten. A `WalStart` counts only where the segments bear
-its log's id. Where they bear several ids, or no id can be read, bytes that make no sense stay.
+Files that may belong to another log are never removed or overwritten. A `WalStart` is used only if the segments carry its log id.
+If they carry several ids, or no id is readable, invalid bytes are left in place.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class WalStart(msgspec.Struct):
 
 
 class Recovery(msgspec.Struct, frozen=True):
-    """The findings of a recovery. Ask `is_damaged` before you rely on a partition's copy."""
+    """The findings of a recovery. Ask `is_damaged` before you rely on a partition's replica."""
 
     damages: dict[int, Damage]  # by partition
     findings: list[Damage]  # bad bytes by which no partition lost anything
@@ -172,7 +172,9 @@ def recover(disk: Disk, *, new_log_id: bytes, start: WalStart | None = None) -> 
         _refuse_to_remove(segments, log_id, end)
     if foreign:
         where = Position(min(segments), 0)
-        replay.finding(where, "the kept start of the log is another log's; the whole log was read instead")
+        replay.finding(
+            where, "the saved start state (wal-start) belongs to another log; the whole log was read instead"
+        )
     for segment in segments.values():
         broken = segment.number < end.end.segment or (
             segment.number == end.end.segment
@@ -180,7 +182,7 @@ def recover(disk: Disk, *, new_log_id: bytes, start: WalStart | None = None) -> 
             and segment.front is None
         )
         if broken and segment.number >= place.segment and not segment.good:
-            replay.finding(Position(segment.number, 0), "the segment's header is bad, or its length")
+            replay.finding(Position(segment.number, 0), "the segment's header or length is bad")
     recovered = _settle(disk, log_id, segments, replay, end)
     recovered.recovery = msgspec.structs.replace(recovered.recovery, start_ignored=foreign)
     return recovered
@@ -214,7 +216,9 @@ def _log_ids(segments: dict[int, _Segment]) -> Counter[bytes]:
         header = segment.header
         if header is not None and header.segment == segment.number:
             if header.version != VERSION:
-                raise LogVersionError(f"the log is of version {header.version}, this is version {VERSION}")
+                raise LogVersionError(
+                    f"the log has format version {header.version}; this software reads version {VERSION}"
+                )
             votes[header.log_id] += 1
     return votes
 
@@ -226,8 +230,8 @@ def _refuse_to_remove(segments: dict[int, _Segment], log_id: bytes, end: ScanEnd
     if end.dirty or any(number >= end.end.segment for number in strange):
         names = ", ".join(segment_name(number) for number in sorted(strange)[:10])
         raise MixedLogError(
-            f"the folder of the log {log_id.hex()} holds segments of another log, or such that cannot be told: "
-            f"{names or 'none of them whole'}; nothing was changed: move those that do not belong here elsewhere, "
+            f"the folder of the log {log_id.hex()} holds segments of another log, or unidentifiable segments: "
+            f"{names or 'none of them intact'}; nothing was changed: move away the segments that do not belong here, "
             "and start again"
         )
 
@@ -249,7 +253,7 @@ def _check_rows(replay: Replay, limits: dict[int, int]) -> None:
             row = index.row(int(gone.argmax()))
             index.truncate(row.base_offset)
             place = Position(row.segment, row.position)
-            replay.damage(index, place, "the file is missing or cut that holds its records")
+            replay.damage(index, place, "the file that holds its records is missing or truncated")
 
 
 def _settle(

@@ -1,10 +1,10 @@
-"""The partitions' indexes, made from a log's records and markers; and which copies can't be trusted.
+"""Rebuilds the partitions' indexes from a log's records and markers, and determines which replicas can't be trusted.
 
-`group_scan` gives `Replay` the records and markers in log order. `Replay` knows nothing of files. It trusts no copy without
-proof. A partition's records are numbered: as long as no number is missing and all checksums are right, its copy is whole.
-Where the log is unreadable and records may have vanished (a **gap**), each partition's next record, or its line in the next
-marker, shows whether some of its records did. A partition without either behind the gap counts as damaged. A damaged copy
-keeps the rows before the damage, and takes no records until a reset discards it.
+`group_scan` passes records and markers to `Replay` in log order. `Replay` knows nothing about files, and trusts no replica
+without proof. A partition's records are numbered: if no number is missing and all checksums match, the replica is intact. Where
+the log is unreadable and records may be lost (a **gap**), each partition's next record, or its entry in the next marker, shows
+whether it lost any. A partition with neither after the gap counts as damaged. A damaged replica keeps the rows before the damage,
+and accepts no records until a reset discards it.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ class Replay:
         if header.sequence != index.next_sequence:
             return (
                 f"record {header.sequence} (offset {meta.base_offset}) follows record {index.next_sequence - 1}, "
-                f"which ended at offset {index.log_end}: what lay between them is missing"
+                f"which ended at offset {index.log_end}: the records between them are missing"
             )
         if not payload_good:
             return f"the record of offsets [{meta.base_offset}, {meta.base_offset + meta.count}) fails its checksum"

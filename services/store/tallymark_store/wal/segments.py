@@ -1,11 +1,11 @@
-"""The log's segment files: preparing them ahead, handing them out in order, mapping them, removing them.
+"""Manages the log's segment files: preallocates them, hands them out in order, memory-maps them and removes them.
 
-A segment gets its name only when it is whole: filled with zeros under another name, synced, renamed, and the
-folder synced. So every file named `wal-*.seg` was once whole, and they were named in order.
+A segment gets its final name only when it is complete: it is filled with zeros under a temporary name, synced and renamed, and
+the folder is synced. Every file named `wal-*.seg` was therefore once complete, and the files were named in order.
 
-`prepare_ahead` is meant for a thread of its own; all else is called under the log's lock. `take` waits for the disk only if
-that thread has fallen behind. A lack of room is no failure: `full_reason` says why the log is full, until a later attempt
-finds room.
+`prepare_ahead` is meant to run in its own thread; everything else is called under the log's lock. `take` waits for the disk only
+if that thread has fallen behind. Running out of space is not a failure: `full_reason` says why the log is full, until a later
+attempt finds space.
 """
 
 from __future__ import annotations

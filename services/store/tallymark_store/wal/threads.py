@@ -1,15 +1,15 @@
-"""The threads of a log: one that writes and syncs groups, one that prepares segments.
+"""The log's two threads: one writes and syncs groups, and the other preallocates segments.
 
-The syncing thread takes all records that have arrived while the last sync ran, so the busier the log the larger the
-groups. `wake` wakes it, and costs next to nothing while the thread is busy. The thread calls `on_synced(group)` for every
-group in order. `on_failed(error)` is called once, after which the log takes no more records and the process has to end. Both
-callbacks would usually go through `loop.call_soon_threadsafe`.
+The sync thread takes all records that arrived during the previous sync, so groups grow with the load. `wake` wakes it, and costs
+almost nothing while the thread is busy. The thread calls `on_synced(group)` for every group, in order. `on_failed(error)` is
+called once, after which the log accepts no more records and the process must exit. Both callbacks usually go through
+`loop.call_soon_threadsafe`.
 
-The preparing thread looks after the next segment whenever a group begins one, and every `ROOM_RETRY_S`: so a full log finds
-new room by itself.
+The preallocation thread prepares the next segment whenever a group starts a new segment, and every `ROOM_RETRY_S`, so a full log
+recovers by itself when space becomes available.
 
-With `syncs_small` a small group is written and synced by `wake` itself, in the caller's thread, while the disk is quick: two
-handovers between threads take as long as such a sync.
+With `syncs_small`, `wake` itself writes and syncs a small group in the caller's thread, as long as the disk is fast: two handoffs
+between threads take as long as such a sync.
 """
 
 from __future__ import annotations

@@ -1,17 +1,16 @@
-"""The writing end of the log: it gives every record its place at once, gathers records into groups, and syncs these.
+"""The write path of the log: assigns each record its position immediately, collects records into groups, and syncs the groups.
 
-The life of a group::
+The lifecycle of a group::
 
     append ... append        take_group         write_group           synced
     open ------------------> in flight ----------------------------------> gone
               a record that doesn't fit closes it: pending
 
-A record gets its place at append, in a prepared file, with room kept for a marker behind it: an accepted record
-can't fail for lack of space. A record that can't surely be stored is refused before anything has changed. One group
-is one write and one sync, wholly inside a segment. In the last segment, events leave some room to control records
-(`kept_room`).
+On append, a record gets its position in a preallocated file, with space reserved for a marker after it, so an accepted record
+can't fail for lack of space. A record that isn't guaranteed to fit is refused before anything changes. Each group is one write
+and one sync, entirely within one segment. In the last segment, events leave some space for control records (`kept_room`).
 
-The loop appends while a thread syncs: the lock is never held over a write or a sync of records.
+The event loop appends while a thread syncs: the lock is never held during a write or sync of records.
 """
 
 from __future__ import annotations
@@ -236,7 +235,7 @@ class WalWriter:
             self._damage_due = True
 
     def _busy(self) -> LogBusyError:
-        return LogBusyError(f"{self.buffer_bytes} bytes wait for the log's disk")
+        return LogBusyError(f"{self.buffer_bytes} bytes are waiting for the log's disk")
 
     def _writable(self, partition: int) -> PartitionIndex | None:
         """Return the index of a partition that takes records; None where the log has nothing of the partition yet."""
@@ -244,7 +243,7 @@ class WalWriter:
             self._check_alive()
         index = self.partitions.get(partition)
         if index.damaged if index is not None else self.unproven:
-            raise DamagedError(f"this copy of partition {partition} is damaged", partition=partition)
+            raise DamagedError(f"this replica of partition {partition} is damaged", partition=partition)
         return index
 
     def _store(

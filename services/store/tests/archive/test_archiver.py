@@ -341,7 +341,7 @@ async def test_a_copy_that_was_removed_leaves_no_archive() -> None:
     await world.archiver.archives.open_all()
     await world.archiver.take_all()
     assert world.folder(1).list() == []
-    assert "left as it is" in world.reports[0]
+    assert "left untouched" in world.reports[0]
     assert world.folder(2).list()
     world.folder(2).create("in-MANIFEST.json")
     del world.store.replicas[2]
@@ -427,7 +427,7 @@ async def test_an_archive_that_the_log_cannot_replace_is_left_alone() -> None:
         await world.archiver.take_all()
     assert world.folder().list() == before
     assert len(world.reports) == 1
-    assert "left as it is" in world.reports[0]
+    assert "left untouched" in world.reports[0]
     assert world.archiver.archives == {}
 
     world = World()
@@ -710,7 +710,7 @@ async def test_a_damaged_archive_keeps_the_log() -> None:
         world.send(12)
         await world.archiver.take_all()
     assert (world.archiver.archives.end_offset(0), world.folder().list()) == (0, before)
-    assert "left as it is" in world.reports[1]
+    assert "left untouched" in world.reports[1]
 
 
 async def test_the_archive_of_a_copy_from_a_snapshot_begins_where_its_log_does() -> None:

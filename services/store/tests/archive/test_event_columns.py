@@ -281,7 +281,7 @@ def test_a_damaged_log_makes_an_error_and_no_file() -> None:
     strange.metric(5, "a")
     planned = slices.plan_slice(log.source, 0, log.end)
     assert planned is not None
-    with pytest.raises(DamagedError, match="a metric that there is not"):
+    with pytest.raises(DamagedError, match="a metric that doesn't exist"):
         slices.write_slice(disk, PARTITION, MetricNames(strange.schemas), planned)
     log.source.append(
         b"\0" * 40, base_offset=log.end, count=3, append_ns=APPEND, min_time_ns=0, max_time_ns=1

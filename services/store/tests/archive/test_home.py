@@ -197,7 +197,7 @@ async def test_without_its_home_an_archive_is_not_taken_for_whole() -> None:
     world.start()
     await world.archiver.archives.open_all()
     assert world.archiver.archives.view(0) is None
-    assert "is at its home, and none is set" in world.reports[0]
+    assert "is in remote storage, but archive_url is not set" in world.reports[0]
     assert own_manifest(world) == before
 
 
@@ -214,14 +214,14 @@ async def test_objects_at_home_are_verified(monkeypatch: pytest.MonkeyPatch) -> 
     with monkeypatch.context() as patch:
         patch.setattr(commit, lambda self: self._objects.update({self._name: bytes(len(self._data))}))
         await filled(world, 4)
-        assert "is not there what was copied" in keeper(world).problem
+        assert "doesn't match the local file after the upload" in keeper(world).problem
         assert away(world) == []
     assert await events(world) == world.in_log()
     await filled(world, 6)
     assert keeper(world).problem == ""
     assert len(world.reports) == 2  # that it failed, and that it does no more
     rot(target)
-    with pytest.raises(UnavailableError, match="is not what was copied there") as caught:
+    with pytest.raises(UnavailableError, match="doesn't match the file that was uploaded") as caught:
         await events(world)
     assert caught.value.retriable
     assert cached(world) == []
@@ -305,7 +305,7 @@ async def test_a_home_without_the_earlier_files_gets_no_others() -> None:
     empty = MemoryTarget()
     homed(world, empty)  # with no room for what is here
     await filled(world, 6)
-    assert "same place" in keeper(world).problem
+    assert "same location" in keeper(world).problem
     assert empty.objects == {}
     assert cached(world) == before
     assert await events(world) == world.in_log()
@@ -324,7 +324,7 @@ async def test_a_partition_knows_its_home_by_the_files_of_other_partitions() -> 
     for _ in range(6):
         world.send(9, 1)
         await settle(world)
-    assert "partition 1: what was copied there before" in keeper(world).problem
+    assert "partition 1: previously uploaded files are missing" in keeper(world).problem
     assert empty.objects == {}
     homed(world, target)
     await settle(world)

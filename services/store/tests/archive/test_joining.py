@@ -137,7 +137,9 @@ async def test_a_gap_between_two_archives_is_reported(late: Cluster, monkeypatch
     assert manifest.start_offset == 0
     assert own.end_offset <= gap_start < gap_end == offered.start_offset
     assert manifest.end_offset == log_start(cluster, name)
-    assert any(f"neither has offsets {gap_start} up to {gap_end}" in report for report in cluster.reports)
+    assert any(
+        f"neither archive has offsets {gap_start} up to {gap_end}" in report for report in cluster.reports
+    )
     offsets = archived_offsets(cluster, name)
     assert [offset for offset in offsets if offset < gap_start]
     assert not [offset for offset in offsets if gap_start <= offset < gap_end]
@@ -204,7 +206,7 @@ async def test_a_log_is_archived_before_a_snapshot_replaces_it(
     assert (manifest.start_offset, manifest.end_offset) == (0, committed)
     assert manifest.rows == 4 * (BATCH - 1)
     assert log_start(cluster, name) > committed
-    assert any("its archive is left as it is" in report for report in cluster.reports)
+    assert any("its archive is left untouched" in report for report in cluster.reports)
 
 
 async def test_an_archive_of_an_earlier_snapshot_is_removed(
@@ -223,7 +225,7 @@ async def test_an_archive_of_an_earlier_snapshot_is_removed(
     folder = archive_folder(cluster, name)
     assert not [file for file in folder.list() if file.startswith(manifests.INCOMING)]
     assert manifest_of(cluster, name) == before
-    assert not [report for report in cluster.reports if "left out" in report]
+    assert not [report for report in cluster.reports if "is skipped" in report]
 
 
 def archive_of(*ranges: tuple[int, int], start: int = 0, end: int = 0, gaps: Any = ()) -> Manifest:
@@ -261,7 +263,7 @@ def test_a_manifest_with_gaps_is_checked() -> None:
     assert b'"format_version":2' in data
     assert b'"format_version":1' in manifests.encode(archive_of((0, 10), end=10))
     for gaps in (((10, 10),), ((15, 12),), ((12, 15), (13, 16)), ((9, 12),), ((35, 41),)):
-        with pytest.raises(ArchiveError, match="makes no sense"):
+        with pytest.raises(ArchiveError, match="manifest is invalid"):
             manifests.decode(manifests.encode(msgspec.structs.replace(good, gaps=gaps)))
 
 
@@ -287,7 +289,7 @@ def test_a_start_removes_an_incoming_archive_of_another_snapshot() -> None:
     recovery._finish_archive(root, 0, 40, reports.append)
     assert disk.list() == [manifests.NAME]
     assert manifests.load(disk) == good
-    assert "left out: the archive that has come in ends at offset 30" in reports[0]
+    assert "is skipped: the received archive ends at offset 30" in reports[0]
 
 
 async def test_a_late_readers_error_does_not_condemn_a_new_archive() -> None:

@@ -176,7 +176,10 @@ def test_damage_is_an_error_and_never_another_archive() -> None:
         (Manifest(3, "c", 8, (listed(0, 5), listed(5, 9))), "offset 8 comes after 9"),
         (Manifest(3, "c", 9, (listed(0, 5, rows=6),)), "has 6 rows"),
         (Manifest(3, "c", 9, (listed(0, 5, rows=0),)), "has 0 rows"),
-        (Manifest(3, "c", 9, (msgspec.structs.replace(listed(0, 5), name="../x"),)), "no name of its range"),
+        (
+            Manifest(3, "c", 9, (msgspec.structs.replace(listed(0, 5), name="../x"),)),
+            "doesn't match its offset range",
+        ),
     ],
 )
 def test_a_manifest_that_makes_no_sense_is_refused(manifest: Manifest, message: str) -> None:

@@ -289,7 +289,7 @@ def test_lack_of_memory_is_no_damage(kind: type[Exception], monkeypatch: pytest.
 
     with monkeypatch.context() as full:
         full.setattr(pq.ParquetFile, "read_row_group", refuse)
-        with pytest.raises(UnavailableError, match="no memory") as caught:
+        with pytest.raises(UnavailableError, match="not enough memory") as caught:
             log.reads.totals(request)
     assert not isinstance(caught.value, ArchiveDamagedError)
     assert caught.value.retriable

@@ -272,7 +272,7 @@ async def test_a_damaged_archive_keeps_the_log_and_totals_go_on(cluster: Cluster
         await archive(cluster)
         assert await cluster.count("a", 1, at_ns=TIME) == sequence * BATCH
         assert await checkpoint(cluster) == start
-    assert "left as it is" in cluster.reports[0]
+    assert "left untouched" in cluster.reports[0]
 
 
 async def test_a_damaged_archive_is_not_missed_while_the_log_is_whole(cluster: Cluster) -> None:

@@ -164,5 +164,5 @@ async def test_a_token_names_one_loan(cluster: Cluster) -> None:
         with pytest.raises(InvalidRequestError, match="token"):
             await lend(cluster, token)
     assert loans.get("snapshot") is loan
-    with pytest.raises(UnavailableError, match="not kept any more"):
+    with pytest.raises(UnavailableError, match="not pinned any more"):
         await lend(cluster, "token", is_kept=True)

@@ -347,7 +347,7 @@ async def crash_while_installing(
     replica = cluster.nodes[name].store.replicas[0]
     assert replica.copy_id == copy_id
     assert replica.role is not Role.DAMAGED
-    has_come_in = any("had come in" in report for report in cluster.reports)
+    has_come_in = any("received" in report for report in cluster.reports)
     if step in (at_publishing, before_the_manifest):
         assert has_come_in
         assert log_start(cluster, name) > 0

@@ -107,7 +107,7 @@ async def test_a_link_sends_nothing_to_a_store_of_another_name(
 
     def has_tried_again() -> bool:
         assert not net.peers.send("b", [b"x"])
-        return caplog.text.count("b was to be at") >= 3
+        return caplog.text.count("expected b at") >= 3
 
     await until(has_tried_again)
     assert stranger.bodies == []

@@ -19,5 +19,5 @@ def test_a_grant_that_differs_is_named() -> None:
     report = Report()
     report_differences(running.driver.partitions[0], recounted.driver.partitions[0], "", report)
     assert [finding.sentence for finding in report.findings] == [
-        "the digest of grants in the checkpoint is not that of a recount"
+        "the digest of grants in the checkpoint doesn't match the recount"
     ]

@@ -89,7 +89,7 @@ async def test_passes_over_the_archive_go_by_the_totals_of_periods(monkeypatch: 
         said: list[str] = []
         report = verify_store(directory.disk, cluster=directory.cluster, progress=said.append)
         assert (report.findings, report.counted["totals compared"]) == ([], totals)
-        assert sum("counting again from the archive" in line for line in said) == passes
+        assert sum("recounting from the archive" in line for line in said) == passes
 
 
 async def test_names_of_accounts_are_no_part_of_the_comparison() -> None:
@@ -351,9 +351,9 @@ async def test_an_archive_with_wrong_events_is_found(recycled: bool, change: str
         assert "not in the order" in told
         assert "twice" in told
     elif recycled:
-        assert "is not what archive and log say" in told
+        assert "doesn't match the archive and the log" in told
     else:
-        assert "is not what the log accepted" in told
+        assert "differ from those that the log accepted" in told
 
 
 @pytest.mark.parametrize("recycled", [False, True])
@@ -383,7 +383,7 @@ async def test_events_dropped_after_their_time_are_counted(
     report = directory.verify()
     assert [finding.sentence for finding in report.findings] == []
     assert report.counted["archived events"] == manifest.rows
-    assert any("compared by their events' number only" in note for note in report.notes) is recycled
+    assert any("compared by event count only" in note for note in report.notes) is recycled
     for place, item in enumerate(manifest.dropped):
         dropped = list(manifest.dropped)
         for more in (-1, 1):

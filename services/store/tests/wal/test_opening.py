@@ -677,7 +677,7 @@ def test_a_store_with_the_checkpoints_of_another_folds_its_own_log(with_checkpoi
         driver.crash()
         assert driver.partitions[0].error is None
         assert driver.partitions[0].digest() == before
-        assert any("another log's" in report for report in driver.reports)
+        assert any("belongs to another log" in report for report in driver.reports)
         driver.check_digests()
     driver.checkpoint(0)
     driver.wal_start()
