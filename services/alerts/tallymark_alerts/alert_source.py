@@ -1,13 +1,13 @@
-"""The source of alerts for readers with a cursor: subscribers, and the webhooks of this instance.
+"""Serves alerts to readers that have a cursor: subscribers, and this instance's webhooks.
 
-A reader sends its filter and positions with every call and is forgotten after the answer. Positions in the windows
-(`tail`) are answered from there; older ones are read from their partition's leader with the filter, page by page,
-until they reach the window (`older_alerts`). Both count the same positions, so there is no gap between them. An unreadable
-partition doesn't hold up others. Nor does a partition that has alerts at every call: a read goes on after its reader
-has been answered, and the next call finds its page.
+A reader sends its filter and positions with every call, and no state is kept for it after the response. Positions inside the
+in-memory windows (`tail`) are served from there. Older positions are read from the partition's leader with the filter, page by
+page, until they reach the window (`older_alerts`). Both use the same positions, so there is no gap between them. An unreadable
+partition doesn't block the others. Nor does a partition that has alerts at every call: a page read continues after its reader
+gets a response, and the next call finds the page.
 
-Under load, answers are paced (`answer_pacing`): a reader that has alerts waits for its turn, and also gets the alerts that
-come meanwhile, unless its answer is full.
+Under load, responses are paced (`response_pacer`): a reader that has alerts waits for its turn, and also gets the alerts that
+arrive in the meantime, unless its response is full.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Erased accounts in the alerts service: in its memory, and in the coordinator's records of webhooks and senders.
+"""Removes erased accounts from the alerts role's memory, and from the coordinator's records of webhooks and senders.
 
-Once a partition's leader has logged an erasure, no store answers with the account's name. Then every instance takes the name out of
-the alerts that it holds, and one of them clears the records. Dead letters need nothing: a letter has the place of its alert, and
-the alert is read anew. A webhook or sender that names the account goes on under the account's number.
+Once a partition's leader has logged an erasure, no store returns the account's name. Every instance then removes the name from
+the alerts in its memory, and one instance clears the records. Dead letters need no change: a dead letter contains only the
+place of its alert, and the alert is read again. A webhook or sender that names the account continues with the account's number.
 """
 
 from __future__ import annotations
@@ -94,7 +94,9 @@ class Erasures:
             try:
                 await self._clear(sorted(self._due)[: limits.SENDER_CUSTOMERS_CALL_MAX])
             except TallymarkError as error:
-                _log.warning("erased accounts stay in webhooks and senders for now: %s", error.message)
+                _log.warning(
+                    "erased accounts can't be removed from webhooks and senders yet: %s", error.message
+                )
                 await asyncio.sleep(RETRY_S)
             if self._due:
                 self._changed.set()
@@ -127,7 +129,7 @@ class Erasures:
             )
 
     async def _clear_senders(self, erased: set[int]) -> None:
-        """Write every sender anew, with an empty state: its rounds begin again, and forget the names and customers they knew."""
+        """Rewrite every sender with an empty state: its reporter restarts, and forgets the names and customers that it knew."""
         for item in (await self._coordinator.range(SENDERS)).items:
             sender = decode_value(Sender, item)
             accounts = self._renamed(sender.accounts, erased.intersection(sender.account_ids))

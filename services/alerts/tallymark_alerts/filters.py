@@ -1,10 +1,10 @@
-"""Finding the readers that wait for an alert record: pure.
+"""Finds the waiting readers whose filters match an alert record. Pure.
 
-A **filter** has accounts and metric codes; no accounts means all accounts, and no codes all metrics. Waiting readers
-are kept by filter, and filters by their accounts and codes. So a new record finds its readers by account, by metric,
-or among the filters that have neither, without a look at the others. Subscribers come back with the same filter again
-and again, so a filter stays for a while after its last reader has left, and the cost of coming and leaving doesn't
-grow with the filter.
+A **filter** lists accounts and metric codes; no accounts means all accounts, and no codes means all metrics. Waiting readers
+are indexed by filter, and filters by their accounts and codes. The readers for a new record are found by account, by metric, or
+among the filters that have neither, without scanning the other filters. Subscribers return with the same filter at every call,
+so a filter is kept for a while after its last reader leaves. The cost of adding and removing a reader then doesn't grow with
+the size of the filter.
 """
 
 from __future__ import annotations

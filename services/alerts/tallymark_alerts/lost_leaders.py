@@ -1,4 +1,4 @@
-"""The leaders that the tail gets no answer from: readers ask whether another instance may know more."""
+"""Tracks the leaders that don't respond to the tail, so that readers can tell whether another instance may have newer alerts."""
 
 from __future__ import annotations
 

@@ -1,12 +1,12 @@
-"""Pages of alerts that are older than the windows, read from their partitions' leaders.
+"""Reads pages of alerts that are older than the in-memory windows from their partitions' leaders.
 
-For each partition a few reads run at one time, and the others wait in line. A page's identity is its partition, the
-position at which it begins and the filter; readers that want the same page share it. A page belongs to no call: under
-load a reader gets alerts of other partitions before its page has come, and asks again. So a page, or its place in
-line, is kept for a while after its last reader has left, and the reader's next call finds it. The number of kept
-pages is bounded; the one left longest ago is dropped first.
+A few reads per partition run concurrently, and the rest are queued. A page is identified by its partition, its start position
+and its filter; readers that want the same page share it. A page isn't tied to a call: under load a reader gets alerts from
+other partitions before its page arrives, and calls again. A page, or its place in the queue, is therefore kept for a while
+after its last reader leaves, and the reader's next call finds it. The number of retained pages is limited; the page that has
+been unused longest is evicted first.
 
-If a partition's leader hasn't answered for long, readers get an error at once instead of a place in line.
+If a partition's leader has been unresponsive for a long time, readers get an error at once instead of being queued.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The pacing of answers under load: pure.
+"""Limits the rate of responses to readers under load. Pure.
 
-Every answer costs the same, however many alerts it carries. So if more answers are due in a second than the rate
-allows, the rest wait for their turn and carry more alerts by then. Below the rate no answer waits.
+Every response costs the same, however many alerts it carries. If more responses are due in a second than the rate allows, the
+rest wait for their turn, and carry more alerts by then. Below the rate no response waits.
 """
 
 from __future__ import annotations

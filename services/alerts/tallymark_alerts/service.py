@@ -1,9 +1,8 @@
-"""An instance of the alerts role, which passes alert records on to subscribers and webhooks.
+"""An instance of the alerts role, which forwards alert records to subscribers and webhooks.
 
-This module puts the parts together: the tail brings new records from the stores' leaders into windows, the source
-answers readers from the windows and the stores, and webhooks read from the source like any subscriber. An instance
-remembers nothing of its subscribers between two calls, so any number of instances run side by side, and each can
-answer any call.
+This module wires the components together: the tail copies new records from the leaders into in-memory windows, the alert source
+serves readers from the windows and the stores, and webhooks read from the source like any subscriber. An instance keeps no
+subscriber state between calls, so any number of instances can run concurrently, and each can handle any call.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ class AlertsConfig(msgspec.Struct, frozen=True, kw_only=True):
     lease_ttl_s: float = 2.0  # how long an instance that is cut off keeps its webhooks
     webhook_allow_private: bool = False  # also deliver to addresses that aren't public
     webhook_retry_s: float = limits.WEBHOOK_RETRY_FIRST_S  # from the first attempt to the second
-    sender_interval_s: float = limits.SENDER_INTERVAL_S  # between two looks for usage to report
+    sender_interval_s: float = limits.SENDER_INTERVAL_S  # between two scans for usage to report
 
 
 class AlertsService(HandlerBase):

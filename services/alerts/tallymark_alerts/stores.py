@@ -1,4 +1,4 @@
-"""The stores as the alerts role uses them: a port, and its implementation over connections."""
+"""The port through which the alerts role calls the stores, and its implementation over network connections."""
 
 from __future__ import annotations
 

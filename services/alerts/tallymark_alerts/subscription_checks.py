@@ -1,4 +1,4 @@
-"""Checks of the requests of subscribers and of the filters of webhooks. Pure."""
+"""Validates subscribers' requests and webhooks' filters. Pure."""
 
 from __future__ import annotations
 

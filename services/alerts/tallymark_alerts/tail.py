@@ -1,14 +1,14 @@
-"""The tail: it follows the new alert records of all partitions at their leaders, and puts them into windows.
+"""The tail: follows the new alert records of all partitions at their leaders, and adds them to the in-memory windows.
 
-The tail keeps a position for every partition and has one call at a time to each leader, for all partitions that it
-leads. When a partition's leader changes, the tail asks the new one from the same position on: every copy counts
-records alike, so no record is missed or comes twice. An answer that doesn't go on exactly at the position is dropped
-and asked for again. Only the leader knows positions that no record has; it gives the position at which records go on.
+The tail keeps a position for every partition, and has one call in flight per leader, which covers all partitions of that
+leader. When a partition's leader changes, the tail continues at the new leader from the same position: all replicas number
+records identically, so no record is missed or duplicated. A response that doesn't start exactly at the position is dropped and
+requested again. Only the leader knows which positions have no record; it returns the position at which records continue.
 
-    begin   the leader is asked for the end of its records; the window begins a little before
-    follow  the leader answers `StoreTail` when it has new records
+    begin   the tail asks the leader where its records end; the window starts shortly before that position
+    follow  the leader responds to `StoreTail` when it has new records
 
-Calls to a leader are spaced, so that under load one answer brings many records.
+Calls to a leader are spaced out, so that under load one response carries many records.
 """
 
 from __future__ import annotations
@@ -285,7 +285,7 @@ class Tail:
             self._ask_later(address, leader, RETRY_S)
 
     def _failed(self, address: str, leader: _Leader, error: TallymarkError) -> None:
-        _log.debug("the tail at %s failed: %s", address, error.message)
+        _log.debug("following the alerts of the leader at %s failed: %s", address, error.message)
         count_in(self._counters.tail_failures, int(error.code))
         if error.code in _DOUBTS:
             self._stores.doubt()
@@ -325,7 +325,7 @@ class Tail:
         records = window.missing(part.alerts)
         if records is None:
             self._counters.gaps += 1
-            _log.warning("records of partition %d do not go on at position %d", part.partition, window.end)
+            _log.warning("records of partition %d do not continue at position %d", part.partition, window.end)
             return False
         if records:
             window.append(records)

@@ -12,7 +12,7 @@ TAILED = Family("tallymark_alerts_tailed_total", "counter", "Alert records recei
 AGE = Family(
     "tallymark_alerts_age_seconds",
     "histogram",
-    "Time from crossing to arrival here.",
+    "Time from threshold crossing to arrival at this instance.",
     scale=NS,
 )
 # As of the leader's last answer.
@@ -26,7 +26,7 @@ LAG = Family(
 TAIL_FAILURES = Family(
     "tallymark_alerts_tail_failures_total",
     "counter",
-    "Failed requests to stores, repeated.",
+    "Failed requests to stores, which are retried.",
     _CODE,
 )
 GAPS = Family(
@@ -41,7 +41,9 @@ UNREACHED = Family(
     "Partitions whose leader was never reached.",
 )
 WINDOW = Family("tallymark_alerts_window_records", "gauge", "Alert records in memory.")
-DELIVERED = Family("tallymark_alerts_delivered_total", "counter", "Alerts sent to subscribers, with repeats.")
+DELIVERED = Family(
+    "tallymark_alerts_delivered_total", "counter", "Alerts sent to subscribers, redeliveries included."
+)
 ANSWERS = Family("tallymark_alerts_answers_total", "counter", "Fetches answered.")
 FAILURES = Family(
     "tallymark_alerts_failures_total",

@@ -1,10 +1,10 @@
-"""The newest alert records of one partition, in memory: pure.
+"""An in-memory window of one partition's newest alert records. Pure.
 
-A window holds the records at positions [start, end) without a gap, and finds those that match a filter by account or
-by metric, without reading all. The number of records is bounded. The oldest are dropped several at a time, so that
-the cost per record stays small; readers of older records get them from the store.
+A window holds the records at positions [start, end) without a gap, and finds those that match a filter by account or by metric,
+without a full scan. The number of records is limited. The oldest are evicted several at a time, so that the cost per record
+stays small; readers get older records from the store.
 
-If an earlier state of the partition's log was restored, positions are left out: the window begins anew behind them.
+Restoring an earlier state of the partition's log skips some positions: the window restarts after them.
 """
 
 from __future__ import annotations

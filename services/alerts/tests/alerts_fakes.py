@@ -121,7 +121,7 @@ class FakeStores:
                     await asyncio.sleep(self.delay_s)
                     if address in self.failing:
                         raise self.failing[address]
-                    result = self._look(address, call)
+                    result = self._scan(address, call)
                     if result.parts or result.refused:
                         return self.mangle(result)
                     await news.wait()
@@ -130,7 +130,7 @@ class FakeStores:
         finally:
             self.held[address] -= 1
 
-    def _look(self, address: str, call: StoreTail) -> TailResult:
+    def _scan(self, address: str, call: StoreTail) -> TailResult:
         parts, refused = [], {}
         for number, position in call.positions.items():
             if self.leaders[number] != address or (number, address) in self.deposed:

@@ -82,9 +82,9 @@ def scene(body: Callable[[Scene], Awaitable[None]], **config: Any) -> None:
             await made.coordinator.close()
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(owners, "_LOOK_S", 600.0)
+        patch.setattr(owners, "_POLL_S", 600.0)
         patch.setattr(delivery, "READ_WAIT_S", 600.0)
-        patch.setattr(database_size, "LOOK_S", 600.0)
+        patch.setattr(database_size, "POLL_S", 600.0)
         run_virtual(play())
 
 

@@ -163,7 +163,7 @@ def test_a_full_database_gets_no_progress_and_loses_no_alert(caplog: pytest.LogC
             return size
 
         made.coordinator.size = tell  # type: ignore[method-assign]
-        await made.webhooks.database.look()
+        await made.webhooks.database.poll()
         info, sender = await made.create("https://a.example/")
         first = made.alerts.add(0, 5)
         await asyncio.sleep(HOUR)
@@ -193,7 +193,7 @@ def test_a_full_database_gets_no_progress_and_loses_no_alert(caplog: pytest.LogC
         size = Size(GIB, 2 * GIB, int(1.9 * GIB))
         await asyncio.sleep(HOUR)
         assert (await made.progress(info.id)).positions == {0: 10, 1: 0}
-        assert "has room again" in caplog.text
+        assert "has free space again" in caplog.text
 
     scene(body)
 

@@ -110,7 +110,7 @@ def test_a_file_names_the_version_that_it_has_filled(api):
         assert api("POST", f"{path}/apply", document)[0] == 200
         assert api("GET", usage)[1]["total"] == total
     status, found, _ = api("POST", f"{path}/apply", {"version": second})
-    assert (status, "a later version replaced it" in found["detail"]) == (404, True)
+    assert (status, "a later one took its place" in found["detail"]) == (404, True)
     assert api("POST", f"{path}/apply", {"versions": third})[0] == 400
     assert api("GET", f"{path}/repeats?version={third}")[1]["events"] == 0
 

@@ -1,6 +1,6 @@
-"""Accounts by name: a gateway asks the leaders of the names' homes.
+"""Resolves account names by querying the leader of each name's home partition.
 
-A partition that doesn't answer holds up its own names only: the answer says which these are, and callers ask for them again.
+An unresponsive partition delays only its own names: the response lists the unresolved names, and the caller retries them.
 """
 
 from __future__ import annotations
@@ -166,7 +166,7 @@ class AccountNames:
             if error.code != ErrorCode.MALFORMED:
                 raise
             raise UnavailableError(
-                f"the store that leads partition {partition} doesn't know names of accounts yet: go on with the upgrade"
+                f"the store that leads partition {partition} doesn't support account names yet: finish the upgrade"
             ) from error
 
 

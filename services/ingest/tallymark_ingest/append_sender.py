@@ -1,22 +1,22 @@
-"""Appends on their way: each goes to its partition's leader, again and again, until it has an answer.
+"""Sends each append to its partition's leader, and retries it until the leader responds.
 
-**No loss, no doubling.** An append whose fate is open (connection lost, no leader, no answer in time) is sent again, with
-the very same bytes, until an answer comes or all its requests have been answered otherwise. The leader recognises its
-chunks by their identities.
+**No loss, no duplicates.** An append with an unknown outcome (connection lost, no leader, timeout) is resent with identical
+bytes, until a response arrives or all its requests were answered in another way. The leader recognises retried chunks by their
+identities.
 
-**Failover.** When a partition gets another leader, failed appends are sent to it at once. An append that the old leader has
-not answered within `recall_ns` is sent to the new one as well. The first answer counts: a leader answers only for committed
-events, and a repeat gets the answer of the first sending.
+**Failover.** When a partition gets a new leader, failed appends are sent to it at once. An append that the old leader does not
+answer within `recall_ns` is also sent to the new leader. The first response wins: a leader responds only for committed events,
+and a retry gets the same response as the first attempt.
 
-**No partition stops another.** Rounds with a partition that fails or doesn't answer are no longer company that new requests
-wait for, and the appends that queue up behind it have a bound of their own.
+**No partition blocks another.** New requests don't wait for a batch that includes a failing or unresponsive partition, and the
+appends queued for that partition have a separate limit.
 
-An append's life::
+The states of an append::
 
-    QUEUED   behind `appends_in_flight_max` others of its partition
-    SENT     out; ends with `Gateway.answered` or `failed`, or is sent again elsewhere
-    WAITING  failed and to be sent again at its time, or as soon as its partition's leader changes
-    DONE     answered, refused for good, or wanted by nobody any more
+    QUEUED   behind `appends_in_flight_max` other appends of its partition
+    SENT     in flight; ends with `Gateway.answered` or `failed`, or is resent to another leader
+    WAITING  failed; is resent at its retry time, or as soon as its partition's leader changes
+    DONE     answered, permanently refused, or not awaited by any request
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ QUEUED, SENT, WAITING, DONE = AppendState
 
 
 class Append(msgspec.Struct, eq=False):
-    """One partition's payload under way to its leader."""
+    """One partition's payload on its way to the leader."""
 
     partition: int
     header: AppendHeader
@@ -84,7 +84,7 @@ class Append(msgspec.Struct, eq=False):
     counts: list[int]  # of their events
     requests: list[Request]  # the requests of these chunks, in the same order
     kind: int  # as of all requests
-    round: AppendBatch
+    batch: AppendBatch
     state: AppendState = QUEUED
     attempts: int = 0
     failures: int = 0  # of attempts since its partition's leader changed
@@ -114,7 +114,7 @@ class Append(msgspec.Struct, eq=False):
 
     def positions(self, number: int) -> npt.NDArray[np.int64]:
         """Return the position in its chunk of each event of the payload's chunk `number`."""
-        return event_indexes(self.round.part, self.round.firsts, self.chunks[number], self.partition)
+        return event_indexes(self.batch.part, self.batch.firsts, self.chunks[number], self.partition)
 
     def is_wanted(self) -> bool:
         """Return whether a request still waits for this append."""
@@ -129,7 +129,7 @@ class AppendSender:
         self.partition_count = partition_count
         self.config = config
         self.counters = IngestCounters()
-        self._now_ns = 0  # as the caller of the input under way says
+        self._now_ns = 0  # as the caller of the input in flight says
         self._rng = rng
         self._queues: list[deque[Append]] = [deque() for _ in range(partition_count)]
         self._queued_bytes = 0  # in all queues, by `_weight`
@@ -139,16 +139,16 @@ class AppendSender:
         self._given_up_bytes = 0  # of appends that nobody waits for any more, but that are still SENT
         self._is_slow = [False] * partition_count  # whether requests don't wait for its appends at present
         self._trouble = [""] * partition_count  # why its last attempt failed; empty after one that didn't
-        self._look_ns = 0  # when to look next for appends that are out for long
-        self.rounds = 0  # under way, and waited for by new requests
-        self._round_requests = 0  # requests in them
-        self._awaited = 0  # requests that the callers of rounds that have ended may still send
+        self._overdue_check_ns = 0  # when to check next for overdue appends
+        self.batches = 0  # in flight, and waited for by new requests
+        self._batch_requests = 0  # requests in them
+        self._awaited = 0  # requests that the callers of batches that have ended may still send
         self._linger_ns = 0  # when the wait for these requests ends
         self._retries: list[
             tuple[int, int, Append]
         ] = []  # heap of (due_ns, tie, append); stale entries are skipped
         self._tie = 0
-        self.pending_bytes = 0  # held by requests and appends under way
+        self.pending_bytes = 0  # held by requests and appends in flight
         self.appends: list[Append] = []  # see `take_appends`
         self.soonest_ns = (
             NEVER  # the first moment that a shell with a timer may not know yet; see `next_deadline`
@@ -174,7 +174,7 @@ class AppendSender:
             attempt: the value of `append.attempts` at that attempt; None for the present one.
         """
         if append.state is not SENT or attempt not in {None, append.attempts}:
-            return  # a later attempt is under way, or the append is done: this attempt makes no difference
+            return  # a later attempt is in flight, or the append is done: this attempt makes no difference
         self._now_ns = now_ns
         count_in(self.counters.append_failures, error.code)
         refused = error.code in _REFUSALS
@@ -219,21 +219,21 @@ class AppendSender:
         """Answer the requests of an append with an error; `Gateway` does it."""
         raise NotImplementedError
 
-    # ------------------------------------------------------------ rounds that requests wait for
+    # ------------------------------------------------------------ batches that requests wait for
 
     def _uncount(self, append: Append) -> None:
         """Let no request wait for this append any more."""
         if append.is_counted:
             append.is_counted = False
-            round_ = append.round
-            round_.left -= 1
-            if round_.left:
+            batch = append.batch
+            batch.left -= 1
+            if batch.left:
                 return
-            self.rounds -= 1
-            self._round_requests -= round_.requests
-            if round_.linger_ns:
-                self._awaited = round_.requests + (self._awaited if self._now_ns < self._linger_ns else 0)
-                self._linger_ns = self._now_ns + round_.linger_ns
+            self.batches -= 1
+            self._batch_requests -= batch.requests
+            if batch.linger_ns:
+                self._awaited = batch.requests + (self._awaited if self._now_ns < self._linger_ns else 0)
+                self._linger_ns = self._now_ns + batch.linger_ns
 
     # ------------------------------------------------------------ queued
 
@@ -245,7 +245,7 @@ class AppendSender:
         if len(live) < self.config.appends_in_flight_max:
             if not self._is_slow[partition]:
                 append.is_counted = True
-                append.round.left += 1
+                append.batch.left += 1
             live.append(append)
             self._send(append, now_ns)
             return
@@ -255,7 +255,7 @@ class AppendSender:
             self._shed(partition)
         elif not self._is_slow[partition]:
             append.is_counted = True
-            append.round.left += 1
+            append.batch.left += 1
 
     def _shed(self, partition: int) -> None:
         """Keep the appends of a failing partition from taking the room of all others: drop the newest.
@@ -292,7 +292,7 @@ class AppendSender:
         error = WireError(
             int(ErrorCode.OVERLOADED),
             True,
-            f"partition {append.partition} can't be written to, and too much waits for it"
+            f"partition {append.partition} can't be written to, and its queue is full"
             + self._because(append.partition),
             {"retry_after_ms": self.config.retry_after_ms},
         )
@@ -318,7 +318,7 @@ class AppendSender:
         self.appends.append(append)
 
     def _send_due(self, now_ns: int) -> None:
-        """Send appends again that are due, and look for appends without an answer for long."""
+        """Resend the appends whose retry is due, and check for overdue appends."""
         while self._retries and self._retries[0][0] <= now_ns:
             due, _, append = heapq.heappop(self._retries)
             if append.due_ns != due:
@@ -327,8 +327,8 @@ class AppendSender:
                 self._send_again(append, now_ns)
             elif append.state is SENT:
                 self._recall(append, now_ns)
-        if now_ns >= self._look_ns:
-            self._look(now_ns)
+        if now_ns >= self._overdue_check_ns:
+            self._check_overdue(now_ns)
 
     def _send_again(self, append: Append, now_ns: int) -> None:
         if append.is_wanted():
@@ -361,10 +361,10 @@ class AppendSender:
         for append in self._queues[partition]:
             self._uncount(append)
 
-    def _look(self, now_ns: int) -> None:
-        """Look for appends without an answer for long. This goes through all partitions, so it is done now and then."""
+    def _check_overdue(self, now_ns: int) -> None:
+        """Check for appends whose response is overdue. This visits all partitions, so it runs only periodically."""
         config = self.config
-        self._look_ns = now_ns + config.patience_ns // 4
+        self._overdue_check_ns = now_ns + config.patience_ns // 4
         for partition, live in enumerate(self._live):
             for append in [*live]:  # marking an append as failing may end others
                 if append.state is not SENT or now_ns - append.sent_ns < config.patience_ns:

@@ -1,6 +1,6 @@
-"""The audit log at a gateway: storing entries as events, and listing them together with the coordinator's.
+"""The gateway's part of the audit log: stores entries as events, and lists them together with the entries in the coordinator.
 
-The coordinator's room is bounded, so gateways turn its oldest finished entries into events, too.
+The coordinator's capacity is limited, so gateways also convert its oldest finished entries into events.
 """
 
 from __future__ import annotations
@@ -151,7 +151,7 @@ class AuditLog:
                 )
                 await self._catalog.wait_revision(deleted.revision)
             except TallymarkError as error:
-                _log.warning("entries of the audit log stay at the coordinator for now: %s", error.message)
+                _log.warning("audit log entries can't be moved out of the coordinator yet: %s", error.message)
                 await asyncio.sleep(_MOVE_RETRY_S)
 
     async def _events_of(self, entry: AuditEntry) -> list[Event]:

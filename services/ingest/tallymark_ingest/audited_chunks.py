@@ -1,6 +1,7 @@
-"""Entries of the audit log for changes that callers send as events: grants, and the copies by which released SDKs void an event.
+"""Writes audit log entries for changes sent as events: grants, and the copies with which released SDKs void an event.
 
-The caller gets its receipt once the entries are stored. A repeated chunk has the same receipt, and its entries have the same names.
+The caller gets its receipt once the entries are stored. A retried chunk gets the same receipt, and its entries get the same
+names.
 """
 
 from __future__ import annotations
@@ -96,7 +97,7 @@ class AuditedChunks:
 
 
 class _Receiver:
-    """Stands for the connection of one chunk."""
+    """Takes the place of the caller's connection for one chunk."""
 
     def __init__(
         self,
@@ -143,7 +144,7 @@ class _Receiver:
                 )
                 await asyncio.sleep(0)
         except TallymarkError as error:
-            message = f"the events are stored, but their entries of the audit log are not: {error.message}"
+            message = f"the events are stored, but their audit log entries are not: {error.message}"
             self._connection.respond_error(request_id, UnavailableError(message))
         else:
             self._connection.respond(request_id, kind, body)

@@ -1,6 +1,6 @@
-"""What a gateway does for bills without a caller: it has due adjustments made each hour, and closes bills some days after their end.
+"""A gateway's scheduled billing jobs: creates due adjustments every hour, and closes bills a set number of days after they end.
 
-Every gateway does so. A repeat finds nothing to do, and the audit log leaves it out.
+Every gateway runs these jobs. A redundant run finds nothing to do, and isn't recorded in the audit log.
 """
 
 from __future__ import annotations

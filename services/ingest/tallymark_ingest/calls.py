@@ -1,6 +1,6 @@
-"""The calls that a gateway answers beside requests with events: about accounts, metrics, features, loads, keys and the cluster.
+"""Handles a gateway's calls other than ingestion: accounts, metrics, features, loads, keys and the cluster.
 
-After a change the stores are told, or asked, so that the caller's next events and questions go by it.
+After a change the gateway notifies or queries the stores, so that the change applies to the caller's next events and queries.
 """
 
 from __future__ import annotations
@@ -165,7 +165,7 @@ class GatewayCalls:
         self._features = FeatureAdmin(coordinator)
         self._loads = LoadAdmin(coordinator, clock, rng)
         self._accounts = AccountNames(config.partition_count, self._ask_leader)
-        self._books = FeatureUsageCalls(coordinator, clock, config.partition_count, self._ask_leader)
+        self._feature_usage = FeatureUsageCalls(coordinator, clock, config.partition_count, self._ask_leader)
         self._joins = JoinAdmin(
             coordinator,
             clock,
@@ -292,7 +292,7 @@ class GatewayCalls:
             question = StoreEntitlement(partition, call.account_id, call.feature)
             return await self._ask_leader(partition, question, EntitlementResult)
         if isinstance(call, FeatureUsageCall):
-            found = await self._books.answer(call)
+            found = await self._feature_usage.answer(call)
             if isinstance(call, BillingSet):
                 await self._audit(connection, call, found)
             is_hidden = isinstance(found, RefusalsResult) and not covers_feature(
@@ -504,7 +504,7 @@ class GatewayCalls:
                 except TallymarkError as error:
                     if not error.retriable or call_deadline() - asyncio.get_running_loop().time() < ASK_S:
                         raise UnavailableError(
-                            f"the change is made, but the partition {partition} doesn't go by it yet: {error.message}. Call again "
+                            f"the change is made, but partition {partition} hasn't applied it yet: {error.message}. Call again "
                             "to wait for it"
                         ) from error
                     await asyncio.sleep(CATCH_UP_S)

@@ -1,13 +1,12 @@
-"""Administration of the cluster's stores: the copies that they have, and where copies should lie.
+"""Cluster administration: reports which replicas the stores hold, and changes where replicas are placed.
 
-This module answers the Cluster calls. It plans a change (`tallymark_runtime.cluster.planner`) and writes it as a wish to
-`assignments/<partition>`. The partitions' leaders carry it out, one copy at a time, and `status` shows their
-progress. So if a gateway or its caller dies in the middle, at most the writing of the wish is incomplete, and the
-same call again completes it.
+This module handles the Cluster calls. It plans a change (`tallymark_runtime.cluster.planner`) and writes the desired placement
+to `assignments/<partition>`. The partitions' leaders carry it out, one replica at a time, and `status` shows their progress. If
+a gateway or its caller dies midway, at worst the desired placement is partly written, and retrying the call completes it.
 
-Changes exclude each other. Each begins with a transaction that requires the key `placement` to be unchanged, and
-writes it anew. If one transaction has no room for the whole change, the others require the new `placement`. A change
-that fails on this is planned again from the new state.
+Changes are mutually exclusive. Each begins with a transaction that requires the key `placement` to be unchanged, and rewrites
+that key. If the change doesn't fit in one transaction, the following transactions require the new `placement`. A change whose
+condition fails is planned again from the new state.
 """
 
 from __future__ import annotations
@@ -230,7 +229,7 @@ class ClusterAdmin:
         """
         if not 0 <= replication_factor <= limits.REPLICAS_MAX:
             raise InvalidRequestError(
-                f"a partition has 1 to {limits.REPLICAS_MAX} copies, not {replication_factor}"
+                f"a partition has 1 to {limits.REPLICAS_MAX} replicas, not {replication_factor}"
             )
 
         def plan(picture: _Picture) -> _Change:
@@ -314,7 +313,7 @@ class ClusterAdmin:
                     for p, before in sorted(picture.current.items())
                     if before.nodes[0] != change.wished[p].nodes[0]
                 ]
-                _log.info("%d copies and %d leaderships will move", len(found), len(leaders))
+                _log.info("%d replicas and %d leaderships will move", len(found), len(leaders))
                 return ClusterChange([(m.partition, m.source, m.target) for m in found], leaders)
         raise UnavailableError("the cluster is being changed by another administrator at the same time")
 
@@ -352,7 +351,7 @@ class ClusterAdmin:
         if item is None:
             names = ", ".join(sorted(nodes)[:_NEAR_MAX]) or "none"
             raise UnavailableError(
-                f"the cluster has not been placed yet: it needs as many stores as copies, and up are: {names}"
+                f"the cluster has not been placed yet: it needs as many stores as replicas, and these stores are up: {names}"
             )
         placement = decode_value(Placement, item)
         current = {}
@@ -412,7 +411,9 @@ def _partition(number: int, wish: Assignment, answers: dict[str, StatusResult]) 
     leading = [item for item in told if item[1].role == "leader"]
     best = _most_advanced(leading) or _most_advanced(told)
     if best is None:
-        return PartitionInfo(number, list(wish.nodes), [], "", error="no store that is up has a copy of it")
+        return PartitionInfo(
+            number, list(wish.nodes), [], "", error="no store that is up has a replica of it"
+        )
     name, status = best
     members = [member for member, _ in status.members]
     down = sorted(member for member in members if member not in answers)
@@ -425,7 +426,7 @@ def _partition(number: int, wish: Assignment, answers: dict[str, StatusResult]) 
         if item.error and not (lacks_majority and item.error.startswith(NO_LEADER))
     ]
     if lacks_majority:
-        errors.insert(0, f"{majority} of {len(members)} copies needed; down: {', '.join(down)}")
+        errors.insert(0, f"{majority} of {len(members)} replicas needed; down: {', '.join(down)}")
     return PartitionInfo(
         partition=number,
         wished=list(wish.nodes),

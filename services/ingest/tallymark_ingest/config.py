@@ -12,19 +12,19 @@ from tallymark_runtime.server.endpoint import ServerLimits
 
 
 class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The core's bounds. Times in nanoseconds."""
+    """The core's limits. Times in nanoseconds."""
 
-    appends_in_flight_max: int = 3  # per partition; and rounds under way before requests wait for each other
-    # Rounds under way before requests wait that would make no full round together. A limit of one gives 5 % more calls on two
+    appends_in_flight_max: int = 3  # per partition; and batches in flight before requests wait for each other
+    # Batches in flight before requests wait if they don't fill a batch. A limit of one gives 5 % more calls on two
     # busy cores, and longer waits where processors are idle.
-    small_rounds_max: int = 2
-    # A round with so many events, or bytes, is full: its requests wait for no others. It may have more. Waiting for 32,768
-    # events gained nothing, and cutting rounds at 8,192 halved the throughput of 64 callers with 1,000 events each.
-    full_round_events: int = 8_192
-    full_round_bytes: int = 256 * 1024
-    # Both bounds hold for each so many partitions of a round, because each partition costs a record.
-    full_round_partitions: int = 16
-    # After a round over so many partitions the gateway lingers, so long for each partition. With 16 lingering gained nothing.
+    small_batches_max: int = 2
+    # A batch with this many events, or bytes, is full: its requests wait for no others. It may have more. Waiting for 32,768
+    # events gained nothing, and cutting batches at 8,192 halved the throughput of 64 callers with 1,000 events each.
+    full_batch_events: int = 8_192
+    full_batch_bytes: int = 256 * 1024
+    # Both limits are multiplied for every this many partitions in a batch, because each partition costs a record.
+    full_batch_partitions: int = 16
+    # After a batch over this many partitions the gateway lingers, for this long per partition. With 16 lingering gained nothing.
     linger_partitions_min: int = 32
     linger_ns_per_partition: int = 150_000
     # How long a request waits for others at most, and a quarter of its timeout.

@@ -1,6 +1,7 @@
-"""Passing calls about corrections and adjustments on to the leaders of their partitions.
+"""Forwards calls about corrections and adjustments to the leaders of their partitions.
 
-After a move, the place of an event and the id of an adjustment name the partition of their time. Such a call goes to the successor.
+An event's place or an adjustment's id from before a move names a partition of the old cluster. Such a call goes to the
+successor partition.
 """
 
 from __future__ import annotations
@@ -108,7 +109,7 @@ def _at_home(call: CorrectionCall, partitioning: Partitioning, account: int) -> 
 def _check_names_home(until: Mapping[int, int], homes: list[int]) -> None:
     """Refuse the terms of one account unless they name just one of its partitions: other partitions have none of its events."""
     if until and len(until.keys() & homes) != 1:
-        raise InvalidRequestError("`until` is that of the same choice's preview")
+        raise InvalidRequestError("`until` must come from a preview of the same selection of events")
 
 
 def _check_names_successors(until: Mapping[int, int], partitioning: Partitioning) -> None:

@@ -1,8 +1,9 @@
-"""Receipts for chunks that were first sent before the cluster moved to more partitions. Pure.
+"""Builds receipts for chunks that were first sent before the cluster moved to more partitions. Pure.
 
-The old cluster may have answered such a chunk in part, and released SDKs refuse a receipt with another number of partitions. So the
-receipt has the old number. An old partition's events that were stored before the move lie in one run, as ever. Events that are stored
-after it lie in several partitions, which no run can say: each gets an outcome with its place.
+The old cluster may have answered part of such a chunk, and released SDKs reject a receipt with a different partition count. The
+receipt therefore uses the old count. An old partition's events that were stored before the move form one run of offsets, as
+usual. Events stored after the move are spread over several partitions, which a run can't express: each of them gets its own
+outcome with its place.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Erasures at a gateway: it writes the request down, clears the keys, and asks every store what is left.
+"""The gateway's part of an erasure: records the request, clears the account from keys, and asks every store what data remains.
 
-The request's record is the point of no return: stores and alerts instances finish the erasure without the gateway
-(`tallymark_runtime.catalogs.erasures`), and an operation waits for them. An erasure counts as finished only when every store that is up, or has a copy, has said so.
+Writing the request's record is the point of no return: stores and alerts instances finish the erasure without the gateway
+(`tallymark_runtime.catalogs.erasures`), and an operation waits for them. An erasure is finished only when every store that is
+up, or holds a replica, confirms it.
 """
 
 from __future__ import annotations
@@ -145,7 +146,7 @@ class ErasureAdmin:
         if number not in known:
             if number == NO_ACCOUNT:
                 raise InvalidRequestError(
-                    f"the account {number} has the audit log's own entries, and can't be erased"
+                    f"the account {number} holds the audit log's own entries, and can't be erased"
                 )
             await self._check_joined_are_erased(number, known)
             operation = await operation_for(number)
@@ -165,7 +166,7 @@ class ErasureAdmin:
         if left := [str(account) for account in joined if account not in erased]:
             raise InvalidRequestError(
                 f"other accounts are joined into the account, and would keep the customer's data: erase or separate "
-                f"{', '.join(left[:10])} first. `tallymark accounts joins` has their names"
+                f"{', '.join(left[:10])} first. `tallymark accounts joins` lists their names"
             )
 
     async def _write_list(self, account_ids: list[int]) -> None:
@@ -239,7 +240,7 @@ class ErasureAdmin:
 
         async def left_in(node_id: str) -> list[str]:
             if node_id not in addresses:
-                return [f"store {node_id} is away: start it, or replace it"]
+                return [f"store {node_id} is down: start it, or replace it"]
             try:
                 found = await self._ask_store(addresses[node_id], StoreLeft(number))
             except TallymarkError as error:
@@ -249,7 +250,7 @@ class ErasureAdmin:
         answers = await asyncio.gather(*map(left_in, sorted(holders | addresses.keys())))
         left = [sentence for answer in answers for sentence in answer]
         if (await self._coordinator.range(COPIES)).items != copies:
-            left.append("copies of partitions are moving between stores")
+            left.append("replicas are moving between stores")
         return left
 
 

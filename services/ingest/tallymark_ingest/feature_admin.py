@@ -1,7 +1,7 @@
-"""Creating, changing, listing and deleting features: transactions on the coordinator's keys `features/<code>`.
+"""Creates, updates, lists and deletes features, with transactions on the coordinator keys `features/<code>`.
 
-A feature comes with the metric whose events are its grants. One transaction creates both, so they have one uid. The
-metrics of its books need uids of their own, so each is created beforehand.
+Each feature has an internal metric whose events are its grants. One transaction creates both, so they share a uid. The metrics
+for monthly usage and overage tracking need their own uids, so each of them is created beforehand.
 """
 
 from __future__ import annotations
@@ -117,27 +117,31 @@ class FeatureAdmin:
             present = await self._coordinator.get(key)
             if present is not None:
                 identical = feature_of(present).feature == feature
-                how = "as this very one" if identical else "on other terms: update it, or choose another code"
+                how = (
+                    "with the same definition"
+                    if identical
+                    else "with a different definition: update it, or choose another code"
+                )
                 raise AlreadyExistsError(
                     f"the feature {feature.code!r} exists already, {how}",
                     code=ErrorCode.FEATURE_EXISTS,
                     details={"identical": identical},
                 )
-            await check_nodes(self._coordinator, lambda node: node.knows_features, "doesn't know features")
+            await check_nodes(self._coordinator, lambda node: node.knows_features, "doesn't support features")
             metrics, decimals = await self._metrics(feature)
-            books = await self._books(feature, decimals, absent(key))
-            if books is None:
+            tracking = await self._create_tracking_metrics(feature, decimals, absent(key))
+            if tracking is None:
                 continue
             read = await read_base(self._coordinator)
             schema = grants_schema(feature, decimals)
-            record = FeatureRecord(read.base, 1, feature, _uids(metrics), zone, books=_pair(books))
+            record = FeatureRecord(read.base, 1, feature, _uids(metrics), zone, books=_pair(tracking))
             change: list[Operation] = [
                 Put(key, encode_feature(record)),
                 Put(holder, encode_record(make_record(read.base, schema))),
             ]
             if decimals is not None:
                 change.append(Put(units_key(schema.code), msgspec.msgpack.encode(Units(decimals))))
-            conditions = [absent(key), absent(holder), read.condition, *map(unchanged, [*metrics, *books])]
+            conditions = [absent(key), absent(holder), read.condition, *map(unchanged, [*metrics, *tracking])]
             result = await self._coordinator.txn(conditions, change, [Get(holder)])
             if result.succeeded:
                 self.revision = result.revision
@@ -154,7 +158,7 @@ class FeatureAdmin:
     ) -> Feature:
         """Change a feature. Events from then on use it up by the new rates, and the default allowance changes at once.
 
-        A feature without books gets them, even if nothing else changes. `caller` says what the client's release knows.
+        A feature without usage tracking gets it, even if nothing else changes. `caller` says what the client's release knows.
 
         Raises as `create`, NotFoundError where there is no feature with this code, and UnavailableError (CHANGED) where it has another
         version than `found`.
@@ -163,7 +167,7 @@ class FeatureAdmin:
         for _ in range(_ATTEMPTS_MAX):
             item = await self._find(feature.code)
             old = feature_of(item)
-            if old.feature == feature and (old.books is not None or not await self._can_have_books(feature)):
+            if old.feature == feature and (old.books is not None or not await self._can_track_usage(feature)):
                 return feature
             check_found(found, old.uid, old.version, f"the feature {feature.code!r}")
             if caller is not None and _readable(old.feature, caller) != old.feature:
@@ -188,18 +192,20 @@ class FeatureAdmin:
                 and feature.draws
             ):
                 raise InvalidRequestError(
-                    "the metrics have other decimals than the grants that accounts have",
+                    "the metrics' decimals differ from those of the existing grants",
                     code=ErrorCode.INVALID_SCHEMA,
                 )
-            books = () if old.books else await self._books(feature, decimals, unchanged(item))
-            if books is None:
+            tracking = (
+                () if old.books else await self._create_tracking_metrics(feature, decimals, unchanged(item))
+            )
+            if tracking is None:
                 continue
             base = old.uid - item.create_revision
             record = FeatureRecord(
-                base, old.version + 1, feature, _uids(metrics), old.zone, books=old.books or _pair(books)
+                base, old.version + 1, feature, _uids(metrics), old.zone, books=old.books or _pair(tracking)
             )
             result = await self._coordinator.txn(
-                [*map(unchanged, [item, *metrics, *books])], [Put(item.key, encode_feature(record))]
+                [*map(unchanged, [item, *metrics, *tracking])], [Put(item.key, encode_feature(record))]
             )
             if result.succeeded:
                 self.revision = result.revision
@@ -207,7 +213,7 @@ class FeatureAdmin:
         raise _contended(feature.code)
 
     async def delete(self, code: str, found: Found | None = None) -> Feature:
-        """Delete a feature with its grants and its books, and return it as it was; with `found`, only the one with this uid.
+        """Delete a feature with its grants and usage tracking, and return it as it was; with `found`, only the one with this uid.
 
         The events that made the grants stay.
         """
@@ -222,17 +228,17 @@ class FeatureAdmin:
                 return feature_of(item).feature
         raise _contended(code)
 
-    async def _can_have_books(self, feature: Feature) -> bool:
-        """Return whether a feature gets books.
+    async def _can_track_usage(self, feature: Feature) -> bool:
+        """Return whether a feature gets monthly usage and overage tracking.
 
         Raises:
-            UnavailableError: the feature needs books, and some node doesn't know them.
+            UnavailableError: the feature needs usage tracking, and some node doesn't support it.
         """
         try:
             await check_nodes(
                 self._coordinator,
                 lambda node: node.knows_plans,
-                "knows no soft limits and no alerts of features",
+                "doesn't support soft limits or feature alerts",
                 ALL_ROLES,
             )
         except OlderReleaseError:
@@ -241,14 +247,14 @@ class FeatureAdmin:
             return False
         return bool(feature.draws)
 
-    async def _books(
+    async def _create_tracking_metrics(
         self, feature: Feature, decimals: int | None, condition: Compare
     ) -> Sequence[KeyValue] | None:
-        """Create the metrics of a feature's books, if it can have some, and return them; None: another change has interfered.
+        """Create a feature's usage tracking metrics, if it can have them, and return them; None: another change has interfered.
 
-        An attempt that was cut off may have left such a metric, which has no event. `condition` holds while the feature has no books.
+        An attempt that was cut off may have left such a metric, which has no event. `condition` holds while the feature has no tracking.
         """
-        if not await self._can_have_books(feature):
+        if not await self._can_track_usage(feature):
             return ()
         found = []
         for schema in overage_and_alert_schemas(feature, decimals):
@@ -281,7 +287,7 @@ class FeatureAdmin:
         """Return the metrics that a feature names, and the decimals of its amounts."""
         if feature.has_prices:
             await check_nodes(
-                self._coordinator, lambda node: node.knows_prices, "knows no rates by a dimension"
+                self._coordinator, lambda node: node.knows_prices, "doesn't support rates by a dimension"
             )
         listed = await self._coordinator.range(FEATURES)
         others = [known for item in listed.items if (known := feature_of(item).feature).code != feature.code]
@@ -307,7 +313,7 @@ class FeatureAdmin:
             source = source_of(items[0], next(iter(sources), None))
             if source is not None and source.metric:
                 raise InvalidRequestError(
-                    f"the metric {draw.metric!r} counts the events of another one: only metrics with events of their own "
+                    f"the metric {draw.metric!r} is a derived metric: only metrics with events of their own "
                     "draw on features",
                     code=ErrorCode.INVALID_SCHEMA,
                 )
@@ -321,7 +327,7 @@ async def check_not_drawn(coordinator: Coordinator, code: str) -> None:
     """Refuse to delete a metric that a feature needs, or to change what its events use up.
 
     Raises:
-        InvalidRequestError: it draws on a feature, or has a feature's grants or books.
+        InvalidRequestError: it draws on a feature, or holds a feature's grants or usage tracking.
     """
     for item in (await coordinator.range(FEATURES)).items:
         feature = feature_of(item).feature
@@ -337,8 +343,8 @@ def _uids(metrics: Sequence[KeyValue]) -> list[int]:
     return [metric_of(item).uid for item in metrics]
 
 
-def _pair(books: Sequence[KeyValue]) -> tuple[int, int] | None:
-    return (metric_of(books[0]).uid, metric_of(books[1]).uid) if books else None
+def _pair(tracking: Sequence[KeyValue]) -> tuple[int, int] | None:
+    return (metric_of(tracking[0]).uid, metric_of(tracking[1]).uid) if tracking else None
 
 
 def _readable(feature: Feature, call: FeatureList | FeatureUpdate | FeatureDelete) -> Feature:

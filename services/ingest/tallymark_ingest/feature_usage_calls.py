@@ -1,4 +1,4 @@
-"""Passing calls about months and refusals on to the leaders of their partitions."""
+"""Forwards calls about billing months, monthly feature usage and refusals to the leaders of their partitions."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class FeatureUsageCalls:
             partition = partition_of(check_account_id(call.account_id), self._partition_count)
         if isinstance(call, BillingSet) and self._clock.monotonic_ns() >= self._checked_until_ns:
             await check_nodes(
-                self._coordinator, lambda node: node.knows_plans, "knows no billing days", ALL_ROLES
+                self._coordinator, lambda node: node.knows_plans, "doesn't support billing days", ALL_ROLES
             )
             self._checked_until_ns = self._clock.monotonic_ns() + _CHECKED_NS
         found: Message = await self._ask_leader(

@@ -1,4 +1,4 @@
-"""Whether files have brought a metric's usage: their values are units, and no decimals that are set later may change them."""
+"""Detects usage that was loaded from files. Its values are in units, so setting the metric's decimals later must not rescale them."""
 
 from __future__ import annotations
 

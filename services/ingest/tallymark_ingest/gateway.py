@@ -1,22 +1,22 @@
-"""The gateway's core: callers' chunks come in, appends go out to the leaders, and receipts go back.
+"""The gateway's core: turns callers' chunks into appends for the leaders, and the leaders' responses into receipts.
 
-Pure: it knows no socket, no loop and no clock. Frames, answers and `now_ns` (any clock that never goes back) come
-in; what is to be sent collects in `take_answers` and `take_appends`, and `next_deadline` says when `tick` wants to
-be called at the latest. `server` is its shell. Read `Gateway` from top to bottom: `ingest` takes a chunk, `tick` splits
-what waits into appends, `append_sender` brings these to the leaders, `answered` takes a leader's answer, and with the
-last of a request's partitions `_answer` makes the receipt.
+Pure: it uses no socket, event loop or clock. Its inputs are frames, responses and `now_ns` (any monotonic clock). Its output is
+collected with `take_answers` and `take_appends`, and `next_deadline` returns the latest time at which to call `tick`. `server`
+is its shell. Read `Gateway` from top to bottom: `ingest` accepts a chunk, `tick` splits the waiting chunks into appends,
+`append_sender` sends the appends to the leaders, `answered` handles a leader's response, and `_answer` builds the receipt once
+a request's last partition has responded.
 
-**Coalescing.** Requests that arrived since the last tick are split together, in one call, into one append per
-partition: a **round**. What a round costs, at the gateway and at every copy, hardly depends on how many share it,
-so under load new requests wait for company, at most `coalesce_ns_max`, and a single caller waits for nobody: see
-`_waits_for_company`. SYNC and ASYNC requests never share an append.
+**Coalescing.** Requests that arrived since the last tick are split together, in one call, into one append per partition: a
+**batch**. The cost of a batch, at the gateway and at every replica, hardly depends on how many requests share it. Under load,
+new requests therefore wait for others, at most `coalesce_ns_max`, while a single caller never waits: see `_waits_for_company`.
+SYNC and ASYNC requests never share an append.
 
-**Lingering.** A round over many partitions is dear, and its callers come back one by one. So the next round waits until as
-many requests have come as that round had, for about the time that a round costs. Otherwise the first callers to come back
-each get a round of their own.
+**Lingering.** A batch over many partitions is expensive, and its callers send their next requests one by one. The next batch
+therefore waits until it has as many requests as the previous batch, for about the time that a batch takes. Otherwise the first
+callers to return would each get a batch of their own.
 
-**One answer.** Every request is answered exactly once. A request that is not resolved at its deadline gets a receipt that
-names the partitions without an answer, so its caller can send the same chunk again.
+**One response.** Every request is answered exactly once. A request that is unresolved at its deadline gets a receipt that lists
+the partitions that did not respond, so its caller can resend the same chunk.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ from tallymark_ingest.config import GatewayConfig
 from tallymark_ingest.earlier_receipts import exception_of, receipt_as_before
 from tallymark_ingest.requests import Answer, AppendBatch, Repeatable, Request
 from tallymark_ingest.split import (
-    ROUND_BYTES_MAX,
-    ROUND_EVENTS_MAX,
-    ROUND_METRICS_MAX,
+    BATCH_BYTES_MAX,
+    BATCH_EVENTS_MAX,
+    BATCH_METRICS_MAX,
     Splitter,
     first_sent_ns,
     partitions_of,
@@ -78,7 +78,7 @@ _LOOK_UP: Final = int(FrameType.LOOK_UP)
 # The leader may judge a payload as often as it has chunks whose events stand together.
 _TOGETHER_REQUESTS_MAX: Final = 64
 _TOGETHER_EVENTS_MAX: Final = 8_192
-_ROUNDS_PER_TICK: Final = 3  # of each kind; a tick must not hold the loop for long
+_BATCHES_PER_TICK: Final = 3  # of each kind; a tick must not hold the loop for long
 _DEADLINES_MIN: Final = 1_024  # entries below which the heap of deadlines is left alone
 
 
@@ -97,7 +97,7 @@ class Gateway(AppendSender):
         self._release_ns = 0  # when the waiting requests are split at the latest, if there are any
         self._waiting_events = 0  # of the waiting requests
         self._waiting_bytes = 0  # of their bodies
-        self._spread = 0  # the number of the last round's partitions
+        self._spread = 0  # the number of the last batch's partitions
         self._open: dict[Request, None] = {}  # every request that has no answer yet, in order of arrival
         # Heap of (deadline, tie, request) with every open request, and some that have been answered since.
         self._deadlines: list[tuple[int, int, Request]] = []
@@ -132,7 +132,7 @@ class Gateway(AppendSender):
         return answers
 
     def next_deadline(self) -> int | None:
-        """Return when `tick` must be called at the latest; None when nothing is under way.
+        """Return when `tick` must be called at the latest; None when nothing is in flight.
 
         A shell that has set a timer need not ask again before `soonest_ns` is earlier than the timer.
         """
@@ -140,8 +140,8 @@ class Gateway(AppendSender):
         due = self._deadlines[0][0] if self._deadlines else None
         if self._waiting_count:
             due = self._release_ns if due is None or self._release_ns < due else due
-            if self.rounds and self._look_ns < due:
-                due = self._look_ns
+            if self.batches and self._overdue_check_ns < due:
+                due = self._overdue_check_ns
             if self._awaited and self._linger_ns < due:
                 due = self._linger_ns
         if self._retries and (due is None or self._retries[0][0] < due):
@@ -177,7 +177,7 @@ class Gateway(AppendSender):
         cost = size + 8 * events + REQUEST_OVERHEAD_BYTES
         if self.pending_bytes + cost > config.pending_bytes_max:
             details = {"retry_after_ms": config.retry_after_ms}
-            message = "the gateway holds as much as it may"
+            message = "the gateway's memory for pending requests is full"
             self._refuse(connection, request_id, WireError(int(ErrorCode.OVERLOADED), True, message, details))
             return
         timeout = timeout_ms * 1_000_000 if timeout_ms else config.request_timeout_ns
@@ -210,21 +210,21 @@ class Gateway(AppendSender):
         self._now_ns = now_ns
         if self._deadlines and self._deadlines[0][0] <= now_ns:
             self._expire(now_ns)
-        if now_ns >= self._look_ns or self._retries:
+        if now_ns >= self._overdue_check_ns or self._retries:
             self._send_due(now_ns)
-        for _ in range(_ROUNDS_PER_TICK):
+        for _ in range(_BATCHES_PER_TICK):
             if not self._waiting_count:
                 return
             if self._awaited and self._lingers(now_ns):
                 self.soonest_ns = min(self.soonest_ns, self._linger_ns)
                 break
-            if self.rounds and self._waits_for_company(now_ns):
+            if self.batches and self._waits_for_company(now_ns):
                 break
             for place, requests in enumerate(self._waiting):
                 if requests:
-                    self._split_round(requests, place, now_ns)
+                    self._split_batch(requests, place, now_ns)
         if self._waiting_count:
-            self.soonest_ns = min(self.soonest_ns, self._release_ns, self._look_ns)
+            self.soonest_ns = min(self.soonest_ns, self._release_ns, self._overdue_check_ns)
 
     def answered(self, append: Append, appended: Appended, now_ns: int) -> None:
         """Take a leader's answer to an append that was sent, at whichever attempt."""
@@ -259,36 +259,36 @@ class Gateway(AppendSender):
     # ------------------------------------------------------------ splitting
 
     def _lingers(self, now_ns: int) -> bool:
-        """Return whether the waiting requests shall wait on for the callers of a round that has ended."""
+        """Return whether the waiting requests should keep waiting for the callers of a batch that has ended."""
         if now_ns >= min(self._linger_ns, self._release_ns):
             self._awaited = 0
         return self._awaited > 0
 
     def _waits_for_company(self, now_ns: int) -> bool:
-        """Return whether the waiting requests shall wait on for company, while rounds are under way.
+        """Return whether the waiting requests should keep waiting for more requests, while batches are in flight.
 
-        A round is worth its cost if it is full, or has as many requests as all rounds under way. So few callers don't wait for
-        each other, and many end up in two rounds, one of which is under way while the callers of the other take their answers.
+        A batch is worth its cost if it is full, or has as many requests as all batches in flight. So few callers don't wait for
+        each other, and many end up in two batches, one of which is in flight while the callers of the other take their answers.
         """
         config = self.config
         if now_ns >= self._release_ns:
             return False
-        if self.rounds >= config.appends_in_flight_max:
+        if self.batches >= config.appends_in_flight_max:
             return True
-        scale = max(self._spread // config.full_round_partitions, 1)
+        scale = max(self._spread // config.full_batch_partitions, 1)
         if (
-            self._waiting_events >= scale * config.full_round_events
-            or self._waiting_bytes >= scale * config.full_round_bytes
+            self._waiting_events >= scale * config.full_batch_events
+            or self._waiting_bytes >= scale * config.full_batch_bytes
         ):
             return False
-        return self.rounds >= config.small_rounds_max or self._waiting_count < self._round_requests
+        return self.batches >= config.small_batches_max or self._waiting_count < self._batch_requests
 
-    def _split_round(self, waiting: deque[Request], place: int, now_ns: int) -> None:
+    def _split_batch(self, waiting: deque[Request], place: int, now_ns: int) -> None:
         """Split as many waiting requests of a place as go into one call, and hand on the appends."""
         stands_together = place == _TOGETHER
         # The leader may add one chunk.
         requests_max = _TOGETHER_REQUESTS_MAX if stands_together else limits.APPEND_CHUNKS_MAX - 1
-        events_max = _TOGETHER_EVENTS_MAX if stands_together else ROUND_EVENTS_MAX
+        events_max = _TOGETHER_EVENTS_MAX if stands_together else BATCH_EVENTS_MAX
         requests: list[Request] = []
         bodies: list[bytes] = []
         events = size = metrics = 0
@@ -302,7 +302,7 @@ class Gateway(AppendSender):
             events += request.events
             size += len(body)
             metrics += request.metrics
-            if requests and (events > events_max or size > ROUND_BYTES_MAX or metrics > ROUND_METRICS_MAX):
+            if requests and (events > events_max or size > BATCH_BYTES_MAX or metrics > BATCH_METRICS_MAX):
                 break
             requests.append(request)
             bodies.append(body)
@@ -325,10 +325,10 @@ class Gateway(AppendSender):
             else:
                 request.body = None
                 self.pending_bytes -= len(body) + 8 * request.events
-        round_ = AppendBatch(result.part, result.firsts)
+        batch = AppendBatch(result.part, result.firsts)
         if self._partitioning.moves:
             for chunk, (request, body) in enumerate(zip(requests, bodies, strict=True)):
-                request.repeatable = Repeatable(first_sent_ns(body), round_, chunk)
+                request.repeatable = Repeatable(first_sent_ns(body), batch, chunk)
         appends = []
         for payload in result.payloads:
             partition, data, chunks, counts = payload.partition, payload.data, payload.chunks, payload.counts
@@ -340,18 +340,18 @@ class Gateway(AppendSender):
             )
             size = len(data) + HEADER_BYTES
             appends.append(
-                Append(partition, header, data, size, chunks, counts, members, members[0].kind, round_)
+                Append(partition, header, data, size, chunks, counts, members, members[0].kind, batch)
             )
         self._spread = len(appends)
         if self._spread >= self.config.linger_partitions_min:
-            round_.linger_ns = self._spread * self.config.linger_ns_per_partition
+            batch.linger_ns = self._spread * self.config.linger_ns_per_partition
         # Only now: queueing can fail an append at once, and a request must know by then what else it waits for.
         for append in appends:
             self._queue(append, now_ns)
-        if round_.left:
-            round_.requests = len(requests)
-            self.rounds += 1
-            self._round_requests += len(requests)
+        if batch.left:
+            batch.requests = len(requests)
+            self.batches += 1
+            self._batch_requests += len(requests)
 
     # ------------------------------------------------------------ a request's end
 
@@ -442,7 +442,7 @@ class Gateway(AppendSender):
         """Return a receipt by the number of partitions that the cluster had at the chunk's first sending."""
         if not chunk.inherited and chunk.first_sent_ns >= self._partitioning.moves[-1].moved_ns:
             return receipt
-        homes = partitions_of(chunk.round.part, chunk.round.firsts, chunk.chunk)
+        homes = partitions_of(chunk.batch.part, chunk.batch.firsts, chunk.chunk)
         return receipt_as_before(self._partitioning, chunk.first_sent_ns, homes, receipt, chunk.inherited)
 
     def _count_refused(self, request: Request) -> None:
@@ -491,7 +491,9 @@ class Gateway(AppendSender):
                 self._waiting_bytes -= len(request.body)
                 request.body = None
                 self._close(request)
-                error = WireError(int(ErrorCode.TIMEOUT), True, "the gateway did not get to it in time")
+                error = WireError(
+                    int(ErrorCode.TIMEOUT), True, "the request timed out in the gateway's queue"
+                )
                 self._refuse(request.connection, request.request_id, error)
                 continue
             for partition, count in sorted(request.left.items()):
@@ -537,6 +539,6 @@ def _checked(append: Append, appended: Appended, moves: tuple[Move, ...]) -> lis
             end = limits.REQUEST_EVENTS_MAX
         for position, reason, _ in outcome.exceptions:
             if not before < position < end or reason == Reason.ACCEPTED:
-                raise RemoteProtocolError("malformed answer to an append: an outcome for no event of it")
+                raise RemoteProtocolError("malformed answer to an append: an outcome for an unknown event")
             before = position
     return outcomes

@@ -1,8 +1,8 @@
-"""Joins of accounts: made and ended by transactions on the coordinator's keys `joins/<account>`.
+"""Joins and separates accounts, with transactions on the coordinator keys `joins/<account>`.
 
-A change concerns no line that is closed or sealed. So a gateway first takes the key `joining`, and then asks the accounts'
-leaders from when on their lines are open; a query node answers no question for a statement while that key exists. The key also has changes
-take turns. An operation, or a released SDK, moves the credits afterwards, and says so with `JoinSettle`.
+A change must not affect a closed or sealed line. A gateway therefore first acquires the key `joining`, and then asks the
+accounts' leaders from what time their lines are open; query nodes serve no statements while that key exists. The key also
+serialises changes. Afterwards an operation, or a released SDK, moves the credits and confirms the move with `JoinSettle`.
 """
 
 from __future__ import annotations
@@ -251,7 +251,7 @@ class JoinAdmin:
                     except TallymarkError as error:
                         if _left_s() < _TELL_S or not (error.retriable or error.code == ErrorCode.CLOSED):
                             raise UnavailableError(
-                                f"the change is made, but the query node at {address} doesn't go by it yet: {error.message}. Call "
+                                f"the change is made, but the query node at {address} hasn't applied it yet: {error.message}. Call "
                                 "again to wait for it"
                             ) from error
                         await asyncio.sleep(_PAUSE_S)

@@ -1,6 +1,8 @@
-"""Creating, listing and revoking keys, requiring them, and customer tokens: transactions on the keys of `runtime.access`.
+"""Creates, lists and revokes keys, sets whether the cluster requires keys, and issues customer tokens.
 
-A caller makes the key itself and sends its digest: so a key never travels, and a repeated call creates none anew.
+Changes are transactions on the coordinator records that `tallymark_runtime.auth.access` defines.
+
+The caller generates a key itself and sends only its digest, so the key is never transmitted and a retry creates no second key.
 """
 
 from __future__ import annotations
@@ -161,7 +163,7 @@ class KeyAdmin:
             found = decode_value(KeyRecord, result.results[0][0])
             if found.digest != call.digest:
                 raise AlreadyExistsError(
-                    f"there is a key named {call.name!r}: take another name, or revoke that key first",
+                    f"there is a key named {call.name!r}: choose another name, or revoke that key first",
                     code=ErrorCode.KEY_EXISTS,
                 )
             record = found  # this very call was made before
@@ -216,14 +218,14 @@ class KeyAdmin:
                 conditions = [unchanged(item) for item in keys if self._administers(item)][:1]
                 if not conditions:
                     raise InvalidRequestError(
-                        "create a key with the right `admin` for all accounts and metrics first: nobody else could take this back"
+                        "create a key with the right `admin` for all accounts and metrics first: without it, the key requirement could not be turned off again"
                     )
             nodes = [decode_value(Node, item) for item in (await self._coordinator.range(NODES)).items]
             known = {*self._cluster_mark().split(",")} - {""}
             strangers = sorted({node.node_id for node in nodes if known.isdisjoint(node.mark.split(","))})
             if strangers:
                 raise InvalidRequestError(
-                    "give all nodes the same cluster secret or certificate first, and restart those that began with another: "
+                    "give all nodes the same cluster secret or certificate first, and restart the nodes that started with a different one: "
                     f"{', '.join(strangers)[:300]}"
                 )
         for _ in range(_ATTEMPTS_MAX):
@@ -256,10 +258,12 @@ class KeyAdmin:
     async def _token(self, call: KeyToken, issuer: bytes) -> TokenResult:
         if not issuer:
             raise InvalidRequestError(
-                "a customer token ends with the key that issues it: pass a key with the right `read` as `key`, or set TALLYMARK_KEY"
+                "a customer token is tied to the key that issues it: pass a key with the right `read` as `key`, or set TALLYMARK_KEY"
             )
         if not 1 <= call.seconds <= limits.TOKEN_SECONDS_MAX:
-            raise InvalidRequestError(f"a customer token holds for 1 to {limits.TOKEN_SECONDS_MAX} seconds")
+            raise InvalidRequestError(
+                f"a customer token is valid for 1 to {limits.TOKEN_SECONDS_MAX} seconds"
+            )
         made = msgspec.msgpack.encode(TokenSecrets([secret_bytes(SECRET_BYTES)]))
         await self._coordinator.txn([absent(SECRETS)], [Put(SECRETS, made)])
         item = await self._coordinator.get(SECRETS)

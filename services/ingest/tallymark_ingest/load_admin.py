@@ -1,8 +1,8 @@
-"""Loads of metrics: begun, applied, reverted and discarded by transactions on the coordinator's keys `loads/<code>/<name>`.
+"""Begins, applies, reverts and discards loads, with transactions on the coordinator keys `loads/<code>/<name>`.
 
-The events of a load's version are those of a hidden metric. Which of these metrics count for the load's own is said by that one's record, so
-one transaction applies or reverts a load of any size, or puts a new version in the place of the old one. `load_versions` decides which
-versions a load has after a change.
+Each version of a load stores its events in an internal metric. The record of the target metric lists which internal metrics
+count for it, so one transaction applies or reverts a load of any size, or replaces its old version with a new one.
+`load_versions` decides which versions a load has after a change.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ class LoadAdmin:
             return LoadsResult(await self.loads_of(call.metric_code))
         if is_internal(call.metric_code):
             raise InvalidRequestError(
-                f"{call.metric_code!r} is a record that Tallymark keeps itself: it has no loads, and its events stay"
+                f"{call.metric_code!r} is an internal metric: it has no loads, and its events can't be changed"
             )
         if isinstance(call, VoidsOpen):
             second = await self.second_metrics(call.metric_code)
@@ -201,7 +201,9 @@ class LoadAdmin:
                 f"{code!r} has {limits.PARTS_MAX} loads already: discard some of them",
                 code=ErrorCode.TOO_LARGE,
             )
-        await check_nodes(self._coordinator, lambda node: node.knows_loads, "doesn't know loads", ALL_ROLES)
+        await check_nodes(
+            self._coordinator, lambda node: node.knows_loads, "doesn't support loads", ALL_ROLES
+        )
         read = await read_base(self._coordinator)
         part = call.code or version_code(code, call.mark or f"{self._rng.getrandbits(64):0{MARK_DIGITS}x}")
         units = await self._coordinator.get(units_key(code))
@@ -242,7 +244,7 @@ class LoadAdmin:
         record = metric_of(metric)
         if not record.schema.aggregation.subtracts:
             raise InvalidRequestError(
-                f"{code!r} is no count and no sum: nothing can be subtracted from it",
+                f"{code!r} is neither a count nor a sum: nothing can be subtracted from it",
                 code=ErrorCode.INVALID_SCHEMA,
             )
         if _VOIDS not in items:

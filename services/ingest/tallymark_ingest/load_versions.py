@@ -1,8 +1,8 @@
-"""The versions of a load: what each change makes of them. Pure.
+"""Computes the versions that a load has after each kind of change. Pure.
 
-A load has at most one version that counts, or counted last, and some that are staged. They are in the order in which they were begun, and
-the staged ones are later than the other: applying a version ends all earlier ones. So a call that comes late finds its version as it left
-it, or not at all, and never takes another one.
+A load has at most one version that is applied, or was applied last, and may have staged versions. Versions are ordered by when
+they began, and staged versions follow the applied one: applying a version removes all earlier versions. A delayed call
+therefore finds its version as it left it, or not at all, and never acts on another version.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ def discarded(load: Load, code: str, *, counts: bool) -> Step:
     last = load.codes.index(code) + 1 if code else len(load.codes)
     gone = load.codes[int(counts) : last]
     if not gone:
-        raise InvalidRequestError(f"the load {load.name!r} counts: revert it first")
+        raise InvalidRequestError(f"the load {load.name!r} is applied: revert it first")
     if len(gone) == len(load.codes):
         return Step(None, gone)
     kept = tuple(one for one in load.staged if one.code not in gone)
@@ -112,5 +112,5 @@ def _codes(versions: tuple[StagedVersion, ...]) -> tuple[str, ...]:
 def _check(load: Load, code: str) -> None:
     if code and code not in load.codes:
         raise NotFoundError(
-            f"the load {load.name!r} doesn't have this version any more: a later one took its place, or it was discarded"
+            f"the load {load.name!r} doesn't have this version any more: a later version replaced it, or it was discarded"
         )

@@ -1,7 +1,7 @@
-"""The rules for metrics that count the events of another metric (`EventSource.metric`). Pure.
+"""Validation rules for derived metrics, which count the events of a source metric (`EventSource.metric`). Pure.
 
-An event counts for the second metric if the first one accepts it. So both must take the same values, in the same units, and a metric
-whose periods are sealed can only count the events of one that seals the same periods.
+An event counts for the derived metric if the source metric accepts it. Both must therefore accept the same values, in the same
+units, and a derived metric that seals its periods needs a source metric that seals the same periods.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def check_counting(schema: MetricSchema, counted: MetricSchema) -> None:
         )
     if not _takes_values_of(schema, counted):
         raise _invalid(
-            f"{pair}: a {schema.agg_type.name} metric takes other values than {counted.agg_type.name}"
+            f"{pair}: a {schema.agg_type.name} metric accepts different values than {counted.agg_type.name}"
         )
     if share_units(schema) and schema.decimals != counted.decimals:
         raise _invalid(
@@ -71,7 +71,7 @@ def _check_late_changes(schema: MetricSchema, counted: MetricSchema, others: Seq
     if schema.carries_over and not counted.carries_over and counted.grace_seconds is not None:
         raise _invalid(
             f"{schema.code!r} can't count the events of {counted.code!r} where that metric refuses the changes of sealed periods: "
-            "an amount would stay for ever",
+            "a level would stay in effect forever",
             others,
         )
 

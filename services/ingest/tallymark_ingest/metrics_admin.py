@@ -1,14 +1,14 @@
-"""Creating, changing, listing and deleting metrics: transactions on the coordinator's keys `metrics/<code>`.
+"""Creates, updates, lists and deletes metrics, with transactions on the coordinator keys `metrics/<code>`.
 
-A key's value is a `schema.MetricRecord`. A metric's **uid** is the epoch base plus its key's create revision, which
-is known only once the key is written. So the stored record has only the base, and its readers add the create revision
-from the key (`catalog.metric_of`). One transaction, which requires the epoch base to be unchanged, creates a metric,
-so no metric ever lacks its uid or has a wrong one.
+A key's value is a `MetricRecord`. A metric's **uid** is the epoch base plus its key's create revision, which is known only once
+the key is written. The stored record therefore contains only the base, and readers add the key's create revision
+(`tallymark_runtime.cluster.records.metric_of`). A metric is created in one transaction, which requires the epoch base to be
+unchanged, so a uid is never missing or wrong.
 
-Every change is conditional on what was read, so two administrators never overwrite each other: a creation requires
-the key to be absent, an update and a deletion require its last revision. After a failed condition the change is
-checked again against the new state. If the coordinator can't say whether a change was made, the error is retriable,
-and a repeated creation then answers `identical`.
+Every change is conditional on what was read, so two administrators never overwrite each other: a creation requires the key to
+be absent, an update and a deletion require its last revision. After a failed condition the change is validated again against
+the new state. If the coordinator can't tell whether a change was made, the error is retriable, and a retried creation then
+reports `identical`.
 """
 
 from __future__ import annotations
@@ -122,12 +122,12 @@ def _whole(item: KeyValue, extras: Mapping[bytes, KeyValue]) -> rules.MetricReco
     return msgspec.structs.replace(record, schema=schema)
 
 
-def _check_update_of_books(old: MetricSchema, new: MetricSchema) -> None:
-    """Refuse to change a metric of a feature's books, but for its description and the thresholds of overage."""
+def _check_update_of_tracking_metric(old: MetricSchema, new: MetricSchema) -> None:
+    """Refuse to change a feature's usage tracking metric, except for its description and overage thresholds."""
     thresholds = new.thresholds if kind_of(new.code) is MetricKind.OVERAGE else old.thresholds
     if msgspec.structs.replace(old, description=new.description, thresholds=thresholds) != new:
         check_not_overage_or_alerts(
-            new.code, "can't change, but for the description and for thresholds of overage"
+            new.code, "can't change, except for the description and overage thresholds"
         )
 
 
@@ -140,7 +140,7 @@ def _is_same(one: MetricSchema, other: MetricSchema) -> bool:
 
 
 class SourceMetric(NamedTuple):
-    """The metric whose events another one counts as well."""
+    """The source metric of a derived metric."""
 
     metric: str  # "": there is none
     revision: int  # of the source; each change of the metric that counts gives it another one
@@ -223,7 +223,7 @@ class MetricsAdmin:
         raise AlreadyExistsError(
             f"the metric {schema.code!r} exists already"
             + (
-                ", with this very schema"
+                ", with the same schema"
                 if identical
                 else ", with another schema: update it, or choose another code"
             ),
@@ -263,7 +263,7 @@ class MetricsAdmin:
             check_found(found, old.uid, old.version, f"the metric {schema.code!r}")
             check_source(covered, schema.source, old.schema.source)
             record = rules.update_record(old, schema)
-            _check_update_of_books(old.schema, schema)
+            _check_update_of_tracking_metric(old.schema, schema)
             await self._check_retiring(schema)
             counted = await self._counted(schema)
             stored = _stored(record, old.uid - item.create_revision)
@@ -299,7 +299,7 @@ class MetricsAdmin:
         """Refuse retired thresholds while some node couldn't read them. Raises UnavailableError."""
         if schema.has_retired_thresholds:
             await check_nodes(
-                self._coordinator, lambda node: node.knows_plans, "retires no threshold", ALL_ROLES
+                self._coordinator, lambda node: node.knows_plans, "can't retire thresholds", ALL_ROLES
             )
 
     async def _seal_parts(self, schema: MetricSchema) -> list[Operation]:
@@ -310,7 +310,10 @@ class MetricsAdmin:
             UnavailableError: some node runs a release that can't seal it.
         """
         await check_nodes(
-            self._coordinator, lambda node: node.knows_loads, "can't seal a metric later", ALL_ROLES
+            self._coordinator,
+            lambda node: node.knows_loads,
+            "can't add a grace period to an existing metric",
+            ALL_ROLES,
         )
         loads = [
             decode_value(Load, item)
@@ -382,7 +385,7 @@ class MetricsAdmin:
         await check_nodes(
             self._coordinator,
             lambda node: node.knows_sources_first,
-            "may count events for one metric only while leaders change",
+            "may miss events of derived metrics during a leader change",
             ("store",),
         )
         return SourceMetric(source.metric, sources[0].mod_revision)
@@ -403,7 +406,7 @@ class MetricsAdmin:
         if schema.source is None or not schema.source.metric:
             return ()
         code = schema.source.metric
-        check_not_overage_or_alerts(code, "count for no other metric")
+        check_not_overage_or_alerts(code, "can't be the source of a derived metric")
         item = await self._find(code)
         beside = await self._coordinator.txn([], [Get(units_key(code)), Get(sources_key(code))])
         counted = _whole(item, _by_key(*beside.results)).schema
@@ -411,7 +414,7 @@ class MetricsAdmin:
         others = [other for other in await self._counting(code) if other.code != schema.code]
         metric_sources.check_room(code, len(others))
         await check_nodes(
-            self._coordinator, lambda node: node.knows_metric_sources, "counts events for one metric only"
+            self._coordinator, lambda node: node.knows_metric_sources, "doesn't support derived metrics"
         )
         return (item,)
 

@@ -1,6 +1,6 @@
-"""Credits that have moved with a join follow the recounts of the account that they came from.
+"""Rebalances the credits that moved with a join when the usage of their original account is recounted.
 
-Every gateway polls for a difference. Each step is one event that counts once, so gateways need no turns.
+Every gateway polls for differences. Each step is a single idempotent event, so gateways don't need to coordinate.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Refusing what some node of the cluster can't take yet, while the cluster is upgraded."""
+"""Refuses calls that some node's release doesn't support yet, during a cluster upgrade."""
 
 from __future__ import annotations
 
@@ -32,5 +32,5 @@ async def check_nodes(
             node = decode_value(Node, registered)
             if not knows(node):
                 raise OlderReleaseError(
-                    f"the node {node.node_id!r} runs a release that {otherwise}: go on with the upgrade"
+                    f"the node {node.node_id!r} runs a release that {otherwise}: finish the upgrade"
                 )

@@ -1,4 +1,4 @@
-"""Events that a gateway stores of its own accord, on the way that the chunks of callers take."""
+"""Stores events that the gateway itself generates, through the same path as callers' chunks."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _EXPECTED: Final = frozenset({Reason.DUPLICATE, Reason.CONFLICT, Reason.ACCOUNT_
 
 
 class Answer:
-    """Stands for the connection of one chunk."""
+    """Takes the place of a caller's connection for one chunk."""
 
     def __init__(self) -> None:
         self.future: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
@@ -74,4 +74,4 @@ class OwnChunks:
                 raise error_from_wire(error.code, True, error.message)
             causes += [outcome_text(one.reason) for one in receipt.outcomes if one.reason not in _EXPECTED]
         if causes:
-            _log.error("%d entries of the audit log are lost: %s", len(causes), causes[0])
+            _log.error("%d audit log entries are lost: %s", len(causes), causes[0])

@@ -1,4 +1,4 @@
-"""Entries of the audit log for calls that a gateway passes on to a leader: a billing day, and the steps that released SDKs make themselves."""
+"""Builds audit log entries for calls forwarded to a leader: setting a billing day, and steps that released SDKs run themselves."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tallymark_runtime.server.audited_changes import Actor
 
 
 def entry_for(call: Call, answer: Message, actor: Actor, now_ns: int) -> AuditEntry | None:
-    """Return the entry for a call that a leader has answered; None where it needs none. Repeats of a change have the same name."""
+    """Return the entry for a call that a leader has answered; None where it needs none. Retries of a change have the same name."""
 
     def entry(
         kind: str,

@@ -1,4 +1,4 @@
-"""A caller's request while the gateway works on it, and its answer."""
+"""The data structures for a request in progress at the gateway, its batch and its response."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ class Repeatable(msgspec.Struct):
     """A chunk at a cluster that has come from a move: the old cluster may have seen it (`earlier_receipts`)."""
 
     first_sent_ns: int
-    round: AppendBatch
-    chunk: int  # its number in the round
+    batch: AppendBatch
+    chunk: int  # its number in the batch
     inherited: dict[int, ChunkOutcome] = {}  # by partition, the outcome from before a move
 
 
 class Request(msgspec.Struct, eq=False):
-    """One caller's chunk under way."""
+    """One caller's chunk in flight."""
 
     connection: Any
     request_id: int
@@ -53,5 +53,5 @@ class AppendBatch(msgspec.Struct, eq=False):
     part: Parts  # see `split.Split`
     firsts: list[int]  # see `split.Split`
     left: int = 0  # appends that requests to come should wait for
-    requests: int = 0  # of the round, once it counts among the rounds that requests wait for
-    linger_ns: int = 0  # how long the next round waits for the callers of this round
+    requests: int = 0  # of the batch, once it counts among the batches that requests wait for
+    linger_ns: int = 0  # how long the next batch waits for the callers of this batch

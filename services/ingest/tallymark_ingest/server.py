@@ -1,10 +1,9 @@
-"""The gateway's shell: sockets on both sides of the core, and the calls a gateway answers.
+"""The gateway's I/O shell: connects the core to callers and leaders, and serves the gateway's calls.
 
-An event's way: `on_frames` puts all chunks of one read into the core. Then `_run` lets the core do what is due, and
-sends the appends and receipts that the core has made. `_run` comes at once while nothing is under way, so that a lone
-caller waits for nothing; else it comes in the loop's next round, so that chunks of other connections join. A leader's
-answer comes back through `on_appended`. No request has a task or a future of its own, and one timer serves all
-deadlines.
+The flow of an event: `on_frames` passes all chunks of one read to the core. Then `_run` ticks the core, and sends the appends
+and receipts that the core produced. `_run` is called at once while nothing is in flight, so a single caller never waits.
+Otherwise it is called in the next event loop iteration, so that chunks from other connections join the batch. A leader's
+response arrives through `on_appended`. No request has its own task or future, and one timer serves all deadlines.
 """
 
 from __future__ import annotations
@@ -78,7 +77,7 @@ class GatewayServer(HandlerBase):
 
     Attributes:
         address: "host:port" it listens on.
-        core: holds the requests and appends under way; telemetry and tests look at it.
+        core: holds the requests and appends in flight; telemetry and tests read it.
         cluster: administration of the cluster's stores.
     """
 
@@ -133,7 +132,7 @@ class GatewayServer(HandlerBase):
         self._is_paused = False
         self._much_bytes = (
             config.core.pending_bytes_max // 2
-        )  # under way, from which on the core is asked whether it is full
+        )  # in flight, from which on the core is asked whether it is full
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ns = NEVER  # when the timer goes off, on the clock's monotonic time
         self._is_closed = False
@@ -149,7 +148,7 @@ class GatewayServer(HandlerBase):
         self._calls.moved_credits.start()
 
     async def close(self, *, deadline_s: float = 10.0) -> None:
-        """Take nothing new, answer everything under way (up to the deadline), then stop. Call it once."""
+        """Take nothing new, answer everything in flight (up to the deadline), then stop. Call it once."""
         await self._bills.close()
         await self._calls.moved_credits.close()
         await self._calls.runner.close()
@@ -187,14 +186,14 @@ class GatewayServer(HandlerBase):
             if frame.type not in _APPENDS:
                 connection.respond_error(
                     frame.request_id,
-                    InvalidRequestError("a gateway takes no appends: send them to the leader"),
+                    InvalidRequestError("a gateway doesn't accept appends: send them to the leader"),
                 )
             elif frame.body.find(OWN_CODE, 0, CODES_END) < 0 or frame.type == FrameType.LOOK_UP:
                 ingest(connection, frame.request_id, frame.body, frame.timeout_ms, now, kind=frame.type)
             else:
                 self._ingest_audited(connection, frame, now)
         if not self._is_scheduled:
-            if self.core.rounds:  # there is company to wait for
+            if self.core.batches:  # other requests may join the next batch
                 self._is_scheduled = True
                 self._loop.call_soon(self._run)
             else:
@@ -284,7 +283,7 @@ class GatewayServer(HandlerBase):
             connection.respond_all(found)
 
     def _pause(self) -> None:
-        """Read nothing more from callers while too much is under way; read on once enough is done."""
+        """Read nothing more from callers while too much is in flight; read on once enough is done."""
         if not self._is_paused:
             self._is_paused = self.core.is_full
             if self._is_paused:
@@ -342,7 +341,7 @@ class GatewayServer(HandlerBase):
             return UnavailableError(f"partition {partition} has no leader")
         append.target = address
         return UnavailableError(
-            f"partition {partition} is led from {address!r:.60}, which is not connected to",
+            f"partition {partition} has its leader at {address!r:.60}, to which the gateway has no connection",
             code=ErrorCode.CLOSED,
         )
 
@@ -352,7 +351,9 @@ class GatewayServer(HandlerBase):
         core.answered(append, answer, self._clock.monotonic_ns())
         if core.answers:
             self._answer()
-            if not core.rounds:  # these are the last answers of this turn, and the store has more to do in it
+            if (
+                not core.batches
+            ):  # these are the last answers of this turn, and the store has more to do in it
                 self._turn.flush()
         if core.has_more or self._is_paused:
             self._schedule()

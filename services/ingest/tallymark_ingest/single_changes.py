@@ -1,4 +1,4 @@
-"""Passing a void, an amendment or a level on to the leader of its account, which makes the change in one step."""
+"""Forwards a void, an amendment or a level to its account's leader, which makes the change in one step."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class SingleChanges:
         check_reason(call.reason)
         if is_internal(code):
             raise InvalidRequestError(
-                f"{code!r} is a record that Tallymark keeps itself: it has no loads, and its events stay"
+                f"{code!r} is an internal metric: it has no loads, and its events can't be changed"
             )
         if call.amendment is not None and call.amendment.factor is not None:
             raise InvalidRequestError("a single event is amended to a value, and not by a factor")
@@ -112,7 +112,7 @@ class SingleChanges:
             if error.code != ErrorCode.MALFORMED:
                 raise
             raise OlderReleaseError(
-                f"the leader of partition {question.partition} runs a release that can't make this change: go on with the upgrade"
+                f"the leader of partition {question.partition} runs a release that can't make this change: finish the upgrade"
             ) from error
 
 

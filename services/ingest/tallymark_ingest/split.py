@@ -1,11 +1,11 @@
-"""Splitting chunks by partition, and joining the chunks of many callers into one payload for each partition.
+"""Splits chunks by partition, and merges the chunks of many callers into one payload per partition.
 
-A malformed chunk is left out whole. No event is judged or dropped, and the events of a chunk keep their order in each
-partition. The split is a pure function of the chunk's bytes and the partition count: a repeated chunk is split into the same
+A malformed chunk is skipped entirely. No event is validated or dropped, and the events of a chunk keep their order within each
+partition. The split is a pure function of the chunk's bytes and the partition count: a retried chunk is split into the same
 parts, under the same identity.
 
-One call takes as many chunks as stay within ROUND_EVENTS_MAX, ROUND_BYTES_MAX, ROUND_METRICS_MAX and APPEND_CHUNKS_MAX;
-`sizes_of` reads the figures for that from a chunk's header. So a payload always fits into an APPEND frame and its metric index
+One call takes as many chunks as fit within BATCH_EVENTS_MAX, BATCH_BYTES_MAX, BATCH_METRICS_MAX and APPEND_CHUNKS_MAX;
+`sizes_of` reads these sizes from a chunk's header. A payload therefore always fits into an APPEND frame, and its metric index
 into 16 bits. A single chunk always fits.
 """
 
@@ -31,16 +31,16 @@ PARTITIONS_MAX: Final = limits.PARTITIONS_MAX
 # One call's bounds. At 39 bytes an event in the widest columns, the chunks' own bytes and 40 bytes a chunk, a
 # payload of several chunks stays below APPEND_BYTES_MAX; a chunk above the bounds goes alone, and grows by
 # 8 bytes an event at most (its account column).
-ROUND_EVENTS_MAX: Final = 131_072
-ROUND_BYTES_MAX: Final = 8 * 1024 * 1024
+BATCH_EVENTS_MAX: Final = 131_072
+BATCH_BYTES_MAX: Final = 8 * 1024 * 1024
 # The leader may add a code for each second metric that counts the events.
-ROUND_METRICS_MAX: Final = 65_535 // (1 + limits.SOURCE_METRICS_MAX)
+BATCH_METRICS_MAX: Final = 65_535 // (1 + limits.SOURCE_METRICS_MAX)
 assert (
-    ROUND_EVENTS_MAX * 39 + ROUND_BYTES_MAX + limits.APPEND_CHUNKS_MAX * lay.CHUNK_ENTRY_BYTES + 4_096
+    BATCH_EVENTS_MAX * 39 + BATCH_BYTES_MAX + limits.APPEND_CHUNKS_MAX * lay.CHUNK_ENTRY_BYTES + 4_096
     < limits.APPEND_BYTES_MAX
 )
 assert limits.REQUEST_BYTES_MAX + limits.REQUEST_EVENTS_MAX * 8 + 4_096 < limits.APPEND_BYTES_MAX
-assert ROUND_EVENTS_MAX * (1 + limits.SOURCE_METRICS_MAX) <= limits.APPEND_EVENTS_MAX
+assert BATCH_EVENTS_MAX * (1 + limits.SOURCE_METRICS_MAX) <= limits.APPEND_EVENTS_MAX
 
 _SIZES = struct.Struct("<4xI4xI28xHH")  # of a chunk's header: checksum, event count, flags, metric count
 _SLICE_BYTES_MAX = 64 * 1024  # above it, looking through numpy is cheaper than copying
@@ -106,7 +106,7 @@ def partitions_of(part: Parts, firsts: list[int], chunk: int) -> npt.NDArray[np.
 
 
 def first_sent_ns(body: bytes) -> int:
-    """Return when a chunk was first sent; `sizes_of` has looked at it."""
+    """Return when a chunk was first sent; `sizes_of` has checked it."""
     time_ns: int = lay.CHUNK_HEADER.unpack_from(body)[6]
     return time_ns
 
@@ -134,7 +134,7 @@ def sizes_of(body: bytes) -> tuple[int, int, int]:
             raise RemoteProtocolError("malformed chunk: its checksum does not match")
         if 0 < events <= limits.REQUEST_EVENTS_MAX and 0 < metrics <= limits.CHUNK_METRICS_MAX:
             return events, flags, metrics
-    raise RemoteProtocolError("malformed chunk: its header can't be one")
+    raise RemoteProtocolError("malformed chunk: its header is invalid")
 
 
 class Splitter:
@@ -164,7 +164,7 @@ class Splitter:
         self._part = room.part.data.cast("B")
 
     def split(self, bodies: list[bytes]) -> Split:
-        """Split chunks into a payload for each partition that has events; `sizes_of` has looked at them."""
+        """Split chunks into a payload for each partition that has events; `sizes_of` has checked them."""
         count = len(bodies)
         data = bodies[0] if count == 1 else b"".join(bodies)
         size = len(data)
@@ -182,7 +182,7 @@ class Splitter:
         room = _SplitMemory(size, events, count, self._partition_count)
         used = room.split(data, _bounds_of(bodies), self._partition_count, self._seed)
         if used == NO_MEMORY:
-            raise MemoryError("there is no memory to split the request")
+            raise MemoryError("there is not enough memory to split the request")
         return _read(room.facts[:used].tolist(), count, room.part, room.out, limits.FRESH_BYTES_MAX)
 
 

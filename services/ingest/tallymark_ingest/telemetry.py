@@ -1,6 +1,6 @@
-"""The telemetry of a gateway, read from its counters and its core at each scrape.
+"""A gateway's telemetry, read from its counters and its core at each scrape.
 
-The counters follow the answers to callers, so a chunk that a caller sends again is counted again.
+The counters are based on the responses to callers, so a retried chunk is counted again.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ RECEIPT_SECONDS = Family(
 APPEND_SECONDS = Family(
     "tallymark_ingest_append_seconds",
     "histogram",
-    "Time from append to leader's answer.",
+    "Time from append to the leader's response.",
     scale=NS,
 )
 APPEND_FAILURES = Family(

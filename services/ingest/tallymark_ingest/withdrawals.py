@@ -1,4 +1,4 @@
-"""Taking back events whose callers were told no: the gateway finds their leader, which voids them."""
+"""Withdraws events whose take was reported to the caller as refused: the gateway routes them to their leader, which voids them."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def withdraw(
     if found.status != [OK]:
         raise explain(found.status[0], "chunk")
     if len(found.payloads) != 1:
-        raise InvalidRequestError("events of one account are taken back at a time")
+        raise InvalidRequestError("a call can withdraw the events of only one account")
     (payload,) = found.payloads
     for _ in range(_ATTEMPTS_MAX):
         done = await ask(payload.partition, StoreWithdraw(payload.partition, bytes(payload.data)), Withdrawn)

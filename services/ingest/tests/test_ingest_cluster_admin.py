@@ -250,7 +250,7 @@ async def test_a_change_that_needs_more_stores_is_refused_whole(cluster):
     for call in (ClusterDrain("a"), ClusterReplace("a"), ClusterRebalance(4), ClusterReplace("a", "a")):
         with pytest.raises(InvalidRequestError):
             await cluster.admin.answer(call)
-    with pytest.raises(InvalidRequestError, match="1 to 7 copies"):
+    with pytest.raises(InvalidRequestError, match="1 to 7 replicas"):
         await cluster.admin.rebalance(8)
     assert await cluster.wishes() == before
     assert await cluster.draining() == []
@@ -556,10 +556,10 @@ async def test_a_partition_without_a_majority_names_the_missing_stores(cluster):
     await cluster.remove("a")
     await cluster.stores["b"].server.close(deadline_s=0.0)
     found = (await cluster.admin.status()).partitions[0]
-    assert (found.leader, found.error) == ("", "2 of 3 copies needed; down: a, b")
+    assert (found.leader, found.error) == ("", "2 of 3 replicas needed; down: a, b")
     cluster.errors[0, "c"] = "bytes 5 to 9 are damaged"
     found = (await cluster.admin.status()).partitions[0]
-    assert found.error == "2 of 3 copies needed; down: a, b; c: bytes 5 to 9 are damaged"
+    assert found.error == "2 of 3 replicas needed; down: a, b; c: bytes 5 to 9 are damaged"
 
 
 @pytest.mark.ci

@@ -34,7 +34,7 @@ async def wait_until(condition):
 @pytest.mark.ci
 @pytest.mark.parametrize("how", ["hangs", "is killed", "loses its answers", "resigns"])
 async def test_each_event_is_stored_once_while_its_leader_changes(cluster, how):
-    """Hundreds of chunks are under way when all partitions move. Each receipt names the places of its events."""
+    """Hundreds of chunks are in flight when all partitions move. Each receipt names the places of its events."""
     await cluster.start()
     old, new = cluster.stores
     await cluster.lead(old, *range(P))
@@ -79,7 +79,7 @@ async def test_a_store_that_hangs_delays_only_its_own_partitions(cluster):
     hung, fine = cluster.stores
     await cluster.lead(hung, 0)
     await cluster.lead(fine, 1, 2, 3)
-    # Coalescing has no time limit here: a request that waits for a round of the hung store would never return.
+    # Coalescing has no time limit here: a request that waits for a batch of the hung store would never return.
     gateway = await cluster.gateway(coalesce_ns_max=10**12, patience_ns=50_000_000)
     client, other = await cluster.client(gateway), await cluster.client(gateway)
     hung.is_hung = True
@@ -210,7 +210,7 @@ async def test_events_that_wait_for_a_partition_are_bounded(cluster):
         else:
             stored += len(lost)
             cluster.check(outcome, lost)
-    assert "partition 0 can't be written to, and too much waits for it: partition 0 has no leader" in told
+    assert "partition 0 can't be written to, and its queue is full: partition 0 has no leader" in told
     assert stored
     assert cluster.events == 20 + stored
 

@@ -82,8 +82,8 @@ def test_requests_of_one_tick_share_appends():
         assert leaders[run.partition].log[run.base_offset].account == k
 
 
-def test_requests_wait_while_rounds_are_under_way_but_not_for_long():
-    """If all allowed rounds are out, requests gather until a round returns or their time is up."""
+def test_requests_wait_while_batches_are_under_way_but_not_for_long():
+    """If all allowed batches are out, requests gather until a batch returns or their time is up."""
     gateway, leaders = _gateway(appends_in_flight_max=2, coalesce_ns_max=2 * MS), _leaders()
     account = _account(1)
 
@@ -117,12 +117,12 @@ def _lone(gateway, number):
     return gateway.take_appends()
 
 
-def test_a_small_round_goes_out_once_it_carries_as_many_requests_as_are_under_way():
-    """Few callers don't wait for each other; with more callers the rounds grow, and there are two of them."""
+def test_a_small_batch_goes_out_once_it_carries_as_many_requests_as_are_under_way():
+    """Few callers don't wait for each other; with more callers the batches grow, and there are two of them."""
     gateway, leaders = _gateway(), _leaders()
     (first,) = _lone(gateway, 1)
-    (second,) = _lone(gateway, 2)  # one request, as in the round under way
-    assert _lone(gateway, 3) == []  # two rounds are under way
+    (second,) = _lone(gateway, 2)  # one request, as in the batch in flight
+    assert _lone(gateway, 3) == []  # two batches are in flight
     _serve(gateway, leaders, [first])
     gateway.tick(0)
     (third,) = gateway.take_appends()
@@ -134,17 +134,17 @@ def test_a_small_round_goes_out_once_it_carries_as_many_requests_as_are_under_wa
     assert len(three.requests) == 3
     _serve(gateway, leaders, [third])
     for number in (7, 8):
-        assert _lone(gateway, number) == []  # fewer than the three requests under way
+        assert _lone(gateway, number) == []  # fewer than the three requests in flight
     (also_three,) = _lone(gateway, 9)
     _serve(gateway, leaders, [three, also_three])
     assert sorted(_receipts(gateway)) == list(range(1, 10))
     assert gateway.pending_bytes == 0
-    assert (gateway._round_requests, gateway._waiting_events, gateway._waiting_bytes) == (0, 0, 0)
+    assert (gateway._batch_requests, gateway._waiting_events, gateway._waiting_bytes) == (0, 0, 0)
 
 
-@pytest.mark.parametrize("full", [{"full_round_events": 10}, {"full_round_bytes": 150}])
-def test_a_full_round_goes_out_at_once(full):
-    """It waits only if the largest number of rounds is under way."""
+@pytest.mark.parametrize("full", [{"full_batch_events": 10}, {"full_batch_bytes": 150}])
+def test_a_full_batch_goes_out_at_once(full):
+    """It waits only if the largest number of batches is in flight."""
     gateway, leaders = _gateway(**full), _leaders()
 
     def send(number, events):
@@ -164,9 +164,9 @@ def test_a_full_round_goes_out_at_once(full):
 
 
 @pytest.mark.parametrize(("spread", "waits"), [(2, False), (P, True)])
-def test_a_round_of_many_partitions_is_full_later(spread, waits):
+def test_a_batch_of_many_partitions_is_full_later(spread, waits):
     """Each partition costs a record, so more events have to share these records."""
-    gateway = _gateway(full_round_events=10, full_round_partitions=2, small_rounds_max=1)
+    gateway = _gateway(full_batch_events=10, full_batch_partitions=2, small_batches_max=1)
 
     def send(number, count):
         events = [Ev(account=_account(k % spread), value=k + 2) for k in range(count)]
@@ -179,8 +179,8 @@ def test_a_round_of_many_partitions_is_full_later(spread, waits):
     assert len(send(3, 10)) == spread
 
 
-def _after_a_round_of_three_callers(**options):
-    """Return a gateway that has answered a round over all partitions at time 0, and a function that sends one more request."""
+def _after_a_batch_of_three_callers(**options):
+    """Return a gateway that has answered a batch over all partitions at time 0, and a function that sends one more request."""
     gateway = _gateway(linger_ns_per_partition=MS, **options)
     chunk = [Ev(account=_account(partition)) for partition in range(P)]
     for number in range(3):
@@ -196,20 +196,20 @@ def _after_a_round_of_three_callers(**options):
     return gateway, send
 
 
-def test_the_callers_of_a_round_over_many_partitions_share_the_next_round():
-    _, send = _after_a_round_of_three_callers(linger_partitions_min=P)
+def test_the_callers_of_a_batch_over_many_partitions_share_the_next_batch():
+    _, send = _after_a_batch_of_three_callers(linger_partitions_min=P)
     assert [send(3, MS), send(4, 2 * MS), send(5, 3 * MS)] == [[], [], [3] * P]
 
 
-def test_the_gateway_does_not_linger_after_a_round_over_few_partitions():
-    _, send = _after_a_round_of_three_callers(linger_partitions_min=P + 1)
+def test_the_gateway_does_not_linger_after_a_batch_over_few_partitions():
+    _, send = _after_a_batch_of_three_callers(linger_partitions_min=P + 1)
     assert send(3, MS) == [1] * P
 
 
 @pytest.mark.parametrize(("timeout_ms", "due"), [(0, P * MS), (4, 2 * MS)])
 def test_lingering_ends_when_the_callers_stay_away(timeout_ms, due):
     """A request with a short timeout waits for a quarter of it at most."""
-    gateway, send = _after_a_round_of_three_callers(linger_partitions_min=P)
+    gateway, send = _after_a_batch_of_three_callers(linger_partitions_min=P)
     gateway.next_deadline()
     assert send(3, MS, timeout_ms) == []
     assert gateway.soonest_ns <= due
@@ -373,7 +373,7 @@ def test_a_late_answer_changes_nothing():
     "full",
     [
         WireError(int(ErrorCode.DISK_FULL), True, "the log is full"),
-        WireError(int(ErrorCode.OVERLOADED), True, "there is no memory", {"retry_after_ms": 1_000}),
+        WireError(int(ErrorCode.OVERLOADED), True, "there is not enough memory", {"retry_after_ms": 1_000}),
     ],
 )
 def test_the_error_of_a_full_store_is_passed_on_at_once(full):
@@ -651,10 +651,10 @@ def test_a_refusal_by_the_new_leader_does_not_say_that_nothing_is_stored():
     assert not failure.not_stored
 
 
-def test_rounds_that_are_out_for_long_delay_no_request():
+def test_batches_that_are_out_for_long_delay_no_request():
     """A partition that doesn't answer stops counting after `patience_ns`, and fails after `stall_ns`."""
     gateway, leaders = (
-        _gateway(coalesce_ns_max=10**11, full_round_events=1, patience_ns=100 * MS, stall_ns=300 * MS),
+        _gateway(coalesce_ns_max=10**11, full_batch_events=1, patience_ns=100 * MS, stall_ns=300 * MS),
         _leaders(),
     )
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from tallymark_ingest import split as split_module
-from tallymark_ingest.split import ROUND_BYTES_MAX, ROUND_EVENTS_MAX, Splitter, sizes_of, split
+from tallymark_ingest.split import BATCH_BYTES_MAX, BATCH_EVENTS_MAX, Splitter, sizes_of, split
 from tallymark_protocol import limits
 from tallymark_protocol.chunks import layout as lay
 from tallymark_protocol.chunks import payload
@@ -173,9 +173,9 @@ def test_the_largest_chunk_fits_into_an_append():
     assert payload.validate_payload(only.data, 0, len(only.data), columns) == payload.OK
 
 
-def test_widest_round_fits_into_an_append():
-    """The bounds of a round keep its worst payload below the limit."""
-    worst = ROUND_EVENTS_MAX * 39 + ROUND_BYTES_MAX + limits.APPEND_CHUNKS_MAX * lay.CHUNK_ENTRY_BYTES
+def test_widest_batch_fits_into_an_append():
+    """The bounds of a batch keep its worst payload below the limit."""
+    worst = BATCH_EVENTS_MAX * 39 + BATCH_BYTES_MAX + limits.APPEND_CHUNKS_MAX * lay.CHUNK_ENTRY_BYTES
     assert worst < limits.APPEND_BYTES_MAX
     assert limits.APPEND_BYTES_MAX < limits.APPEND_FRAME_BYTES_MAX
 

@@ -179,8 +179,8 @@ def test_adding_is_what_events_do():
         (events([event("a", 1)])[:-1], "can't hold 1 events"),
         (events([event("a", 1)]) + b"\0", "can't hold 1 events"),
         (struct.pack("<II", 2**32 - 1, 2**32 - 1), "can't hold"),
-        (events([event("a", 1, properties=1)]), "1 properties, and the request 0"),
-        (events([event("a", 1)], [pair("k", "v")]), "0 properties, and the request 1"),
+        (events([event("a", 1, properties=1)]), "1 properties, but the request contains 0"),
+        (events([event("a", 1)], [pair("k", "v")]), "0 properties, but the request contains 1"),
         (events([event(f"m{number}", 1) for number in range(1_025)]), "names 1025 metrics"),
     ],
 )
@@ -224,8 +224,8 @@ def test_a_metric_is_read_whole():
         (metric("api", 1, period=4), "period type 4"),
         (metric("api", 5), "aggregation 5"),
         (b"api", "too short"),
-        (metric("api", 1)[:-1], "shorter than it says"),
-        (metric("api", 1, [dimension("k")])[:200], "shorter than it says"),
+        (metric("api", 1)[:-1], "shorter than its declared length"),
+        (metric("api", 1, [dimension("k")])[:200], "shorter than its declared length"),
     ],
 )
 def test_metrics_that_cannot_be_are_refused(payload, message):

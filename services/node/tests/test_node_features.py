@@ -79,7 +79,7 @@ def test_a_grant_is_made_once_and_changed_by_its_id(client):
     """The same call again makes nothing; other terms are an error; a change keeps what was used."""
     assert client.grant("payer", "credits", 100, id="payment-1") is True
     assert client.grant("payer", "credits", 100, id="payment-1") is False
-    with pytest.raises(AlreadyExistsError, match="a different definition"):
+    with pytest.raises(AlreadyExistsError, match="other terms"):
         client.grant("payer", "credits", 200, id="payment-1")
     assert client.take("payer", "tokens_out", 12).left == 40
     client.change_grant("payer", "credits", "payment-1", amount=50)

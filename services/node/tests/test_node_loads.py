@@ -236,7 +236,7 @@ def test_a_load_of_what_counts_already_is_applied_on_purpose_alone(client, tally
     tally("ingest", file, *options)
     file.write_text(file.read_text() + "late,3,2026-11-04\n")
     output = tally("ingest", file, *options, "--load", "aws", "--apply", status=2).output
-    assert "2 events of the load aws are in twice already" in output
+    assert "2 events of the load aws are already in twice" in output
     assert client.query(None, "twice", Period(0, 2**62)).total == 15
     found = api("GET", "/v1/metrics/twice/loads/aws/repeats")[1]
     assert (found["events"], sorted(event["account"] for event in found["first"])) == (2, ["acme", "globex"])
@@ -361,7 +361,7 @@ def test_two_programs_replace_a_load_at_the_same_time(client, server):
         assert (listed.applied_code, listed.code) == (first, second)
         assert other.loads.apply("shared", "aws").code == second
         assert client.query("a", "shared", current_month()).total == 3
-        with pytest.raises(NotFoundError, match="a later version replaced it") as caught:
+        with pytest.raises(NotFoundError, match="a later one took its place") as caught:
             person.loads.apply("shared", "aws", first)
         assert not caught.value.retriable
         assert person.loads.apply("shared", "aws", listed).code == second

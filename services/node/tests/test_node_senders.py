@@ -355,7 +355,7 @@ def test_senders_that_can_not_work_are_refused(tally, client, stripe, arguments,
         ("account,customer\n", "no lines"),
         ("account,customer\na,cus_1\na,cus_2\n", "two customers"),
         ("account,customer\n,cus_1\n", "line 2"),
-        ("account,customer\na,é\n", "no customer's id"),
+        ("account,customer\na,é\n", "not a customer id"),
     ],
 )
 def test_bad_files_of_customers_are_refused(tally, tmp_path, text, words):

@@ -1,8 +1,9 @@
-"""Questions that joins concern.
+"""Executes queries that involve joined accounts.
 
-Stores know nothing of joins. So the query node asks for each account whose events count for another one, in the time in which they do,
-and adds the rows up (`joined_rows`). A question about all accounts leaves these accounts out of the stores' answers, and reads each of
-them so. Each event is then in one answer of a store, however many come in meanwhile.
+Stores don't know about joins. The query node therefore queries each account whose events count for another account, for the
+time range in which they do, and adds up the rows (`joined_rows`). A query over all accounts excludes the affected accounts from
+the stores' responses, and reads each of them this way. Every event is then in exactly one store response, however many events
+arrive in the meantime.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class Reading(NamedTuple):
 
 
 class JoinedReads:
-    """Reads a metric by one state of the joins, for one question. All methods raise as `Asking.ask` does."""
+    """Reads a metric under one state of the joins, for one query. All methods raise as `Asking.ask` does."""
 
     def __init__(self, asking: Asking, partition_count: int, joins: Joins, record: MetricRecord) -> None:
         self._asking = asking
@@ -143,7 +144,7 @@ class JoinedReads:
             cells.setdefault((piece.bucket, piece.group), []).append(piece)
         if len(cells) > limits.QUERY_ROWS_MAX:
             raise InvalidRequestError(
-                f"the answer would have more than {limits.QUERY_ROWS_MAX} rows", code=ErrorCode.TOO_LARGE
+                f"the result would have more than {limits.QUERY_ROWS_MAX} rows", code=ErrorCode.TOO_LARGE
             )
         sets = {}
         if self._aggregation.counts_distinct:

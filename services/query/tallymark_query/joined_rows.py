@@ -1,7 +1,8 @@
-"""The rows of an account for which events of several accounts count. Pure.
+"""Merges the rows of several joined accounts into the rows of one account. Pure.
 
-Counts, sums, extremes and the latest value follow from each account's statistics. Sets don't: accounts may have members in common, so
-their operations are netted again (`Members`), and the result holds only where all raw events were there.
+Counts, sums, extremes and the latest value can be derived from each account's statistics. Sets can't, because accounts may
+share members. Their set operations are replayed together (`Members`), and the result is valid only if all raw events were
+available.
 """
 
 from __future__ import annotations
@@ -99,7 +100,7 @@ class Members:
 
 
 class Grouping:
-    """Says in which group of a question an event counts, if all of its dimension values were declared when it came."""
+    """Says in which group of a query an event counts, if all of its dimension values were declared when it came."""
 
     def __init__(self, question: StoreTotals, schema: MetricSchema) -> None:
         declared = {dimension.key: frozenset(dimension.values) for dimension in schema.filters}

@@ -1,8 +1,8 @@
-"""The plan of a query: which store gets which request, and how the answers merge. Pure.
+"""Query planning: which store gets which request, and how the responses are merged. Pure.
 
-An account lives in one partition, so a question about one account is one request; only questions about all accounts
-go to every partition and are merged. Named periods are resolved here, with the metric's own zone and the given time;
-the store then counts exactly the events timed in the resolved bounds.
+An account lives in one partition, so a query about one account is one request; only queries over all accounts go to every
+partition and are merged. Named periods are resolved here, from the metric's time zone and the given time; the store then counts
+exactly the events whose event time is in the resolved range.
 """
 
 from __future__ import annotations
@@ -165,7 +165,7 @@ class SummedRows(dict[tuple[int, tuple[tuple[int, str], ...]], Row]):
                 self[key] = row
                 if len(self) > limits.QUERY_ROWS_MAX:
                     raise InvalidRequestError(
-                        f"the answer would have more than {limits.QUERY_ROWS_MAX} rows",
+                        f"the result would have more than {limits.QUERY_ROWS_MAX} rows",
                         code=ErrorCode.TOO_LARGE,
                     )
             yield

@@ -1,7 +1,8 @@
-"""A query node: it answers questions by asking the stores that have the partitions concerned.
+"""The query node: answers queries by sending requests to the stores that hold the relevant partitions.
 
-The node keeps caches only: the metrics, the joins of accounts, and the stores to ask, all followed from the coordinator (`asking`). `plan`
-knows what a question means and how answers merge; `joined_reads` answers for the accounts that joins concern; `bills` makes bills.
+The node keeps only caches, which it updates from the coordinator: the metrics, the joins, and the stores to query
+(`tallymark_runtime.stores.requests`). `plan` interprets a query and merges the responses, `joined_reads` handles accounts that
+are affected by joins, and `bills` builds bills.
 """
 
 from __future__ import annotations
@@ -345,7 +346,7 @@ class QueryService(HandlerBase):
             if found is not None:
                 if call.by_part and call.alone is None:
                     raise InvalidRequestError(
-                        "a join concerns the account, and this client's release knows no joins: update the client",
+                        "the account is part of a join, and this client's release doesn't support joins: update the client",
                         code=ErrorCode.UNSUPPORTED_VERSION,
                     )
                 if not await self._is_same_metric(record, found.answers):

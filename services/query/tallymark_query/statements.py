@@ -1,4 +1,7 @@
-"""The document of a statement: an account's totals in a sealed period, or a line of a closed bill. Pure. The SDK adds the account's name and the digest."""
+"""Builds the document of a statement: an account's totals in a sealed period, or a line of a closed bill. Pure.
+
+The SDK adds the account's name and the digest.
+"""
 
 from __future__ import annotations
 
@@ -146,11 +149,11 @@ def _check_sealed(record: MetricRecord, result: QueryResult, now_ns: int) -> Non
     sealed_ns = sealed_after(record, result.end_ns, result.sealed_ns)
     if not result.log_ns:
         raise UnavailableError(
-            "a node runs an older release, which makes no statements: go on with the upgrade"
+            "a node runs an older release, which doesn't support statements: finish the upgrade"
         )
     if result.log_ns <= sealed_ns < now_ns:
         raise UnavailableError(
-            "the log has no record from after the period's end and grace: the cluster takes no events at present, as before "
+            "the log has no record from after the period's end and grace period: the cluster accepts no events at present, as before "
             "`tallymark cluster end-restore`"
         )
     if result.log_ns <= sealed_ns:

@@ -9,7 +9,7 @@ from tallymark_runtime.monitoring.telemetry import NS, Family, Scrape, add_codes
 SECONDS = Family(
     "tallymark_query_seconds",
     "histogram",
-    "Time from query to answer.",
+    "Time from query to response.",
     ("kind",),
     scale=NS,
 )

@@ -217,13 +217,13 @@ class BillSimulation(CallSimulation):
                 if self._counts["waits"] > 100:
                     raise
             await asyncio.sleep(1)
-        books = ClusterUsage(_SENDER_ID, self._sender, client)
+        usage = ClusterUsage(_SENDER_ID, self._sender, client)
         clock = self.cluster.auditor._clock
         while True:  # a new process compares all hours
-            rounds = Reporter(
-                _SENDER_ID, self._sender, UTC, books, self._receiver, None, clock, self._new_rng()
+            reporter = Reporter(
+                _SENDER_ID, self._sender, UTC, usage, self._receiver, None, clock, self._new_rng()
             )
-            if not (await done(rounds.run, Corrections(1))).accounts_behind:
+            if not (await done(reporter.run, Corrections(1))).accounts_behind:
                 return
 
     def _ended_months(self) -> list[str]:

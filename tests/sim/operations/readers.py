@@ -63,13 +63,13 @@ class Reporting:
             kind="cloudevents", url="", secret="", metric_code=self._code, metric_uid=1, event_name="usage", name="", account_ids=[],
             accounts=[], decimals=None, is_count=False, ledger_uid=1, cluster_id="", start_ns=self._job.used_ns - HOUR_NS, created_at_ns=self._job.used_ns,
         )  # fmt: skip
-        books = ClusterUsage(_SENDER_ID, sender, client)
-        self._rounds = Reporter(_SENDER_ID, sender, UTC, books, self, None, clock, rng)
+        usage = ClusterUsage(_SENDER_ID, sender, client)
+        self._reporter = Reporter(_SENDER_ID, sender, UTC, usage, self, None, clock, rng)
 
     async def report(self) -> None:
         """Report what is due, unless the cluster doesn't answer."""
         with contextlib.suppress(TallymarkError):
-            await self._rounds.run(Corrections())
+            await self._reporter.run(Corrections())
 
     async def send(self, report: Report) -> Answer:
         """Take a report, once."""

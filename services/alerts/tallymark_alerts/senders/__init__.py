@@ -1,15 +1,16 @@
-"""Senders: usage reported to Stripe's billing meters, or to any HTTPS address, each hour's exactly once.
+"""Senders: report each hour's usage exactly once, to Stripe's billing meters or to any HTTPS endpoint.
 
-`Senders` is an instance's part: it answers the calls about senders (`calls`), and does the rounds (`rounds`) of some senders. The ledger
-of a sender (`ledger`, a metric) says what was reported, and decides where two instances do the rounds of one sender. So senders need no
-owner keys: of the instances that may deliver to webhooks, each sender falls to one by a hash.
+`Senders` is one instance's part: it handles the calls about senders (`calls`), and runs some of the senders (`reporter`). A
+sender's report log (`report_log`, a metric) records what was reported, and arbitrates if two instances run the same sender.
+Senders therefore need no owner keys: a hash assigns each sender to one of the instances that may deliver to webhooks.
 
-A round looks at all accounts (`survey`), and reports what is due (`dispatch`). Stripe is asked which reports it has rejected later
-(`rejections`), and which billing periods have ended (`period_ends`).
+A run scans all accounts (`survey`), and reports the usage that is due (`dispatch`). The sender also polls Stripe for reports
+that it rejected after accepting them (`rejections`), and for billing periods that ended (`period_ends`).
 
-Pure modules know the ledger's rules, the spans to look at (`spans`), the speed (`pace`), the figures for people (`tally`), and what
-Stripe (`stripe`, `error_reports`, `subscriptions`) and others (`cloudevents`) take and answer. `books` reads usage and ledger, `outlets`
-posts reports, and `records` has the coordinator's records.
+Pure modules define the report log's rules, the time spans to scan (`spans`), the sending rate (`pace`), the status figures
+(`tally`), and the requests and responses of Stripe (`stripe`, `error_reports`, `subscriptions`) and of other endpoints
+(`cloudevents`). `usage` reads usage and the report log, `outlets` posts reports, and `records` defines the coordinator's
+records.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ SENDER_CALLS: Final = (
     SenderSettle,
     SenderCustomers,
 )
-_LOOK_S: Final = 1.0  # between two checks of which senders fall to this instance
+_POLL_S: Final = 1.0  # between two checks of which senders fall to this instance
 _FINISH_S: Final = 5.0  # how long reports under way may take when a sender is changed, or the instance stops
 _NOTE_S: Final = 10.0  # between two writes of how far a sender is behind
 _SAME_S: Final = 600.0  # between two writes while nothing changes
@@ -77,7 +78,7 @@ class SendersConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     node_id: str
     allow_private: bool = False  # also send to addresses that aren't public
-    interval_s: float = limits.SENDER_INTERVAL_S  # between two rounds
+    interval_s: float = limits.SENDER_INTERVAL_S  # between two runs
 
 
 class Senders:
@@ -88,15 +89,15 @@ class Senders:
         coordinator: the cluster's coordinator.
         clock: the time.
         rng: for jitter.
-        falls_here: returns whether this instance does the rounds of a sender.
-        make_books: makes a sender's books; None: over a client of the cluster.
+        falls_here: returns whether this instance runs a sender.
+        make_usage: creates a sender's usage reader; None: use a client of the cluster.
         make_outlet: makes the way to a sender's endpoint; None: over HTTP.
 
     Attributes:
-        running: the rounds that this instance does, by sender.
-        reports: how many reports endpoints have taken in earlier rounds of senders that were changed or have moved since.
-        failures: how many attempts have failed in those rounds.
-        round_failures: how many rounds an error has ended.
+        running: this instance's reporters, by sender.
+        reports: how many reports endpoints have taken in earlier runs of senders that were changed or have moved since.
+        failures: how many attempts have failed in those runs.
+        run_failures: how many runs failed with an error.
     """
 
     def __init__(
@@ -107,20 +108,20 @@ class Senders:
         rng: random.Random,
         falls_here: Callable[[str], bool],
         *,
-        make_books: Callable[[str, Sender], Awaitable[SenderUsage]] | None = None,
+        make_usage: Callable[[str, Sender], Awaitable[SenderUsage]] | None = None,
         make_outlet: Callable[[str, Sender], Outlet] | None = None,
     ) -> None:
         self.running: dict[str, Reporter] = {}
         self.reports = 0
         self.failures = 0
-        self.round_failures = 0
+        self.run_failures = 0
         self._config = config
         self._coordinator = coordinator
         self._clock = clock
         self._rng = rng
         self._falls_here = falls_here
         self._client = _LazyClient(coordinator)
-        self._make_books = make_books or self._cluster_books
+        self._make_usage = make_usage or self._cluster_usage
         self._make_outlet = make_outlet or _HttpOutlets(allow_private=config.allow_private)
         self._changed = asyncio.Event()
         self._senders = SenderCatalog(coordinator, lambda _: self._changed.set())
@@ -137,7 +138,7 @@ class Senders:
         self._main = asyncio.get_running_loop().create_task(self._run())
 
     async def finish(self) -> None:
-        """End all rounds while the cluster still answers, so that few reports stay open. `close` does it, too."""
+        """End all runs while the cluster still answers, so that few reports stay open. `close` does it, too."""
         if self._main is not None:
             self._main.cancel()
             await asyncio.gather(self._main, return_exceptions=True)
@@ -160,15 +161,15 @@ class Senders:
             )
         return await self._calls.answer(call)
 
-    async def _cluster_books(self, sender_id: str, sender: Sender) -> SenderUsage:
-        from tallymark_alerts.senders.usage import books_of
+    async def _cluster_usage(self, sender_id: str, sender: Sender) -> SenderUsage:
+        from tallymark_alerts.senders.usage import usage_of
 
-        return books_of(sender_id, sender, await self._client.get())
+        return usage_of(sender_id, sender, await self._client.get())
 
     # ------------------------------------------------------------ which senders
 
     async def _run(self) -> None:
-        """Do the rounds of exactly the senders that fall to this instance."""
+        """Run exactly the senders that are assigned to this instance."""
         while True:
             self._changed.clear()
             await self._end(
@@ -181,7 +182,7 @@ class Senders:
                     task = asyncio.get_running_loop().create_task(work)
                     self._tasks[sender_id] = found[0].mod_revision, task
             try:
-                async with asyncio.timeout(_LOOK_S):
+                async with asyncio.timeout(_POLL_S):
                     await self._changed.wait()
             except TimeoutError:
                 continue
@@ -192,15 +193,15 @@ class Senders:
         return 0 if found is None or not self._falls_here(sender_id) else found[0].mod_revision
 
     async def _end(self, sender_ids: Sequence[str]) -> None:
-        """End the rounds of some senders."""
+        """Stop the reporters of some senders."""
         tasks = [self._tasks.pop(sender_id)[1] for sender_id in sender_ids]
-        rounds = [self.running[sender_id] for sender_id in sender_ids if sender_id in self.running]
-        for one in rounds:
+        reporters = [self.running[sender_id] for sender_id in sender_ids if sender_id in self.running]
+        for one in reporters:
             one.end()
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_FINISH_S):
-                    for one in rounds:
+                    for one in reporters:
                         await one.idle.wait()
         finally:
             for task in tasks:
@@ -210,82 +211,82 @@ class Senders:
     # ------------------------------------------------------------ one sender
 
     async def _report(self, sender_id: str, item: KeyValue, sender: Sender) -> None:
-        """Do a sender's rounds until cancelled."""
+        """Run a sender periodically until cancelled."""
         outlet = self._make_outlet(sender_id, sender)
-        rounds: Reporter | None = None
+        reporter: Reporter | None = None
         beside: list[asyncio.Task[None]] = []
         try:
             while True:
                 try:
                     metric, problem = await metric_and_problem(self._coordinator, sender_id, sender)
-                    if metric is not None and rounds is None:
+                    if metric is not None and reporter is None:
                         known = state_in(await self._coordinator.get(state_key(sender_id)))
-                        rounds = Reporter(
+                        reporter = Reporter(
                             sender_id,
                             sender,
                             metric.zone,
-                            await self._make_books(sender_id, sender),
+                            await self._make_usage(sender_id, sender),
                             outlet,
                             self._customers,
                             self._clock,
                             self._rng,
                             known.heard_ns or sender.start_ns,
                         )
-                        self.running[sender_id] = rounds
+                        self.running[sender_id] = reporter
                         loop = asyncio.get_running_loop()
                         beside = [
-                            loop.create_task(self._note(sender_id, item, sender, rounds)),
-                            loop.create_task(self._follow(sender_id, rounds)),
+                            loop.create_task(self._note(sender_id, item, sender, reporter)),
+                            loop.create_task(self._follow(sender_id, reporter)),
                         ]
-                    if rounds is not None and not problem:
-                        await rounds.run(await corrections_of(self._coordinator, sender.metric_code))
-                        rounds.trouble = ""
-                        problem = rounds.stopped
+                    if reporter is not None and not problem:
+                        await reporter.run(await corrections_of(self._coordinator, sender.metric_code))
+                        reporter.trouble = ""
+                        problem = reporter.stopped
                     if problem and not sender.paused:
                         await self._pause(item, sender, problem)
                 except TallymarkError as error:
-                    self.round_failures += 1
-                    if rounds is not None:
-                        rounds.trouble = error.message
-                    _log.warning("a round of the sender %s failed: %s", sender_id, error.message)
+                    self.run_failures += 1
+                    if reporter is not None:
+                        reporter.trouble = error.message
+                    _log.warning("a run of the sender %s failed: %s", sender_id, error.message)
                 except Exception:
-                    self.round_failures += 1
-                    _log.exception("a round of the sender %s failed", sender_id)
+                    self.run_failures += 1
+                    _log.exception("a run of the sender %s failed", sender_id)
                 await asyncio.sleep(self._config.interval_s * (1 + 0.1 * self._rng.random()))
         finally:
             for task in beside:
                 task.cancel()
-            if rounds is not None:
+            if reporter is not None:
                 del self.running[sender_id]
-                self.reports += rounds.reports
-                self.failures += rounds.failures
+                self.reports += reporter.reports
+                self.failures += reporter.failures
             await outlet.close()
 
-    async def _follow(self, sender_id: str, rounds: Reporter) -> None:
-        """Follow what Stripe rejects later. A round with much to report takes long, and so does a search for rejected reports."""
+    async def _follow(self, sender_id: str, reporter: Reporter) -> None:
+        """Follow what Stripe rejects later. A run with much to report takes long, and so does a search for rejected reports."""
         while True:
             try:
-                await rounds.follow()
+                await reporter.follow()
             except TallymarkError as error:
                 _log.info(
-                    "what Stripe rejects of the sender %s isn't known yet: %s", sender_id, error.message
+                    "Stripe's rejections for the sender %s can't be read yet: %s", sender_id, error.message
                 )
             except Exception:
-                _log.exception("following what Stripe rejects of the sender %s failed", sender_id)
+                _log.exception("polling Stripe's rejections for the sender %s failed", sender_id)
             await asyncio.sleep(self._config.interval_s)
 
-    async def _note(self, sender_id: str, item: KeyValue, sender: Sender, rounds: Reporter) -> None:
-        """Write again and again how far a sender is behind. A round with much to report takes long."""
+    async def _note(self, sender_id: str, item: KeyValue, sender: Sender, reporter: Reporter) -> None:
+        """Periodically write how far a sender is behind. A run with much to report takes long."""
         written = State()
         while True:
             await asyncio.sleep(min(self._config.interval_s, _NOTE_S))
-            tally = rounds.tally
+            tally = reporter.tally
             state = tally.state(sender_id, sender.ledger_uid, owner=self._config.node_id)
             state = msgspec.structs.replace(
                 state,
-                last_error=rounds.trouble or state.last_error,
-                notes=rounds.notes,
-                heard_ns=rounds.heard_ns,
+                last_error=reporter.trouble or state.last_error,
+                notes=reporter.notes,
+                heard_ns=reporter.heard_ns,
             )
             times = {"checked_ns": written.checked_ns, "heard_ns": written.heard_ns}
             is_same = msgspec.structs.replace(state, **times) == written
@@ -327,7 +328,7 @@ class _LazyClient:
 
 
 class _HttpOutlets:
-    """Makes ways to endpoints over HTTP; the HTTP client is loaded with the first one."""
+    """Creates HTTP connections to endpoints; the HTTP client is loaded with the first one."""
 
     def __init__(self, *, allow_private: bool) -> None:
         self._allow_private = allow_private

@@ -1,7 +1,7 @@
-"""Answers to the calls about senders. Any instance can give them: the coordinator and the ledgers have all that they need.
+"""Handles the calls about senders. Any instance can handle them: all the state is in the coordinator and the report logs.
 
-A sender's id is made from what it reports, and to whom. So a creation that is repeated finds the sender that the first call made; and a
-sender that is deleted and created again has the ledger it had, and reports nothing twice.
+A sender's id is derived from what it reports and to which endpoint. A retried creation therefore finds the sender that the
+first call created, and a sender that is deleted and created again keeps its report log and reports nothing twice.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tallymark_alerts.senders.report_log import (
     parse_identifier,
     report_log_schema,
 )
-from tallymark_alerts.senders.usage import TIMEOUT_S, ClusterUsage, books_of
+from tallymark_alerts.senders.usage import TIMEOUT_S, ClusterUsage, usage_of
 from tallymark_alerts.webhooks.addresses import check_url
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.metrics import MetricRecord
@@ -144,7 +144,7 @@ class SenderCalls:
         cluster = await read_cluster(self._coordinator)
         if cluster.dedup_window_ns < _REMEMBERED_NS_MIN:
             raise InvalidRequestError(
-                "the cluster forgets event ids within a day (dedup_window_seconds), and a ledger relies on them"
+                "the cluster forgets event ids within a day (dedup_window_seconds), and a sender's report log relies on them"
             )
         key = sender_key(sender_id)
         present = (await self._coordinator.range(SENDERS)).items
@@ -159,7 +159,7 @@ class SenderCalls:
         await _make_ledger(client, sender_id, metric)
         ledger = await read_metric(self._coordinator, ledger_code(sender_id))
         if ledger is None:
-            raise UnavailableError("the sender's ledger was deleted at the same time")
+            raise UnavailableError("the sender's report log was deleted at the same time")
         sender = Sender(
             kind=kind,
             url=url,
@@ -210,7 +210,7 @@ class SenderCalls:
         start_ns = hour_of(start_ns or now_ns, metric.zone).start_ns
         if start_ns < oldest_reportable(now_ns, metric.zone):
             raise InvalidRequestError(
-                f"usage is reported up to {limits.SENDER_AGE_DAYS_MAX} days back, as Stripe takes no older usage: "
+                f"usage is reported up to {limits.SENDER_AGE_DAYS_MAX} days back, because Stripe accepts no older usage: "
                 "choose a later start"
             )
         return start_ns
@@ -284,7 +284,7 @@ class SenderCalls:
         )
 
     async def delete(self, sender_id: str, as_of: int = 0) -> SenderInfo:
-        """Delete a sender, and return it as it was. Its ledger stays.
+        """Delete a sender, and return it as it was. Its report log stays.
 
         Raises:
             NotFoundError: no sender has this id, or it was created after the revision `as_of`.
@@ -310,29 +310,31 @@ class SenderCalls:
         """
         _, sender = await self._find(call.sender_id)
         account_id, start_ns, number = parse_identifier(call.sender_id, sender.ledger_uid, call.identifier)
-        books = books_of(call.sender_id, sender, await self._connect())
-        found = await books.filed(account_id, Period(start_ns, start_ns + 1))
+        usage = usage_of(call.sender_id, sender, await self._connect())
+        found = await usage.filed(account_id, Period(start_ns, start_ns + 1))
         filed = next((one for one in found if one.plan.number == number), None)
         if filed is None:
             raise NotFoundError(f"the sender has no report {call.identifier!r:.120}")
         if filed.fate is Fate.OPEN:
-            await self._settle_open(call, filed.plan, books)
+            await self._settle_open(call, filed.plan, usage)
         elif call.is_taken and filed.fate is Fate.GONE:
             raise _opposite()
         elif not call.is_taken:
-            await take_back(books, filed, Refusal())
+            await take_back(usage, filed, Refusal())
         return await self._info(call.sender_id, sender)
 
-    async def _settle_open(self, call: SenderSettle, plan: PlannedReport, books: ClusterUsage) -> None:
+    async def _settle_open(self, call: SenderSettle, plan: PlannedReport, usage: ClusterUsage) -> None:
         """Record what became of a report without an answer."""
         if self._clock.now_ns() - plan.stored_ns <= limits.SENDER_RESEND_NS:
-            raise InvalidRequestError("the sender still finds out by itself what became of the report")
+            raise InvalidRequestError(
+                "the sender is still retrying the report, and may learn its outcome by itself"
+            )
         # First the report is adopted, so that the process that planned it can't withdraw it as well.
-        if await books.write([(plan, Step.ADOPTED)]) == [Written.CONFLICT]:
+        if await usage.write([(plan, Step.ADOPTED)]) == [Written.CONFLICT]:
             if call.is_taken:
                 raise _opposite()
             return  # that process has withdrawn it
-        if await books.end(plan, is_taken=call.is_taken) is Written.CONFLICT:
+        if await usage.end(plan, is_taken=call.is_taken) is Written.CONFLICT:
             raise _opposite()
 
 
@@ -350,7 +352,7 @@ def _check_units(other: Sender, url: str, secret: str, event_name: str, metric: 
 
 
 async def _make_ledger(client: AsyncClient, sender_id: str, metric: MetricRecord) -> None:
-    """Make the metric that is a sender's ledger, or give an earlier one the decimals that the metric has got since."""
+    """Make the metric that is a sender's report log, or give an earlier one the decimals that the metric has got since."""
     schema = report_log_schema(sender_id, metric.schema)
     try:
         await client.metrics.create(schema, timeout=TIMEOUT_S)
@@ -361,7 +363,7 @@ async def _make_ledger(client: AsyncClient, sender_id: str, metric: MetricRecord
             await client.metrics.update(schema, timeout=TIMEOUT_S)
         except InvalidRequestError as refused:
             raise InvalidRequestError(
-                f"the ledger of an earlier sender differs from {metric.schema.code!r}: {refused.message}"
+                f"the report log of an earlier sender differs from {metric.schema.code!r}: {refused.message}"
             ) from refused
 
 
@@ -417,7 +419,7 @@ def _check_metric(metric: MetricRecord) -> None:
 
 
 def _opposite() -> AlreadyExistsError:
-    return AlreadyExistsError("the opposite is recorded already", code=ErrorCode.ID_USED)
+    return AlreadyExistsError("the opposite outcome is recorded already", code=ErrorCode.ID_USED)
 
 
 def _contended() -> UnavailableError:

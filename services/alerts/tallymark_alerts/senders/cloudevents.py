@@ -1,7 +1,7 @@
-"""Reports as CloudEvents 1.0 for any HTTPS address, and what the answers say. Pure.
+"""Encodes reports as CloudEvents 1.0 for any HTTPS endpoint, and interprets the responses. Pure.
 
-A receiver knows a report by `source` and `id`, and takes a repeat for the same. The value is text in the metric's units, as many
-readers of JSON round large numbers.
+A receiver identifies a report by `source` and `id`, and treats a retry as the same report. The value is a string in the
+metric's units, because many JSON parsers round large numbers.
 """
 
 from __future__ import annotations

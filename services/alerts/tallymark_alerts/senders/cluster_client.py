@@ -1,4 +1,4 @@
-"""The client by which senders read usage and write their ledgers: a role's connection to the cluster's gateways."""
+"""The connection to the cluster's gateways, through which senders read usage and write their report logs."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Which customer of Stripe an account is, where its name doesn't say it.
+"""Maps accounts to Stripe customers, for accounts whose name isn't the customer id.
 
     sender_customers/<number>   customers by account; see `shelf_of`
 
-The coordinator has these records, and is small: there are few of them, and their number is bounded.
+These records are in the coordinator, whose capacity is small, so there are few of them and their number is limited.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ async def set_customers(coordinator: Coordinator, call: SenderCustomers) -> Cust
         if customer and not (
             len(customer) <= limits.CUSTOMER_BYTES_MAX and customer.isascii() and customer.isprintable()
         ):
-            raise InvalidRequestError(f"{customer!r:.80} is no customer's id, such as cus_9s6XKzkNRiz8i3")
+            raise InvalidRequestError(f"{customer!r:.80} is not a customer id, such as cus_9s6XKzkNRiz8i3")
     shelves: dict[int, Shelf] = {}
     for account_id, customer in call.customers.items():
         shelves.setdefault(shelf_of(account_id), {})[account_id] = customer

@@ -1,4 +1,4 @@
-"""Getting reports to the endpoint: as fast as it takes them, and past accounts that it refuses or fails with."""
+"""Sends reports as fast as the endpoint accepts them, and skips accounts whose reports are refused or fail."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tallymark_protocol.limits import SENDER_RESEND_NS
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_runtime.system.clock import Clock
 
-ATTEMPTS_MAX: Final = 5  # at a report in one round
-PATIENCE_NS: Final = 60 * 10**9  # a round ends rather than wait longer
+ATTEMPTS_MAX: Final = 5  # at a report in one run
+PATIENCE_NS: Final = 60 * 10**9  # a run ends rather than wait longer
 HOLD_NS: Final = 3_600 * 10**9  # for which a refused account isn't tried
 # For which an account isn't tried whose reports alone fail, by its failures in a row. One lost answer looks the same at first.
 FAILING_NS: Final = tuple(seconds * 10**9 for seconds in (1, 5, 30, 120, 600))
@@ -49,8 +49,8 @@ class Dispatch:
     Attributes:
         pace: how fast the sender may go.
         stopped: why the endpoint refuses all reports; "" while it doesn't.
-        is_halted: whether the present round sends nothing more.
-        waiting: accounts whose turn in the round is still to come.
+        is_halted: whether the present run sends nothing more.
+        waiting: accounts whose turn in the run is still to come.
         reports: how many reports the endpoint has taken.
         failures: how many attempts have failed.
     """
@@ -76,14 +76,14 @@ class Dispatch:
         self._ending = asyncio.Event()  # set once nothing more will be sent
 
     def begin(self, tally: Tally, *, is_paused: bool) -> None:
-        """Begin a round, whose tally gets to know what is refused."""
+        """Begin a run, whose tally gets to know what is refused."""
         self._tally = tally
         self._suspects.clear()
         is_paused = is_paused or self._ending.is_set()
         self.is_halted = is_paused or self.pace.wait_ns(self._clock.now_ns()) > PATIENCE_NS
 
     def end(self) -> None:
-        """Send nothing more, in this round and in all others."""
+        """Send nothing more, in this run and in all others."""
         self.is_halted = True
         self._ending.set()
 
@@ -108,7 +108,7 @@ class Dispatch:
         return hold is not None and not hold.is_refused and self._clock.now_ns() < hold.until_ns
 
     def refuse(self, account_id: int, hold: Suspension) -> None:
-        """Leave an account alone, as the ledger says that its reports were rejected."""
+        """Leave an account alone, as the report log says that its reports were rejected."""
         self._holds[account_id] = hold
 
     async def send(self, plan: PlannedReport, account: str, customer: str) -> Answer:

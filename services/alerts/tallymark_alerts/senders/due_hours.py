@@ -1,7 +1,7 @@
-"""Finding the hours in which accounts have something to report.
+"""Finds the hours in which accounts have usage to report.
 
-For a few accounts each one is asked for by itself. For many, as after each full hour, the totals of all accounts are read hour by hour,
-the newest first, until they explain all differences.
+If there are few accounts, each is queried separately. If there are many, as after every full hour, the totals of all accounts
+are read hour by hour, newest first, until they explain all differences.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ def days_of(span: Period, zone: ZoneTable) -> list[ScanSpan]:
     return [ScanSpan(day, is_day=True) for day in days]
 
 
-async def tasks_of_day(books: SenderUsage, day: Period, tasks: Mapping[int, Task]) -> Tasks:
+async def tasks_of_day(usage: SenderUsage, day: Period, tasks: Mapping[int, Task]) -> Tasks:
     """Return what is to do in one day of a longer span."""
-    found = await books.totals(day)
+    found = await usage.totals(day)
     parts = {
         account_id: Task(found[account_id], task.is_thorough)
         for account_id, task in tasks.items()
@@ -49,19 +49,19 @@ async def tasks_of_day(books: SenderUsage, day: Period, tasks: Mapping[int, Task
     return {account_id: task for account_id, task in parts.items() if task.is_needed}
 
 
-async def hours_of_one(books: SenderUsage, look: ScanSpan, account_id: int, task: Task) -> list[UsageSpan]:
+async def hours_of_one(usage: SenderUsage, scan: ScanSpan, account_id: int, task: Task) -> list[UsageSpan]:
     """Return an account's hours that may have something to report, or an open report."""
-    if look.is_day:
-        return await books.parts(account_id, look.span, "hour")
+    if scan.is_day:
+        return await usage.parts(account_id, scan.span, "hour")
     hours: list[UsageSpan] = []
-    for day in await books.parts(account_id, look.span, "day"):
+    for day in await usage.parts(account_id, scan.span, "day"):
         if day.due or day.marks.open or task.is_thorough:
-            hours += await books.parts(account_id, day.span, "hour")
+            hours += await usage.parts(account_id, day.span, "hour")
     return hours
 
 
 async def hours_of_all(
-    books: SenderUsage, day: Period, tasks: Mapping[int, Task], zone: ZoneTable
+    usage: SenderUsage, day: Period, tasks: Mapping[int, Task], zone: ZoneTable
 ) -> dict[int, list[UsageSpan]]:
     """Return the same for many accounts and one day, the oldest hour first."""
     hours: dict[int, list[UsageSpan]] = {account_id: [] for account_id in tasks}
@@ -69,7 +69,7 @@ async def hours_of_all(
     left = {account_id: (task.used.due, task.used.marks.open) for account_id, task in tasks.items()}
     is_thorough = any(task.is_thorough for task in tasks.values())
     for hour in reversed(buckets(day.start_ns, day.end_ns, "hour", zone, QUERY_BUCKETS_MAX)):
-        for account_id, used in (await books.totals(hour)).items():
+        for account_id, used in (await usage.totals(hour)).items():
             if account_id not in hours:
                 continue
             hours[account_id].append(UsageSpan(hour, used.amount, used.events, used.marks))

@@ -1,9 +1,9 @@
-"""Stripe's error reports: which usage it has rejected after it had taken it. Pure.
+"""Parses Stripe's error reports, which describe usage that Stripe accepted and later rejected. Pure.
 
-Stripe answers 200 to a meter event, and looks at it later. Events of the types below tell which usage Stripe rejects then
-(https://docs.stripe.com/billing/subscriptions/usage-based/recording-usage-api), each about some seconds. Such an event counts the
-errors, and has samples of them. A sample may lack the rejected identifier, as that of Stripe's guide does. Stripe lists its events for 30 days
-(https://docs.stripe.com/api/v2/core/events/list).
+Stripe responds 200 to a meter event, and validates it later. Stripe events of the types below report the usage that it rejects
+then (https://docs.stripe.com/billing/subscriptions/usage-based/recording-usage-api); each covers a few seconds. Such an event
+counts the errors, and contains samples. A sample may lack the rejected identifier, as the sample in Stripe's guide does. Stripe
+lists its events for 30 days (https://docs.stripe.com/api/v2/core/events/list).
 """
 
 from __future__ import annotations

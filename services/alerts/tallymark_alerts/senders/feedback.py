@@ -1,7 +1,7 @@
-"""What a sender learns from its endpoint besides the responses to its reports.
+"""Collects what a sender learns from its endpoint, other than the responses to its reports.
 
-A plain HTTPS address tells nothing. Stripe has customers, a meter that must add reports up, billing periods that end within an hour, and
-reports that it rejects after it has accepted them.
+A plain HTTPS endpoint gives no feedback. Stripe has customers, a meter that must sum the reports, billing periods that end in
+the middle of an hour, and reports that it rejects after accepting them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class FeedbackSources(NamedTuple):
     sender_id: str
     sender: Sender
     zone: ZoneTable
-    books: SenderUsage
+    usage: SenderUsage
     outlet: Outlet
     customers: Customers
     heard_ns: int  # late rejections are known up to this time
@@ -77,11 +77,11 @@ class StripeFeedback(Feedback):
     """The feedback of Stripe."""
 
     def __init__(self, sources: FeedbackSources) -> None:
-        sender_id, sender, self._zone, books, outlet, self._customers, heard_ns = sources
+        sender_id, sender, self._zone, usage, outlet, self._customers, heard_ns = sources
         clean = partial(without_secrets, secret=sender.secret)
         self._meter = OwnMeter(outlet, sender.event_name)
         self._rejections = Rejections(
-            sender_id, sender.ledger_uid, books, outlet, self._meter, clean, heard_ns, sender.retried_ns
+            sender_id, sender.ledger_uid, usage, outlet, self._meter, clean, heard_ns, sender.retried_ns
         )
         self._ends = PeriodEnds(outlet, self._zone)
 

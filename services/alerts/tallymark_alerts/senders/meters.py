@@ -1,8 +1,8 @@
-"""Stripe's meters: whether one takes the reports of a sender, and adds them up. Pure.
+"""Checks whether a Stripe meter accepts a sender's reports and sums them. Pure.
 
-A meter never changes but for its name, and no other has its event name
-(https://docs.stripe.com/billing/subscriptions/usage-based/meters/configure). So a meter that a report doesn't fit has rejected all
-reports. https://docs.stripe.com/api/billing/meter/object has the fields.
+Only a meter's name can change, and its event name is unique
+(https://docs.stripe.com/billing/subscriptions/usage-based/meters/configure). If one report doesn't match the meter, the meter
+has therefore rejected all reports. The fields are documented at https://docs.stripe.com/api/billing/meter/object.
 """
 
 from __future__ import annotations

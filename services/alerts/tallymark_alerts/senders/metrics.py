@@ -1,4 +1,4 @@
-"""The metrics of a sender as the coordinator has them, and why a sender can't go on with them."""
+"""Reads a sender's metrics from the coordinator, and detects changes that require pausing the sender."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ DELETED: Final = (
     "its metric was deleted: delete the sender, and create another one for the metric that has the usage now"
 )
 LEDGER_DELETED: Final = (
-    "its ledger was deleted, so nobody knows what it has reported: delete the sender, and create it again with a start from which "
+    "its report log was deleted, so what it reported is unknown: delete the sender, and create it again with a start from which "
     "nothing was reported yet"
 )
 RESTORED: Final = "the cluster was restored from a backup, and doesn't know what was reported after it: resume the sender with a start"
@@ -90,9 +90,9 @@ async def _read_metric(coordinator: Coordinator, code: str) -> MetricRecord | No
 async def metric_and_problem(
     coordinator: Coordinator, sender_id: str, sender: Sender
 ) -> tuple[MetricRecord | None, str]:
-    """Return a sender's metric, and why the sender must be paused; "" if it may go on. Without its metric or its ledger it never may.
+    """Return a sender's metric, and why the sender must be paused; "" if it may go on. Without its metric or its report log it never may.
 
-    A metric that is deleted and created again has no usage, and a new ledger no reports: either one would have the sender report wrong
+    A metric that is deleted and created again has no usage, and a new report log no reports: either one would have the sender report wrong
     amounts.
     """
     metric = await read_metric(coordinator, sender.metric_code)
@@ -107,7 +107,7 @@ async def metric_and_problem(
         places = metric.schema.places or 0
         return (
             metric,
-            f"its metric has {places} decimals since then: resume the sender to report values with these",
+            f"its metric was changed to {places} decimals: resume the sender to report values with these decimals",
         )
     return metric, retention_problem(metric)
 
@@ -118,6 +118,6 @@ def retention_problem(metric: MetricRecord) -> str:
     if days is None or days >= RAW_DAYS_MIN:
         return ""
     return (
-        f"metric {metric.schema.code!r} keeps its events for {days} days: late usage is found by hours, which takes events of "
+        f"metric {metric.schema.code!r} keeps its events for {days} days: late usage is found hour by hour, which needs the events of "
         f"{RAW_DAYS_MIN} days"
     )

@@ -1,7 +1,7 @@
-"""Usage that may have moved from one hour to another, while an account's sum stayed. Pure.
+"""Detects accounts whose usage may have shifted from one hour to another while their sum stayed the same. Pure.
 
-Only a comparison by hours finds that, which takes long for many accounts. So accounts are compared when something has happened that
-can move usage: events below 0, voided events, corrections, and changes of the metric's loads.
+Only an hour-by-hour comparison finds such a shift, and it is slow for many accounts. Accounts are therefore compared only after
+something that can shift usage: negative events, voided events, corrections, and changes to the metric's loads.
 """
 
 from __future__ import annotations
@@ -14,25 +14,25 @@ from tallymark_alerts.senders.ports import Used
 
 
 class _Seen(NamedTuple):
-    """What an account had when it was looked at; each move changes one of these."""
+    """What an account had when it was scanned; each move changes one of these."""
 
     events: int
     voided: int
 
 
 class _Span:
-    """What is known of one of the spans that each round looks at."""
+    """What is known of one of the spans that each run scans."""
 
     def __init__(self) -> None:
         # The metric's revision and the steps of its corrections, as of which accounts were compared.
         self.as_of = (0, 0)
         self.left: AbstractSet[int] = frozenset()  # accounts that weren't
         self.compared: dict[int, _Seen] = {}  # accounts that have events below 0, or voided ones
-        self.seen: dict[int, _Seen] = {}  # accounts that this round has compared
+        self.seen: dict[int, _Seen] = {}  # accounts that this run has compared
 
 
 class Moves:
-    """Says which accounts a round compares by hours."""
+    """Says which accounts a run compares by hours."""
 
     def __init__(self) -> None:
         self._spans = {is_day: _Span() for is_day in (False, True)}
@@ -51,7 +51,7 @@ class Moves:
     def compared(
         self, corrections: Corrections, done: AbstractSet[int], left: AbstractSet[int], *, is_day: bool
     ) -> None:
-        """Note which accounts a round has compared, and which it has left."""
+        """Note which accounts a run has compared, and which it has left."""
         span = self._spans[is_day]
         span.as_of, span.left = (corrections.revision, corrections.steps), left
         span.compared.update((one, span.seen[one]) for one in done if one in span.seen)

@@ -1,4 +1,4 @@
-"""The way to a sender's endpoint over HTTP: with the checks of addresses, lookups and bounds that webhooks have."""
+"""The HTTP connection to a sender's endpoint, with the same address checks, DNS lookups and limits as webhooks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _ERROR_CHARACTERS_MAX: Final = 300
 
 
 class Turns:
-    """Has the senders of a process take turns where Stripe takes one call at a time: for a customer and meter."""
+    """Serialises the calls of a process's senders per customer and meter, because Stripe allows only one at a time."""
 
     def __init__(self) -> None:
         self._locks: WeakValueDictionary[tuple[str, ...], asyncio.Lock] = WeakValueDictionary()

@@ -1,7 +1,8 @@
-"""How fast a sender may go: faster with each success, slower with each failure. Pure.
+"""Adapts a sender's rate: faster after each success, slower after each failure. Pure.
 
-A report that is under way when everything fails stays open until the endpoint answers again, and no longer than that may a person have
-to look after it. So a sender begins with one report, doubles with all that goes well, and halves with every failure.
+A report that is in flight when an outage begins stays open until the endpoint responds again, and may then need to be settled
+by hand. A sender therefore starts with one report at a time, doubles that number after each success, and halves it after each
+failure.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Which account a report names, where the account that got the events is joined into another one, or once was. Pure.
+"""Decides which account a report names, when the account that received the events is or was joined into another account. Pure.
 
-New usage goes to the account whose bill has its hour. A correction goes to the account whose reports have the usage. The ledger knows
-amounts and no events, so where two accounts have got usage of one hour, the amounts decide.
+New usage goes to the account whose bill covers its hour. A correction goes to the account whose reports contain the usage. The
+report log records amounts and not events, so if usage of one hour was reported for two accounts, the amounts decide.
 """
 
 from __future__ import annotations

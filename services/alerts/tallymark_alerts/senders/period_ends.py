@@ -1,7 +1,7 @@
-"""Billing periods at Stripe that end within an hour: usage before the end belongs on another invoice than usage after it.
+"""Tracks Stripe billing periods that end in the middle of an hour: usage before and after the end belongs on different invoices.
 
-Stripe is asked in every round which periods have ended (`subscriptions`). It finalises an invoice an hour after the end, so the usage
-up to there is reported at once, and not at the end of its hour.
+Every run asks Stripe which periods have ended (`subscriptions`). Stripe finalises an invoice an hour after the period ends, so
+the usage up to the end of the period is reported at once, and not at the end of its hour.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class PeriodEnds:
                 await self._list(hour, subscriptions.renewed, subscriptions.read_renewed)
             await self._list(Period(start_ns, now_ns), subscriptions.ended, subscriptions.read_ended)
         except (UntoldError, RemoteProtocolError) as error:
-            self.problem = f"an hour in which a billing period ends is reported whole, as nobody knows when periods end: {error}"
+            self.problem = f"an hour in which a billing period ends is reported whole, because the ends of periods can't be read from Stripe: {error}"
             self._ask_ns = now_ns + wait_ns_of(error)
             return
         self.problem = ""

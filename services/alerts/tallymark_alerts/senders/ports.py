@@ -1,4 +1,4 @@
-"""The ports of senders: usage and ledger, and the way to an endpoint."""
+"""The ports of senders: access to usage and the report log, and the connection to an endpoint."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from tallymark_protocol.periods.instants import Period
 
 
 class Written(enum.Enum):
-    """What became of an event for the ledger."""
+    """What became of an event for the report log."""
 
     STORED = "stored"  # by this call
     KNOWN = "known"  # an equal event was there
-    CONFLICT = "conflict"  # the ledger has another event with this id
+    CONFLICT = "conflict"  # the report log has another event with this id
 
 
 class Used(NamedTuple):
-    """An account's usage in a span of time, and what the ledger has for it."""
+    """An account's usage in a span of time, and what the report log has for it."""
 
     account: str  # the name, or the number as text; of a joined account, that of the account that stays
     amount: int = 0
@@ -56,17 +56,17 @@ class UsageSpan(NamedTuple):
 
 
 class SenderUsage(Protocol):
-    """The usage that one sender reports, and its ledger. All methods raise `TallymarkError` where the cluster can't answer."""
+    """The usage that one sender reports, and its report log. All methods raise `TallymarkError` where the cluster can't answer."""
 
     async def totals(self, span: Period) -> dict[int, Used]:
-        """Return every account that has usage, or entries in the ledger, in a span of time.
+        """Return every account that has usage, or entries in the report log, in a span of time.
 
-        The usage is never older than the ledger: else a report would take back usage that another one has just sent.
+        The usage is never older than the report log: else a report would take back usage that another one has just sent.
         """
         ...
 
     async def parts(self, account_id: int, span: Period, unit: str) -> list[UsageSpan]:
-        """Return the days or hours of a span (`unit`) in which an account has usage or entries in the ledger. Otherwise as `totals`."""
+        """Return the days or hours of a span (`unit`) in which an account has usage or entries in the report log. Otherwise as `totals`."""
         ...
 
     def payers(self, account_id: int) -> Payers | None:
@@ -82,7 +82,7 @@ class SenderUsage(Protocol):
         ...
 
     async def take_corrections(self) -> int:
-        """Take in corrections, at the start of a round. Return a number that grows whenever one changes the usage."""
+        """Take in corrections, at the start of a run. Return a number that grows whenever one changes the usage."""
         ...
 
     async def follow(self, revision: int) -> None:
@@ -90,11 +90,11 @@ class SenderUsage(Protocol):
         ...
 
     async def filed(self, account_id: int, span: Period) -> list[Filed]:
-        """Return the reports that the ledger has for some hours, by hour and number."""
+        """Return the reports that the report log has for some hours, by hour and number."""
         ...
 
     async def write(self, steps: Sequence[tuple[PlannedReport, Step]]) -> list[Written]:
-        """Store steps in the ledger, on a majority's disks."""
+        """Store steps in the report log, on a majority's disks."""
         ...
 
     async def end(self, plan: PlannedReport, *, is_taken: bool) -> Written:
@@ -151,7 +151,7 @@ class Report(NamedTuple):
 
 
 class Reply(NamedTuple):
-    """The answer to a question."""
+    """The endpoint's response to a query."""
 
     status: int  # 0: none came
     body: bytes = b""
@@ -159,7 +159,7 @@ class Reply(NamedTuple):
 
 
 class Outlet(Protocol):
-    """The way to one sender's endpoint."""
+    """The connection to one sender's endpoint."""
 
     async def send(self, report: Report) -> Answer:
         """Send a report once. A failure is an answer, too, and no exception."""

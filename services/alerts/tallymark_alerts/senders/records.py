@@ -1,9 +1,9 @@
-"""The coordinator's records of senders: their keys, contents and bounds.
+"""The coordinator's records of senders: their keys, contents and limits.
 
     senders/<id>                `Sender`; changes when the sender is paused or resumed
-    sender_states/<id>          `State`: how far the sender is behind, as its instance last wrote it
+    sender_states/<id>          `State`: how far the sender is behind, as last written by its instance
 
-What was reported is no record of the coordinator: the sender's ledger has it (`ledger`).
+The coordinator doesn't record what was reported: that is in the sender's report log (`report_log`).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ STATES: Final = b"sender_states/"
 
 
 class Sender(msgspec.Struct, frozen=True, kw_only=True):
-    """A metric's way to an endpoint."""
+    """A sender: the metric that it reports, and its endpoint."""
 
     kind: SenderKind
     url: str
@@ -38,7 +38,7 @@ class Sender(msgspec.Struct, frozen=True, kw_only=True):
     decimals: int | None  # of the metric's values
     is_count: bool  # whether the metric counts events
     ledger_uid: int
-    cluster_id: str  # of the cluster that the ledger is up to date in: a restored one has another id
+    cluster_id: str  # of the cluster that the report log is up to date in: a restored one has another id
     start_ns: int
     created_at_ns: int
     paused: str = ""  # why nothing is sent; "" while it is

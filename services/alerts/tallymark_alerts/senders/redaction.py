@@ -1,6 +1,6 @@
-"""Texts of others without secrets. Pure.
+"""Removes secrets from text that an endpoint returns. Pure.
 
-An endpoint's error may repeat the key that it refuses, and errors get into logs, into the coordinator and into answers.
+An endpoint's error may echo the key that it refuses, and errors end up in logs, in the coordinator and in responses.
 """
 
 from __future__ import annotations

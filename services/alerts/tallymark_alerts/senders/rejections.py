@@ -1,14 +1,15 @@
-"""Usage that Stripe has rejected after it had taken it: the ledger gets to know, so that the usage is due again.
+"""Records in the report log the usage that Stripe accepted and later rejected, so that the usage is due again.
 
-Stripe is asked for its error reports (`error_reports`) each minute: nobody has to set anything up for that, and what came while no
-sender ran is still there. A report names some of the rejected identifiers, and counts the others. These are found by what their error
-says:
+Stripe is polled for its error reports (`error_reports`) every minute: polling needs no setup, and also finds errors from a time
+when no sender was running. An error report names some of the rejected identifiers, and only counts the rest. The error
+determines how the rest are found:
 
-- Stripe has no such customer: it is asked for the customers of all reports of that time.
-- The error concerns the meter: it concerns all reports of that time, and the sender is paused.
-- For other errors a person has to find the reports, and the sender is paused.
+- Stripe has no such customer: the customers of all reports from that time are looked up at Stripe.
+- The error concerns the meter: it affects all reports from that time, and the sender is paused.
+- For other errors an operator has to find the reports, and the sender is paused.
 
-Errors without any identifier may be another program's. They count as the sender's if they concern its meter, at a time when it sent reports.
+Errors without any identifier may be caused by another program. They are attributed to the sender if they concern its meter, at
+a time when it sent reports.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from tallymark_protocol.periods.instants import SECOND_NS, Period
 
 CUSTOMER_PREFIX: Final = "cus_"  # of Stripe's customers
 _OVERLAP_NS: Final = 600 * SECOND_NS  # which is asked for again: a list may lack the last events
-_DELAY_NS: Final = 3_600 * SECOND_NS  # between a report's arrival at Stripe and Stripe's look at it, at most
+_DELAY_NS: Final = 3_600 * SECOND_NS  # between a report's arrival at Stripe and its validation, at most
 _SKEW_NS: Final = 5 * SECOND_NS  # between Stripe's clock and this one
 _PAGES_MAX: Final = 50  # that are read at a time
 # Error reports that wait for an answer about customers; with more, no others are listed.
@@ -45,20 +46,20 @@ class _Customer(enum.Enum):
     MISSING = "missing"  # there never was one
 
 
-async def take_back(books: SenderUsage, filed: Filed, refusal: Refusal) -> bool:
+async def take_back(usage: SenderUsage, filed: Filed, refusal: Refusal) -> bool:
     """Store that a report doesn't count, though the endpoint has taken it; return whether that is new. Its usage is due again."""
     plan = filed.plan
     if filed.fate is Fate.OPEN:
-        if await books.write([(plan, Step.ADOPTED)]) == [Written.CONFLICT]:
+        if await usage.write([(plan, Step.ADOPTED)]) == [Written.CONFLICT]:
             return False  # the process that planned it has withdrawn it
-        if await books.end(plan, is_taken=False) is not Written.CONFLICT:
+        if await usage.end(plan, is_taken=False) is not Written.CONFLICT:
             return True
         # Its answer has come meanwhile, or somebody else has taken the report back.
-        found = await books.filed(plan.account_id, plan.hour)
+        found = await usage.filed(plan.account_id, plan.hour)
         filed = next(one for one in found if one.plan.number == plan.number)
     if filed.fate is Fate.GONE:
         return False
-    await books.reject(plan, refusal)
+    await usage.reject(plan, refusal)
     return True
 
 
@@ -67,8 +68,8 @@ class Rejections:
 
     Args:
         sender_id: the sender's id.
-        ledger_uid: of its ledger.
-        books: the ledger.
+        ledger_uid: of its report log.
+        usage: reads and writes the report log.
         outlet: the way to Stripe.
         meter: the sender's.
         clean: returns an error of Stripe without secrets.
@@ -85,7 +86,7 @@ class Rejections:
         self,
         sender_id: str,
         ledger_uid: int,
-        books: SenderUsage,
+        usage: SenderUsage,
         outlet: Outlet,
         meter: OwnMeter,
         clean: Callable[[str], str],
@@ -97,7 +98,7 @@ class Rejections:
         self.stopped = ""
         self._sender_id = sender_id
         self._ledger_uid = ledger_uid
-        self._books = books
+        self._usage = usage
         self._outlet = outlet
         self._meter = meter
         self._clean = clean
@@ -121,9 +122,9 @@ class Rejections:
         end_ns = now_ns if len(self._unresolved) < _UNRESOLVED_MAX else start_ns
         try:
             while (found := await self._list(start_ns, end_ns)) is None:
-                end_ns = (start_ns + end_ns) // 2  # the rest follows in the next rounds
+                end_ns = (start_ns + end_ns) // 2  # the rest follows in the next runs
         except (UntoldError, RemoteProtocolError) as error:
-            self.problem = f"nobody knows which reports Stripe rejects after it has taken them: {error}"
+            self.problem = f"can't find out which reports Stripe rejects after accepting them: {error}"
             self._ask_ns = now_ns + wait_ns_of(error)
             return
         self.problem = ""
@@ -174,7 +175,7 @@ class Rejections:
                 # The named reports are taken back last: they tell a further process that the work isn't done.
                 await self._stop(report, span, cause, named[0][1])
             for filed, message in named:
-                await take_back(self._books, filed, _refusal(filed, cause.code, message))
+                await take_back(self._usage, filed, _refusal(filed, cause.code, message))
             if cause.has_unnamed and (cause.code == NO_CUSTOMER or not named):
                 await self._search(report, span, cause, is_own=bool(named))
             if cause.has_unnamed and not cause.named and cause.code not in {NO_CUSTOMER, *METER_CODES}:
@@ -183,12 +184,12 @@ class Rejections:
     async def _stop(self, report: ErrorReport, span: Period, cause: Cause, message: str) -> None:
         """Have the sender paused if an error concerns all of its reports, or if a person has to find some."""
         if cause.code in METER_CODES:
-            self.stopped = f"Stripe rejects all reports after it has taken them: {message}"
+            self.stopped = f"Stripe rejects all reports after accepting them: {message}"
             if cause.has_unnamed:
                 await self._reject_unnamed(report, span, cause, message)
         elif cause.has_unnamed:
             self.stopped = (
-                f"Stripe rejected {cause.errors} reports after it had taken them ({message}), and names only {len(cause.named)}: "
+                f"Stripe rejected {cause.errors} reports after accepting them ({message}), and names only {len(cause.named)}: "
                 "find the others at Stripe, and settle them as missing"
             )
 
@@ -199,7 +200,7 @@ class Rejections:
             return
         if [filed async for filed in self._sent_before(report, span)]:
             self.stopped = (
-                f"Stripe rejected {cause.errors} reports after it had taken them ({self._clean(cause.code)}), and names none: "
+                f"Stripe rejected {cause.errors} reports after accepting them ({self._clean(cause.code)}), and names none: "
                 "find them at Stripe, and settle those of this sender as missing"
             )
 
@@ -207,14 +208,14 @@ class Rejections:
         """Take back what Stripe doesn't name, unless the errors are another program's. `is_own` says that some are the sender's."""
         message = "Stripe has no such customer"
         if cause.code != NO_CUSTOMER:
-            message = "the meter doesn't take such reports"
+            message = "the meter doesn't accept such reports"
             is_own = cause.code in METER_CODES and rejects_all(
                 await self._own_meters(), cause.code, report.meter, report.start_ns
             )
         if is_own or (cause.code == NO_CUSTOMER and await self._is_own(report.meter)):
             is_new = await self._reject_unnamed(report, span, cause, message)
             if is_new and cause.code in METER_CODES:
-                self.stopped = f"Stripe rejects all reports after it has taken them: {cause.code}"
+                self.stopped = f"Stripe rejects all reports after accepting them: {cause.code}"
 
     async def _is_own(self, meter_id: str) -> bool:
         """Return whether a meter is the sender's, or may be."""
@@ -234,7 +235,7 @@ class Rejections:
             account_id, start_ns, number = parse_identifier(self._sender_id, self._ledger_uid, identifier)
         except InvalidRequestError:
             return None
-        found = await self._books.filed(account_id, Period(start_ns, start_ns + 1))
+        found = await self._usage.filed(account_id, Period(start_ns, start_ns + 1))
         return next((filed for filed in found if filed.plan.number == number), None)
 
     async def _reject_unnamed(self, report: ErrorReport, span: Period, cause: Cause, message: str) -> bool:
@@ -249,15 +250,15 @@ class Rejections:
                 was_there = _sent_ns(filed) < report.start_ns - _SKEW_NS
                 if state is _Customer.THERE or (state is _Customer.DELETED and was_there):
                     continue
-            is_new |= await take_back(self._books, filed, _refusal(filed, cause.code, message))
+            is_new |= await take_back(self._usage, filed, _refusal(filed, cause.code, message))
         return is_new
 
     async def _sent_before(self, report: ErrorReport, span: Period) -> AsyncIterator[Filed]:
         """Yield the reports that still count, and that an error report may concern by its time."""
-        for account_id, used in (await self._books.totals(span)).items():
+        for account_id, used in (await self._usage.totals(span)).items():
             if not used.marks.planned:
                 continue
-            for filed in await self._books.filed(account_id, span):
+            for filed in await self._usage.filed(account_id, span):
                 if (
                     filed.fate is not Fate.GONE
                     and _sent_ns(filed) >= report.start_ns - _DELAY_NS

@@ -1,21 +1,21 @@
-"""The ledger of a sender: what was reported, as events of a metric. Pure.
+"""A sender's report log: records what was reported, as events of a metric. Pure.
 
-A report is the usage of an account in one hour that no earlier report has. Its **plan** is an event in the ledger, timed in that
-hour, and stands there before the report is sent. Each plan has a number in its hour: how many plans the hour had before. The event's
-id is made of hour and number, so of two instances that plan at the same time only one gets its plan stored.
+A report is an account's usage in one hour that no earlier report covers. Its **plan** is an event in the report log, timed in
+that hour, and is stored before the report is sent. Plans are numbered within their hour: the number is the count of earlier
+plans. The event id consists of the hour and the number, so if two instances plan at the same time, only one plan is stored.
 
     event id              step        value     meaning
-    <hour>/<n>            planned     +amount   the report n may be sent, by the process that stored this
-    <hour>/<n>/again      adopted     0         any process may send the report n, under the same identifier
-                          withdrawn   -amount   the endpoint has certainly not taken the report n
-    <hour>/<n>/end        sent        0         the endpoint has taken the report n
-                          withdrawn   -amount   the endpoint lacks the report n, as it has said, or as a person has found
-    <hour>/<n>/rejected   rejected    -amount   the endpoint has taken the report n, and doesn't count it
+    <hour>/<n>            planned     +amount   report n may be sent, by the process that stored this event
+    <hour>/<n>/again      adopted     0         any process may send report n, under the same identifier
+                          withdrawn   -amount   the endpoint certainly did not accept report n
+    <hour>/<n>/end        sent        0         the endpoint accepted report n
+                          withdrawn   -amount   the endpoint lacks report n, according to the endpoint or to an operator
+    <hour>/<n>/rejected   rejected    -amount   the endpoint accepted report n, but doesn't count it
 
-Only the process that stored a plan knows all attempts, so only that process may withdraw the report `again`; that is one id, so
-that it can't once another process has adopted the report. Only a report that was sent can be rejected, so none is taken back twice.
-An hour has at most one **open** plan, which is neither sent nor withdrawn. The sum of an hour's events is what was reported, or is
-open, and usage less that sum is **due**.
+Only the process that stored a plan knows all attempts, so only that process may withdraw the report under the id `again`.
+Adoption uses the same id, so this withdrawal fails once another process has adopted the report. Only a sent report can be
+rejected, so no report is subtracted twice. An hour has at most one **open** plan, which is neither sent nor withdrawn. The sum
+of an hour's events is the amount that is reported or open, and usage minus that sum is **due**.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tallymark_protocol.limits import VALUE_MAX
 from tallymark_protocol.model import AggType, DeliveryMode, DimensionFilter, Event, MetricSchema, PeriodType
 from tallymark_protocol.periods.instants import SECOND_NS, Period
 
-STEP: Final = "step"  # the ledger's dimension
+STEP: Final = "step"  # the report log's dimension
 # Further properties.
 END: Final = "end"  # of an hour, in seconds
 TIME: Final = "time"  # that the endpoint gets, in seconds; without it the last second of the hour
@@ -41,7 +41,7 @@ _CAUSE_CHARACTERS_MAX: Final = 200
 
 
 class Step(enum.StrEnum):
-    """What an event of the ledger says about a report."""
+    """What an event of the report log says about a report."""
 
     PLANNED = "planned"
     ADOPTED = "adopted"
@@ -50,12 +50,12 @@ class Step(enum.StrEnum):
     REJECTED = "rejected"
 
 
-# The steps that the ledger's dimension names. Ledgers of earlier releases name no others, so later steps count as "other" in all.
+# The steps that the report log's dimension names. Report logs of earlier releases name no others, so later steps count as "other" in all.
 DECLARED: Final = (Step.PLANNED, Step.ADOPTED, Step.SENT, Step.WITHDRAWN)
 
 
 class Marks(NamedTuple):
-    """What the ledger has for a span of time."""
+    """What the report log has for a span of time."""
 
     amount: int = 0  # reported, or open
     planned: int = 0  # reports
@@ -81,16 +81,16 @@ NO_MARKS: Final = Marks()
 
 
 class PlannedReport(NamedTuple):
-    """A report that the ledger has, or that is about to be written there."""
+    """A report that the report log has, or that is about to be written there."""
 
     account_id: int
     hour: Period  # it ends early where a billing period does
     number: int  # in its hour, from 0
     amount: int
-    stored_ns: int = 0  # when the ledger got it, or shortly before
-    customer: str = ""  # of Stripe, whom all attempts name; "" in ledgers of earlier releases
+    stored_ns: int = 0  # when the report log got it, or shortly before
+    customer: str = ""  # of Stripe, whom all attempts name; "" in report logs of earlier releases
     time_ns: int = 0  # that the endpoint gets; 0: the last second of the hour
-    payer: int | None = None  # the account that all attempts name; None in ledgers of earlier releases
+    payer: int | None = None  # the account that all attempts name; None in report logs of earlier releases
 
     @property
     def key(self) -> str:
@@ -114,17 +114,19 @@ class Refusal(NamedTuple):
 
 
 class Filed(NamedTuple):
-    """A report as the ledger has it, with what became of it."""
+    """A report as the report log has it, with what became of it."""
 
     plan: PlannedReport
     fate: Fate
-    sent_ns: int = 0  # when the ledger got to know that the endpoint has the report; 0: it doesn't know that
+    sent_ns: int = (
+        0  # when the report log got to know that the endpoint has the report; 0: it doesn't know that
+    )
     refusal: Refusal | None = None
-    refused_ns: int = 0  # when the ledger got to know of the refusal
+    refused_ns: int = 0  # when the report log got to know of the refusal
 
 
 def report_log_schema(sender_id: str, usage: MetricSchema) -> MetricSchema:
-    """Return the metric that is a sender's ledger."""
+    """Return the metric that is a sender's report log."""
     return MetricSchema(
         code=ledger_code(sender_id),
         agg_type=AggType.SUM,
@@ -182,7 +184,7 @@ def event_of(
 
 
 def plan_of(event_id: object, event: Event, stored_ns: int) -> PlannedReport | None:
-    """Return the report that an event of the ledger plans; None for any other event."""
+    """Return the report that an event of the report log plans; None for any other event."""
     if event.properties.get(STEP) != Step.PLANNED or not isinstance(event_id, str):
         return None
     hour, _, number = event_id.partition("/")
@@ -205,7 +207,7 @@ def filed_in(entries: Iterable[tuple[object, Event, int]]) -> list[Filed]:
     """Return the reports of an account, with what became of each, by hour and number.
 
     Args:
-        entries: the ledger's events of some hours: each event's id, the event, and when it was stored.
+        entries: the report log's events of some hours: each event's id, the event, and when it was stored.
     """
     found: dict[str, Filed] = {}
     steps: list[tuple[str, str, Event, int]] = []
@@ -233,7 +235,7 @@ def filed_in(entries: Iterable[tuple[object, Event, int]]) -> list[Filed]:
 
 
 def identifier_of(sender_id: str, ledger_uid: int, plan: PlannedReport) -> str:
-    """Return the identifier under which a report is sent, each time the same. A ledger that is made anew has others."""
+    """Return the identifier under which a report is sent, each time the same. A recreated report log has other identifiers."""
     hour = plan.hour.start_ns // SECOND_NS
     return f"{sender_id}.{ledger_uid}.{plan.account_id}.{hour}.{plan.number}"
 

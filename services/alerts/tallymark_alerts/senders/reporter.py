@@ -1,10 +1,11 @@
-"""The rounds of a sender: find usage that no report has, and report it.
+"""Runs a sender: each run finds unreported usage and reports it.
 
-A round looks at all accounts at once (`survey`), and then at days and hours only where an account's usage and ledger differ (`finding`).
+A run scans all accounts at once (`survey`), and then scans days and hours only where an account's usage and report log differ
+(`due_hours`).
 
-A report is planned in the ledger, sent (`dispatch`), and then marked as sent (`ledger` has the rules). A process that dies in between
-leaves an open report, which the next round sends again under the same identifier. Endpoints know an identifier for a day. After that
-nobody sends the report again: a person says what became of it.
+A report is planned in the report log, sent (`dispatch`), and then marked as sent (`report_log` has the rules). A process that
+dies in between leaves an open report, which the next run resends under the same identifier. Endpoints remember an identifier
+for a day. After that the report is never resent: an operator has to record its outcome.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
 from tallymark_runtime.system.clock import Clock
 
 FEW: Final = 50  # accounts that are asked for one by one; of more, all are read at once
-REPORTS_MAX: Final = 100  # of an account in one round, beyond the first ones of its hours
+REPORTS_MAX: Final = 100  # of an account in one run, beyond the first ones of its hours
 
 
 def lanes_of(accounts: Iterable[int], customers: Mapping[int, str | None]) -> deque[deque[int]]:
@@ -53,13 +54,13 @@ def lanes_of(accounts: Iterable[int], customers: Mapping[int, str | None]) -> de
 
 
 class Reporter:
-    """The rounds of one sender on this instance.
+    """Runs one sender on this instance.
 
     Args:
         sender_id: the sender's id.
         sender: the sender.
         zone: the clock changes that the metric's days follow.
-        books: usage and ledger.
+        usage: reads usage and the report log.
         outlet: the way to the endpoint.
         customers: of accounts.
         clock: the time.
@@ -67,9 +68,9 @@ class Reporter:
         heard_ns: up to when it is known which reports Stripe has rejected after it had taken them.
 
     Attributes:
-        tally: what the last look at all accounts has found, less what was reported since. It is complete at any moment.
-        trouble: why the last round has failed; "" if it hasn't.
-        idle: set while no round is done.
+        tally: what the last scan of all accounts has found, less what was reported since. It is complete at any moment.
+        trouble: why the last run has failed; "" if it hasn't.
+        idle: set while no run is in progress.
     """
 
     def __init__(
@@ -77,7 +78,7 @@ class Reporter:
         sender_id: str,
         sender: Sender,
         zone: ZoneTable,
-        books: SenderUsage,
+        usage: SenderUsage,
         outlet: Outlet,
         customers: Customers,
         clock: Clock,
@@ -91,18 +92,18 @@ class Reporter:
         self._sender_id = sender_id
         self._sender = sender
         self._zone = zone
-        self._books = books
+        self._usage = usage
         self._kind = KINDS[sender.kind]
         self._clock = clock
-        self._surveyor = Surveyor(sender, zone, books)
+        self._surveyor = Surveyor(sender, zone, usage)
         self._dispatch = Dispatch(self._identifier, outlet, clock, rng)
         self._feedback = self._kind.feedback(
-            FeedbackSources(sender_id, sender, zone, books, outlet, customers, heard_ns)
+            FeedbackSources(sender_id, sender, zone, usage, outlet, customers, heard_ns)
         )
         # By account and kind of span: how many rejected reports have a known cause.
         self._rejected: dict[tuple[int, bool], int] = {}
-        self._month_ends: dict[int, list[int]] = {}  # by account, for the hours of this round
-        self._undone: set[int] = set()  # accounts of which this round has left something
+        self._month_ends: dict[int, list[int]] = {}  # by account, for the hours of this run
+        self._undone: set[int] = set()  # accounts of which this run has left something
 
     def _identifier(self, plan: PlannedReport) -> str:
         return identifier_of(self._sender_id, self._sender.ledger_uid, plan)
@@ -138,11 +139,11 @@ class Reporter:
         return bool(self._sender.paused or self.stopped)
 
     def end(self) -> None:
-        """Send nothing more. A round that is being done ends, and takes back what it has planned and not sent."""
+        """Send nothing more. A run in progress ends, and takes back what it has planned and not sent."""
         self._dispatch.end()
 
     async def follow(self) -> None:
-        """Take in what Stripe has rejected after it had taken it. Call this now and then, also while a round is done: it may take long.
+        """Take in what Stripe has rejected after it had taken it. Call this now and then, also during a run: it may take long.
 
         Raises:
             TallymarkError: the cluster can't answer.
@@ -151,7 +152,7 @@ class Reporter:
             self._dispatch.is_halted = True
 
     async def run(self, corrections: Corrections = Corrections()) -> Tally:  # noqa: B008 - it can't change
-        """Do one round, and return what it has found.
+        """Run the sender once, and return what it found.
 
         Args:
             corrections: of the metric, read before this call.
@@ -173,7 +174,7 @@ class Reporter:
         self._dispatch.begin(tally, is_paused=self.is_paused)
         self._undone.clear()
         self._month_ends.clear()
-        corrections = corrections._replace(steps=await self._books.take_corrections())
+        corrections = corrections._replace(steps=await self._usage.take_corrections())
         work = await self._surveyor.survey(now_ns, corrections, tally)
         # An operator who corrects a customer and then marks a report as missing wants it sent to the new customer.
         await self._feedback.refresh_customers()
@@ -182,24 +183,24 @@ class Reporter:
             for account_id in surveyed.tasks:
                 self._customer(tally, account_id)
             await self._find_open(surveyed, tally)
-        # People may ask at any moment, and a round can take hours: from here on the tally lacks nothing.
+        # People may ask at any moment, and a run can take hours: from here on the tally lacks nothing.
         self.tally = tally
         await self._close_early(now_ns)
         for surveyed in work:
-            await self._look(*surveyed)
-            if not self._dispatch.is_halted and not surveyed.look.is_expired:
+            await self._scan(*surveyed)
+            if not self._dispatch.is_halted and not surveyed.scan.is_expired:
                 self._surveyor.compared(corrections, surveyed, self._undone)
         return tally
 
     async def _learn_refusals(self, surveyed: Surveyed) -> None:
         """Leave accounts alone whose reports Stripe has rejected later, also where an earlier process has found that."""
-        look, tasks = surveyed
+        scan, tasks = surveyed
         for account_id, task in tasks.items():
             count = task.used.marks.rejected
-            if look.is_expired or count == self._rejected.get((account_id, look.is_day), 0):
+            if scan.is_expired or count == self._rejected.get((account_id, scan.is_day), 0):
                 continue
-            self._rejected[account_id, look.is_day] = count
-            filed = await self._books.filed(account_id, look.span)
+            self._rejected[account_id, scan.is_day] = count
+            filed = await self._usage.filed(account_id, scan.span)
             refused_ns, refusal = max(
                 ((one.refused_ns, one.refusal) for one in filed if one.refusal), default=(0, Refusal())
             )
@@ -215,7 +216,7 @@ class Reporter:
         for account_id, task in surveyed.tasks.items():
             if not task.used.marks.open:
                 continue
-            for hour in await hours_of_one(self._books, surveyed.look, account_id, task):
+            for hour in await hours_of_one(self._usage, surveyed.scan, account_id, task):
                 plan = await self._open_plan(account_id, hour) if hour.marks.open else None
                 if plan is None:
                     continue
@@ -226,7 +227,7 @@ class Reporter:
 
     async def _open_plan(self, account_id: int, hour: UsageSpan) -> PlannedReport | None:
         """Return the open report of an hour; None where its outcome was found out a moment ago."""
-        for filed in await self._books.filed(account_id, hour.span):
+        for filed in await self._usage.filed(account_id, hour.span):
             if filed.fate is Fate.OPEN:
                 return filed.plan
         return None
@@ -237,7 +238,7 @@ class Reporter:
         past = Period(hour.start_ns, now_ns - DELAY_NS)
         if self._dispatch.is_halted or not self._feedback.has_period_ends(past):
             return
-        for account_id, used in (await self._books.totals(past)).items():
+        for account_id, used in (await self._usage.totals(past)).items():
             if self._sender.account_ids and account_id not in self._sender.account_ids:
                 continue
             self.tally.name(account_id, used)
@@ -245,30 +246,30 @@ class Reporter:
             if customer and self._feedback.period_ends(customer, past):
                 await self._report_periods(account_id, customer, hour, past.end_ns, is_open=True)
 
-    async def _look(self, look: ScanSpan, tasks: Tasks) -> None:
+    async def _scan(self, scan: ScanSpan, tasks: Tasks) -> None:
         """Report what accounts have to report in a span."""
         customers = {account_id: self._customer(self.tally, account_id) for account_id in tasks}
         is_halted = self._dispatch.is_halted
         wanted = {
             account_id: task
             for account_id, task in tasks.items()
-            if task.used.marks.open or not (look.is_expired or is_halted or customers[account_id] is None)
+            if task.used.marks.open or not (scan.is_expired or is_halted or customers[account_id] is None)
         }
         self._undone |= tasks.keys() - wanted.keys()
-        if len(wanted) <= FEW or look.is_expired:
-            await self._work(look, wanted, customers, {})
-        elif look.is_day:
-            hours = await hours_of_all(self._books, look.span, wanted, self._zone)
-            await self._work(look, wanted, customers, hours)
+        if len(wanted) <= FEW or scan.is_expired:
+            await self._work(scan, wanted, customers, {})
+        elif scan.is_day:
+            hours = await hours_of_all(self._usage, scan.span, wanted, self._zone)
+            await self._work(scan, wanted, customers, hours)
         else:
-            for day in days_of(look.span, self._zone):
+            for day in days_of(scan.span, self._zone):
                 if self._dispatch.is_halted and not any(task.used.marks.open for task in wanted.values()):
                     return
-                await self._look(day, await tasks_of_day(self._books, day.span, wanted))
+                await self._scan(day, await tasks_of_day(self._usage, day.span, wanted))
 
     async def _work(
         self,
-        look: ScanSpan,
+        scan: ScanSpan,
         tasks: Tasks,
         customers: Mapping[int, str | None],
         hours: Mapping[int, Sequence[UsageSpan]],
@@ -278,8 +279,8 @@ class Reporter:
         async def report(account_id: int) -> None:
             found = hours.get(account_id)
             if found is None:
-                found = await hours_of_one(self._books, look, account_id, tasks[account_id])
-            if not await self._account(look, account_id, customers[account_id], found):
+                found = await hours_of_one(self._usage, scan, account_id, tasks[account_id])
+            if not await self._account(scan, account_id, customers[account_id], found):
                 self._undone.add(account_id)
 
         # Open reports come first: while the endpoint fails, no further ones are made.
@@ -302,12 +303,12 @@ class Reporter:
     # ------------------------------------------------------------ an account
 
     async def _account(
-        self, look: ScanSpan, account_id: int, customer: str | None, hours: Sequence[UsageSpan]
+        self, scan: ScanSpan, account_id: int, customer: str | None, hours: Sequence[UsageSpan]
     ) -> bool:
         """Report some hours of an account. Return whether nothing is left of them."""
         due: list[UsageSpan] = []
         is_done = True
-        await self._learn_month_ends(look, account_id, hours)
+        await self._learn_month_ends(scan, account_id, hours)
         for hour in hours:
             if hour.marks.open:
                 if not await self._settle(account_id, customer, hour):
@@ -322,11 +323,11 @@ class Reporter:
                 if cuts and not await self._report_months(account_id, customer, hour.span, cuts):
                     is_done = False
                     continue
-                (hour,) = await self._books.parts(account_id, hour.span, "hour")
+                (hour,) = await self._usage.parts(account_id, hour.span, "hour")
                 if hour.marks.open:
                     is_done = False
                     continue
-            if hour.due and not look.is_expired:
+            if hour.due and not scan.is_expired:
                 due.append(hour)
         budget = REPORTS_MAX
         while due and customer is not None and budget > 0:
@@ -351,12 +352,12 @@ class Reporter:
             return None
         return None if self._dispatch.is_held(account_id, customer) else customer
 
-    async def _learn_month_ends(self, look: ScanSpan, account_id: int, hours: Sequence[UsageSpan]) -> None:
+    async def _learn_month_ends(self, scan: ScanSpan, account_id: int, hours: Sequence[UsageSpan]) -> None:
         """Find the months of an account's payer that end within one of some hours, as those of a zone like India's do."""
         self._month_ends.pop(account_id, None)
-        if hours and not look.is_expired:
+        if hours and not scan.is_expired:
             span = Period(hours[0].span.start_ns, hours[-1].span.end_ns)
-            if ends := await self._books.month_ends(self.tally.stayed.get(account_id, account_id), span):
+            if ends := await self._usage.month_ends(self.tally.stayed.get(account_id, account_id), span):
                 self._month_ends[account_id] = ends
 
     def _month_ends_in(self, account_id: int, span: Period) -> list[int]:
@@ -365,15 +366,15 @@ class Reporter:
     async def _report_months(self, account_id: int, customer: str, hour: Period, cuts: Sequence[int]) -> bool:
         """Report the usage of an hour up to the end of each month in it. Return whether nothing is left of that."""
         for end_ns in cuts:
-            filed = await self._books.filed(account_id, hour)
+            filed = await self._usage.filed(account_id, hour)
             if any(one.fate is Fate.OPEN for one in filed):
                 return False
             sent = [one.plan for one in filed if one.fate is Fate.SENT]
             earlier = [plan.amount for plan in sent if plan.hour.end_ns <= end_ns]
-            for part in await self._books.parts(account_id, Period(hour.start_ns, end_ns), "hour"):
+            for part in await self._usage.parts(account_id, Period(hour.start_ns, end_ns), "hour"):
                 due = part.amount - sum(earlier)
                 if sent and not earlier:  # the hour may have been reported whole, and invoiced
-                    (whole,) = await self._books.parts(account_id, hour, "hour")
+                    (whole,) = await self._usage.parts(account_id, hour, "hour")
                     due = sorted((0, due, whole.due))[1]
                 left: list[UsageSpan] | None = [part._replace(amount=part.marks.amount + due)] if due else []
                 while left:
@@ -386,15 +387,15 @@ class Reporter:
         self, account_id: int, customer: str, hour: Period, until_ns: int, *, is_open: bool = False
     ) -> None:
         """Report the usage of an hour up to the end of each billing period in it. `is_open` says that the hour goes on."""
-        filed = await self._books.filed(account_id, hour)
+        filed = await self._usage.filed(account_id, hour)
         if any(one.fate is Fate.OPEN for one in filed):
             return
         covered_ns = max((one.plan.hour.end_ns for one in filed if one.fate is Fate.SENT), default=0)
         for end_ns in self._feedback.period_ends(customer, hour):
             if covered_ns <= end_ns <= until_ns:
                 span = Period(hour.start_ns, end_ns)
-                left = [part for part in await self._books.parts(account_id, span, "hour") if part.due]
-                if is_open:  # no look at all accounts has found that this is due
+                left = [part for part in await self._usage.parts(account_id, span, "hour") if part.due]
+                if is_open:  # no scan of all accounts has found that this is due
                     self.tally.add(account_id, sum(part.due for part in left))
                 while left:
                     found = await self._report(account_id, customer, left)
@@ -416,7 +417,7 @@ class Reporter:
             if plan is None:
                 return None
             plans.append(plan)
-        written = await self._books.write([(plan, Step.PLANNED) for plan in plans])
+        written = await self._usage.write([(plan, Step.PLANNED) for plan in plans])
         steps: list[tuple[PlannedReport, Step]] = []
         is_well = True
         for plan, one in zip(plans, written, strict=True):
@@ -434,7 +435,7 @@ class Reporter:
                 is_well = False
                 if not answer.may_be_taken:
                     steps.append((plan, Step.WITHDRAWN))
-        await self._books.write(steps)
+        await self._usage.write(steps)
         if not is_well:
             return None
         self._dispatch.pace.widen_hours()
@@ -443,9 +444,9 @@ class Reporter:
 
     async def _plan(self, account_id: int, customer: str, hour: UsageSpan) -> PlannedReport | None:
         """Return the next report of an hour; None where its payer has no customer."""
-        payer, due, payers = account_id, hour.due, self._books.payers(account_id)
+        payer, due, payers = account_id, hour.due, self._usage.payers(account_id)
         if payers is not None:
-            filed = await self._books.filed(account_id, hour.span) if hour.marks.planned else []
+            filed = await self._usage.filed(account_id, hour.span) if hour.marks.planned else []
             payer, due = payers.choose(hour.span, due, filed)
             found = self._customer_of(self.tally, account_id, payer, payers.names[payer])
             if found is None:
@@ -460,7 +461,7 @@ class Reporter:
 
     def _name_in(self, plan: PlannedReport) -> str:
         """Return the name of the account that a report names."""
-        payers = self._books.payers(plan.account_id)
+        payers = self._usage.payers(plan.account_id)
         return self.tally.names[plan.account_id] if payers is None else payers.names[payers.of(plan)]
 
     def _time_of(self, account_id: int, customer: str, span: Period) -> int:
@@ -486,16 +487,16 @@ class Reporter:
         customer = plan.customer or customer
         if customer is None:
             return False
-        if await self._books.write([(plan, Step.ADOPTED)]) == [Written.CONFLICT]:
+        if await self._usage.write([(plan, Step.ADOPTED)]) == [Written.CONFLICT]:
             return False  # the process that planned it has withdrawn it
-        if (payers := self._books.payers(account_id)) is not None:
+        if (payers := self._usage.payers(account_id)) is not None:
             plan = plan._replace(payer=payers.of(plan))
         answer = await self._dispatch.send(plan, self._name_in(plan), customer)
         if answer.verdict is Verdict.REFUSED and plan.customer:
             # Stripe has no such customer, or has none any more. Either way the report is on no invoice.
-            await take_back(self._books, Filed(plan, Fate.OPEN), Refusal(answer.error, plan.customer))
+            await take_back(self._usage, Filed(plan, Fate.OPEN), Refusal(answer.error, plan.customer))
         if answer.verdict is not Verdict.TAKEN:
             return False
         self.tally.sent(plan)
-        await self._books.write([(plan, Step.SENT)])
+        await self._usage.write([(plan, Step.SENT)])
         return True

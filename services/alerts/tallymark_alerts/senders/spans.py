@@ -1,7 +1,7 @@
-"""The spans of time in which a sender looks for usage to report. Pure.
+"""Computes the time spans that a sender scans for usage to report. Pure.
 
-An hour is reported once it is over. Whole days of the metric's zone are cheap to compare, as the stores keep their totals; the day that
-isn't over is counted from raw events, so it is looked at by itself.
+An hour is reported once it is over. Whole days in the metric's time zone are cheap to compare, because the stores keep daily
+totals. The current day is counted from raw events, so it is scanned separately.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ DELAY_NS: Final = 120 * SECOND_NS
 
 
 class ScanSpan(NamedTuple):
-    """A span to look at."""
+    """A span to scan."""
 
     span: Period
     is_expired: bool = False  # whether its usage is too old to be sent
     is_day: bool = False  # whether it lies within one day
 
 
-def looks(start_ns: int, now_ns: int, zone: ZoneTable) -> list[ScanSpan]:
+def scan_spans(start_ns: int, now_ns: int, zone: ZoneTable) -> list[ScanSpan]:
     """Return the spans from a sender's start to the end of the last hour that is over."""
     end_ns = hour_of(now_ns - DELAY_NS, zone).start_ns
     oldest_ns = oldest_reportable(now_ns, zone)
@@ -35,4 +35,4 @@ def looks(start_ns: int, now_ns: int, zone: ZoneTable) -> list[ScanSpan]:
         ScanSpan(Period(max(start_ns, oldest_ns), max(today_ns, start_ns))),
         ScanSpan(Period(max(start_ns, today_ns), max(end_ns, start_ns)), is_day=True),
     ]
-    return [look for look in found if look.span.start_ns < look.span.end_ns]
+    return [scan for scan in found if scan.span.start_ns < scan.span.end_ns]

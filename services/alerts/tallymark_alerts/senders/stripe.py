@@ -1,16 +1,17 @@
-"""Reports as Stripe's billing meters take them, and what Stripe's answers say. Pure.
+"""Encodes reports as Stripe meter events, and interprets Stripe's responses. Pure.
 
-https://docs.stripe.com/api/billing/meter-event/create and
-https://docs.stripe.com/billing/subscriptions/usage-based/recording-usage-api: a value is a whole number, and may be negative; a time
-lies at most 35 days back; there are 1,000 calls a second, and one at a time for each customer and meter. Further calls are refused as
-`lock_timeout` (https://docs.stripe.com/rate-limits).
+From https://docs.stripe.com/api/billing/meter-event/create and
+https://docs.stripe.com/billing/subscriptions/usage-based/recording-usage-api: a value is an integer, and may be negative; a
+timestamp is at most 35 days old; the limit is 1,000 calls a second, and one concurrent call per customer and meter. Further
+calls are refused with `lock_timeout` (https://docs.stripe.com/rate-limits).
 
-Requests name the version of the API that this module knows: an account's own version may be any other. Values have at most 15
-digits there (https://docs.stripe.com/changelog/dahlia/2026-04-22/billing-meter-event-values-validation).
+Requests pin the API version that this module supports, because a Stripe account may default to any other version. In that
+version, values have at most 15 digits
+(https://docs.stripe.com/changelog/dahlia/2026-04-22/billing-meter-event-values-validation).
 
-Stripe refuses a known identifier, for at least 24 hours, with the status 400 and the message "An event already exists with
-identifier …" (version 2 of the API: the code `duplicate_meter_event`). So that refusal means that an earlier attempt was taken.
-Requests have no `Idempotency-Key`: Stripe would repeat the answer to the first attempt, also where that was the status 500.
+For at least 24 hours, Stripe refuses a known identifier with status 400 and the message "An event already exists with
+identifier …" (in API version 2, the code `duplicate_meter_event`). That refusal therefore means that an earlier attempt was
+accepted. Requests have no `Idempotency-Key`: Stripe would replay its response to the first attempt, even if the status was 500.
 """
 
 from __future__ import annotations

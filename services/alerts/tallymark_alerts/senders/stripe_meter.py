@@ -1,4 +1,4 @@
-"""The meter at Stripe to which a sender reports."""
+"""Fetches and periodically checks the Stripe meter to which a sender reports."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _PAGES_MAX: Final = 100  # that are read at a time
 
 
 class OwnMeter:
-    """Looks whether the meter fits, before the first report and each hour.
+    """Checks whether the meter fits, before the first report and each hour.
 
     Args:
         outlet: the way to Stripe.
@@ -35,13 +35,13 @@ class OwnMeter:
         self._ask_ns = 0  # when Stripe is asked next
 
     async def follow(self, now_ns: int) -> None:
-        """Look at the meter if it is time."""
+        """Check the meter if it is time."""
         if now_ns < self._ask_ns:
             return
         try:
             found = await self.find()
         except (UntoldError, RemoteProtocolError) as error:
-            self.problem = f"nobody knows whether Stripe's meter adds reports up: {error}"
+            self.problem = f"can't check whether Stripe's meter sums the reports: {error}"
             self._ask_ns = now_ns + wait_ns_of(error)
             return
         self.fault = meters.fault_of(found, self._event_name)

@@ -1,4 +1,4 @@
-"""Asking Stripe: what an answer other than 200 means."""
+"""Sends queries to Stripe, and interprets responses other than 200."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _REFUSALS: Final = frozenset({401, 403, 404, 405, 501})
 
 
 class UntoldError(Exception):
-    """Stripe doesn't answer a question. `wait_ns` says for how long it needn't be asked again."""
+    """Stripe doesn't answer a query. `wait_ns` says for how long it needn't be asked again."""
 
     def __init__(self, error: str, *, wait_ns: int = 0) -> None:
         super().__init__(error)

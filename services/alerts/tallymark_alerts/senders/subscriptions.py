@@ -1,7 +1,7 @@
-"""When billing periods of Stripe's customers have ended, as Stripe lists it. Pure.
+"""Reads the ends of customers' billing periods from Stripe's lists of subscriptions and events. Pure.
 
-A period ends where the next one of its subscription begins (https://docs.stripe.com/api/subscriptions/list), or with the subscription,
-which an event tells (https://docs.stripe.com/api/events/list).
+A period ends when its subscription's next period begins (https://docs.stripe.com/api/subscriptions/list), or when the
+subscription ends, which Stripe reports in an event (https://docs.stripe.com/api/events/list).
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""A look at all accounts: what each has to report, before anything is sent.
+"""Scans all accounts for usage to report, before anything is sent.
 
-A look compares usage and ledger of all accounts at once. Usage that was taken back in one hour and added in another leaves the sums
-equal. That takes events below 0 or corrections (`moves`), so the accounts concerned are compared by hours then.
+A scan compares the usage and the report log of all accounts at once. Usage that was removed from one hour and added to another
+leaves the sums equal. That requires negative events or corrections (`moves`), so the affected accounts are then compared hour
+by hour.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from tallymark_alerts.senders.metrics import Corrections
 from tallymark_alerts.senders.moves import Moves
 from tallymark_alerts.senders.ports import SenderUsage
 from tallymark_alerts.senders.records import Sender
-from tallymark_alerts.senders.spans import ScanSpan, looks
+from tallymark_alerts.senders.spans import ScanSpan, scan_spans
 from tallymark_alerts.senders.tally import Tally
 from tallymark_protocol.periods.zones import ZoneTable
 
@@ -22,54 +23,54 @@ from tallymark_protocol.periods.zones import ZoneTable
 class Surveyed(NamedTuple):
     """A span, and the accounts that have something to do in it."""
 
-    look: ScanSpan
+    scan: ScanSpan
     tasks: Tasks
 
 
 class Surveyor:
-    """Looks at all accounts of one sender.
+    """Scans all accounts of one sender.
 
     Args:
         sender: the sender.
         zone: the clock changes that the metric's days follow.
-        books: usage and ledger.
+        usage: reads usage and the report log.
     """
 
-    def __init__(self, sender: Sender, zone: ZoneTable, books: SenderUsage) -> None:
+    def __init__(self, sender: Sender, zone: ZoneTable, usage: SenderUsage) -> None:
         self._start_ns = sender.start_ns
         self._accounts = frozenset(sender.account_ids)  # empty: all
         self._zone = zone
-        self._books = books
+        self._usage = usage
         self._moves = Moves()
         self._followed = 0  # the revision of the metric's record that all totals go by
 
     async def survey(self, now_ns: int, corrections: Corrections, tally: Tally) -> list[Surveyed]:
         """Return what there is to do, and add its amounts to a tally. Raises as `SenderUsage` does."""
         if corrections.revision != self._followed:
-            await self._books.follow(corrections.revision)
+            await self._usage.follow(corrections.revision)
             self._followed = corrections.revision
         found = []
-        for look in looks(self._start_ns, now_ns, self._zone):
+        for scan in scan_spans(self._start_ns, now_ns, self._zone):
             tasks: Tasks = {}
             voided = {}
-            if corrections.voids and not look.is_expired:
-                voided = await self._books.voided(corrections.voids, look.span)
-            for account_id, used in (await self._books.totals(look.span)).items():
+            if corrections.voids and not scan.is_expired:
+                voided = await self._usage.voided(corrections.voids, scan.span)
+            for account_id, used in (await self._usage.totals(scan.span)).items():
                 if self._accounts and account_id not in self._accounts:
                     continue
-                may_differ = not look.is_expired and self._moves.may_hide(
-                    corrections, account_id, used, voided.get(account_id, 0), is_day=look.is_day
+                may_differ = not scan.is_expired and self._moves.may_hide(
+                    corrections, account_id, used, voided.get(account_id, 0), is_day=scan.is_day
                 )
                 task = Task(used, may_differ)
                 if task.is_needed:
                     tally.name(account_id, used)
-                    due = tally.expired if look.is_expired else tally.left
+                    due = tally.expired if scan.is_expired else tally.left
                     due[account_id] = due.get(account_id, 0) + used.due
                     tasks[account_id] = task
-            found.append(Surveyed(look, tasks))
+            found.append(Surveyed(scan, tasks))
         return found
 
     def compared(self, corrections: Corrections, surveyed: Surveyed, undone: AbstractSet[int]) -> None:
         """Note that the hours of accounts were compared, but for `undone` ones."""
         thorough = {one for one, task in surveyed.tasks.items() if task.is_thorough}
-        self._moves.compared(corrections, thorough - undone, thorough & undone, is_day=surveyed.look.is_day)
+        self._moves.compared(corrections, thorough - undone, thorough & undone, is_day=surveyed.scan.is_day)

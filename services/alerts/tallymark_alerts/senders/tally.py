@@ -1,4 +1,4 @@
-"""What a look at all accounts has found: how far a sender is behind, and why. Pure."""
+"""The result of a scan of all accounts: how far a sender is behind, and why. Pure."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ UNCLEAR_MAX: Final = 50
 
 
 class Tally:
-    """The figures of one round. Amounts are by account, in the metric's stored numbers.
+    """The figures of one run. Amounts are by account, in the metric's stored numbers.
 
     Attributes:
         names: of accounts, or their numbers as text.
@@ -25,7 +25,7 @@ class Tally:
         unknown: the accounts without a customer.
         refused: why the endpoint refuses an account.
         last_error: of the last failed report; "" if a later one was taken.
-        seen_ns: when all accounts were looked at; 0: they weren't yet.
+        seen_ns: when all accounts were scanned; 0: they weren't yet.
     """
 
     def __init__(self, seen_ns: int = 0) -> None:
@@ -66,7 +66,7 @@ class Tally:
         self.left[account_id] = self.left.get(account_id, 0) + amount
 
     def wait(self, plan: PlannedReport) -> None:
-        """Take a report of an earlier round that the endpoint may lack."""
+        """Take a report of an earlier run that the endpoint may lack."""
         self.add(plan.account_id, plan.amount)
 
     def sent(self, plan: PlannedReport) -> None:

@@ -1,6 +1,7 @@
-"""Usage and ledger of a sender, read and written by the SDK.
+"""Reads a sender's usage, and reads and writes its report log, through the SDK.
 
-Both stay with the account to which events were sent, so a join moves nothing that was reported. `payers` says whom reports name.
+Both stay with the account to which the events were sent, so a join moves nothing that was reported. `payers` decides which
+account a report names.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ def _unless_too_old() -> Iterator[None]:
 
 
 class ClusterUsage:
-    """The port `Books` over a connected client."""
+    """The port `SenderUsage` over a connected client."""
 
     def __init__(self, sender_id: str, sender: Sender, client: AsyncClient) -> None:
         self._sender_id = sender_id
@@ -77,12 +78,12 @@ class ClusterUsage:
         self._terms: dict[int, list[JoinTerm]] = {}
         self._payers: dict[int, Payers] = {}
         self._joins_version = 0
-        # At the start of the round; None: operations don't matter.
+        # At the start of the run; None: operations don't matter.
         self._operations_revision: int | None = None
 
     async def totals(self, span: Period) -> dict[int, Used]:
-        """Return every account that has usage, or entries in the ledger, in a span of time."""
-        # The ledger first: the usage must not be older. A majority confirms the leader, so that no deposed one answers.
+        """Return every account that has usage, or entries in the report log, in a span of time."""
+        # The report log first: the usage must not be older. A majority confirms the leader, so that no deposed one answers.
         marks: dict[int, Marks] = {}
         found: dict[int, Used] = {}
         version = self._joins_version
@@ -138,7 +139,7 @@ class ClusterUsage:
         return [end_ns for end_ns in ends[1:] if end_ns < span.end_ns]
 
     async def parts(self, account_id: int, span: Period, unit: str) -> list[UsageSpan]:
-        """Return the days or hours of a span (`unit`) in which an account has usage or entries in the ledger."""
+        """Return the days or hours of a span (`unit`) in which an account has usage or entries in the report log."""
         steps = await self._client.breakdown(
             account_id,
             self._ledger,
@@ -194,7 +195,7 @@ class ClusterUsage:
         return {row.account_id: row.value.count async for row in found}
 
     async def take_corrections(self) -> int:
-        """Take in corrections, at the start of a round. Return a number that grows whenever one changes the usage."""
+        """Take in corrections, at the start of a run. Return a number that grows whenever one changes the usage."""
         code, client = self._sender.metric_code, self._client
         with _unless_too_old():
             begun = await client._call(OperationsCheck([code], waits=False), OperationsRevision, TIMEOUT_S)
@@ -209,7 +210,7 @@ class ClusterUsage:
         return 0
 
     async def _is_disturbed(self, account_id: int) -> bool:
-        """Return whether this round may have read an account's usage between two steps of an operation."""
+        """Return whether this run may have read an account's usage between two steps of an operation."""
         if self._operations_revision is None:
             return False
         asked = OperationsCheck([self._sender.metric_code], account_id, self._operations_revision)
@@ -226,14 +227,14 @@ class ClusterUsage:
         await self._client._call(MetricBegins("", revision), BeginsResult, TIMEOUT_S)
 
     async def filed(self, account_id: int, span: Period) -> list[Filed]:
-        """Return the reports that the ledger has for some hours, by hour and number."""
+        """Return the reports that the report log has for some hours, by hour and number."""
         events = self._client.list_events(
             account_id, span.start_ns, span.end_ns, metric_code=self._ledger, timeout=TIMEOUT_S
         )
         return filed_in([_entry_in(event) async for event in events])
 
     async def write(self, steps: Sequence[tuple[PlannedReport, Step]]) -> list[Written]:
-        """Store steps in the ledger, on a majority's disks. Plans conflict with an operation on their account."""
+        """Store steps in the report log, on a majority's disks. Plans conflict with an operation on their account."""
         if not steps:
             return []
         for account_id in {plan.account_id: None for plan, step in steps if step is Step.PLANNED}:
@@ -254,7 +255,7 @@ class ClusterUsage:
     async def _store(self, events: Sequence[Event]) -> list[Written]:
         receipt = await self._client.ingest(events, timeout=TIMEOUT_S)
         if receipt.rejected:
-            raise InvalidRequestError(f"the ledger refuses an entry: {receipt.rejected[0].message}")
+            raise InvalidRequestError(f"the report log rejected an entry: {receipt.rejected[0].message}")
         written = [Written.STORED] * len(events)
         for original in receipt.duplicates:
             written[original.index] = Written.KNOWN
@@ -264,7 +265,7 @@ class ClusterUsage:
 
 
 class AmountUsage(ClusterUsage):
-    """The books of a sender of amount times time.
+    """The usage reader for a metric of amount times time.
 
     Reports are whole numbers, and an hour's total isn't. So a span's amount is by how much the total of all time, rounded down, grows in
     it. Amounts of hours add up to those of days then, and no fraction is lost.
@@ -313,7 +314,7 @@ def _grown(before: Fraction | int, totals: Totals) -> int:
 
 
 class AdjustmentUsage(ClusterUsage):
-    """The books of a sender of adjustments. The sender settles each open one, which is usage of that moment from then on."""
+    """The usage reader for a sender of adjustments. The sender settles each open one, which is usage of that moment from then on."""
 
     def __init__(self, sender_id: str, sender: Sender, client: AsyncClient) -> None:
         super().__init__(sender_id, sender, client)
@@ -337,7 +338,7 @@ class AdjustmentUsage(ClusterUsage):
         if ids:
             with suppress(
                 AlreadyExistsError
-            ):  # a credit note has come first; the next round settles the others
+            ):  # a credit note has come first; the next run settles the others
                 await self._client.adjustments.settle(code, ids, invoice=self._sender_id, timeout=TIMEOUT_S)
         return 0
 
@@ -374,8 +375,8 @@ class AdjustmentUsage(ClusterUsage):
         return found
 
 
-def books_of(sender_id: str, sender: Sender, client: AsyncClient) -> ClusterUsage:
-    """Return the books of a sender."""
+def usage_of(sender_id: str, sender: Sender, client: AsyncClient) -> ClusterUsage:
+    """Return the usage reader of a sender."""
     if reported_metric(sender.metric_code) != sender.metric_code:
         return AdjustmentUsage(sender_id, sender, client)
     return (AmountUsage if sender.is_over_time else ClusterUsage)(sender_id, sender, client)

@@ -1,9 +1,9 @@
-"""Webhooks: alerts posted to endpoints, signed and tried again, with their progress in the coordinator.
+"""Webhooks: posts signed alerts to endpoints, retries failures, and keeps the progress in the coordinator.
 
-`Webhooks` is an instance's part: it answers the calls about webhooks (`calls`), owns some webhooks under its lease
-(`owners`), and delivers for them (`delivery`). `coordinator_records` has the coordinator's records. Pure modules decide when a
-message is sent (`retry_schedule`, `outbox`), what it says (`message`), and which addresses may get it (`addresses`).
-`progress` writes progress, as often as `write_quota` allows.
+`Webhooks` is one instance's part: it handles the calls about webhooks (`calls`), owns some webhooks under its lease (`owners`),
+and delivers their alerts (`delivery`). `coordinator_records` defines the coordinator's records. Pure modules decide when a
+message is sent (`retry_schedule`, `outbox`), what it contains (`message`), and which addresses may receive it (`addresses`).
+`progress` writes the progress, as often as `write_quota` allows.
 """
 
 from __future__ import annotations
@@ -140,5 +140,5 @@ class Webhooks:
     def problem(self) -> str:
         """Return in a sentence why webhooks and alert readers should use another instance; "" if this one works."""
         if not self.owners.has_lease:
-            return "has no lease to deliver to webhooks under"
+            return "has no lease for delivering to webhooks"
         return "is cut off from leaders that another instance reaches" if self.owners.is_behind else ""

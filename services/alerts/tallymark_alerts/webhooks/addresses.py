@@ -1,10 +1,10 @@
-"""The addresses that a webhook may reach, and the URLs that it may have. Pure.
+"""Validates webhook URLs and the IP addresses that a webhook may connect to. Pure.
 
-A webhook's URL comes from outside, and this service runs inside a network. Without a check, anybody who may create a
-webhook could have requests posted to machines that trust this network, to this machine itself, or to a cloud's
-metadata service. So the service connects to public addresses only: addresses that are global by IANA's registries
-(`ipaddress.is_global`), not multicast, not reserved, and in IPv6 in the range assigned for global use. If an IPv6
-address stands for an IPv4 address (mapped, 6to4, NAT64), the IPv4 address is checked, too.
+A webhook's URL is untrusted input, and this service runs inside a network. Without a check, any caller that may create a
+webhook could have requests posted to machines that trust this network, to this machine itself, or to a cloud's metadata
+service. The service therefore connects only to public addresses: addresses that are global in IANA's registries
+(`ipaddress.is_global`), not multicast, not reserved, and for IPv6 in the range assigned for global use. If an IPv6 address
+embeds an IPv4 address (mapped, 6to4, NAT64), the IPv4 address is checked too.
 """
 
 from __future__ import annotations

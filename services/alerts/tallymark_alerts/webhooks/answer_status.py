@@ -1,8 +1,8 @@
-"""Reading the status of an endpoint's answer. Pure.
+"""Parses the status code from the raw bytes of an endpoint's response. Pure.
 
-An endpoint that has answered 2xx has the message, even if the answer's headers or body are too long, malformed,
-endless or cut off. An HTTP client refuses such an answer whole, so this module reads the status from the bytes as
-they arrive (RFC 9112, section 4). It skips interim answers (1xx, except for 101), which come before the final status.
+An endpoint that responded 2xx has received the message, even if the response's headers or body are too long, malformed, endless
+or truncated. An HTTP client rejects such a response entirely, so this module reads the status from the bytes as they arrive
+(RFC 9112, section 4). It skips interim responses (1xx, except 101), which precede the final status.
 """
 
 from __future__ import annotations

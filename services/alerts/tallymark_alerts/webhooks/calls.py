@@ -1,9 +1,9 @@
-"""Answers to the Webhook calls. Any instance can give them, because the coordinator has all data that they need.
+"""Handles the Webhook calls. Any instance can handle them, because all the state is in the coordinator.
 
-A webhook's id is made from its URL, secret and filter. So if a creation is repeated because its answer was lost, it
-finds the webhook that the first call made. Creation and deletion change the total together with the webhook, on the
-condition that no other call has changed it, so limits are never exceeded. A deletion also deletes the owner key, and
-with it the owner's right to write.
+A webhook's id is derived from its URL, secret and filter, so a creation that is retried after a lost response finds the webhook
+that the first call created. Creation and deletion update the `Total` record together with the webhook, on the condition that no
+other call changed that record, so limits are never exceeded. A deletion also deletes the owner key, which revokes the owner's
+right to write.
 """
 
 from __future__ import annotations

@@ -1,22 +1,22 @@
-"""The coordinator's records of webhooks: their keys, contents and bounds.
+"""The coordinator's records of webhooks: their keys, contents and limits.
 
     webhooks/<id>                                   `Webhook`; only an erasure changes it, and only its names
-    webhook_total                                   `Total`: the exact number of webhooks; changes with each of them
+    webhook_total                                   `Total`: the exact number of webhooks; changes with each webhook
     webhook_instances/<instance>                    `Instance`, under its lease: a process that may deliver
     webhook_owners/<id>                             `Owner`, under its lease: the process that delivers
     webhook_progress/<id>                           `Progress`; only the owner writes it
     webhook_dead/<id>/<partition>/<position>        `Letter`
-    webhook_redeliver/<id>/<partition>/<position>   a letter that the owner should try again; b""
+    webhook_redeliver/<id>/<partition>/<position>   a dead letter that the owner should retry; b""
     webhook_redeliver/<id>/resume                   asks the owner to resume a paused webhook; b""
 
-The records have no usage: the alerts stay in the stores and are found by partition and position. One transaction
-turns a letter into a request to redeliver, and another one turns the request into a pending delivery. So at any
-moment an unfinished delivery is exactly one of the three.
+The records contain no usage data: alerts stay in the stores and are referenced by partition and position. One transaction turns
+a dead letter into a redelivery request, and a second turns the request into a pending delivery. At any moment an unfinished
+delivery is therefore exactly one of the three.
 
-**Bounds.** A coordinator is small (an embedded one holds 16 MiB, and leadership needs some of it). `limits` has the
-numbers of pending deliveries and dead letters that a webhook may have, but all webhooks together keep within
-`PENDING_IN_ALL` and `LETTERS_IN_ALL`: if there are many webhooks, each has its share. A webhook above its share,
-because the number of webhooks has grown, keeps its deliveries and letters and gets no more.
+**Limits.** The coordinator's capacity is small (an embedded coordinator holds 16 MiB, and leadership needs some of it).
+`limits` sets how many pending deliveries and dead letters one webhook may have, but all webhooks together stay within
+`PENDING_IN_ALL` and `LETTERS_IN_ALL`: if there are many webhooks, each gets a share. A webhook that exceeds its share because
+more webhooks were created keeps its deliveries and dead letters, but gets no more.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ class Progress(msgspec.Struct, frozen=True):
 
 
 class Letter(msgspec.Struct, frozen=True):
-    """A delivery that was given up."""
+    """A dead letter: a delivery that was abandoned."""
 
     alert_id: str
     attempts: int
@@ -208,7 +208,7 @@ class RecordCatalog(Catalog):
         try:
             self.found[name] = item, decode_value(self._kind, item)
         except RemoteProtocolError as error:
-            _log.warning("a record of webhooks is taken for absent: %s", error.message)
+            _log.warning("an unreadable webhook record is treated as absent: %s", error.message)
             self.found.pop(name, None)
         self._on_change(name)
 

@@ -1,4 +1,4 @@
-"""Watches how full the coordinator's database is, so that webhooks don't fill it: see `write_quota`."""
+"""Polls the size of the coordinator's database, so that webhooks don't fill it: see `write_quota`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tallymark_runtime.system.clock import Clock
 
 _log = logging.getLogger(__name__)
 
-LOOK_S: Final = 60.0  # between two checks: webhooks write about 1 MiB in that time
+POLL_S: Final = 60.0  # between two checks: webhooks write about 1 MiB in that time
 _REPEAT_NS: Final = 3_600 * 10**9  # between two equal warnings
 _MIB: Final = 1024 * 1024
 
@@ -36,23 +36,23 @@ class Database:
     async def watch(self) -> None:
         """Check the size again and again, until cancelled."""
         while True:
-            await self.look()
-            await asyncio.sleep(LOOK_S)
+            await self.poll()
+            await asyncio.sleep(POLL_S)
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Ask the coordinator for the size. If it doesn't answer, its last answer holds."""
         try:
             size = await self._coordinator.size()
         except TallymarkError as error:
             is_refused = isinstance(error, UnavailableError) and not error.retriable
             level = logging.WARNING if is_refused and self._is_due() else logging.INFO
-            _log.log(level, "the coordinator doesn't say how full it is: %s", error)
+            _log.log(level, "the size of the coordinator's database can't be read: %s", error)
             return
         before, self.size, self.share = self.share, size, share_of(size)
         if self.share < 1 and self._is_due(is_new=self.share != before):
             _log.warning(
                 "the coordinator's database is nearly full: %d MiB are in use, its file has %d MiB, its quota is %d MiB. "
-                "The progress of webhooks is %s until there is room, so alerts may be delivered again. etcd needs "
+                "The progress of webhooks is %s until space is freed, so alerts may be delivered again. etcd needs "
                 "automatic compaction, and a file that has grown needs `etcdctl defrag`",
                 size.used_bytes // _MIB,
                 size.file_bytes // _MIB,
@@ -61,7 +61,7 @@ class Database:
             )
         elif self.share == 1 and before < 1:
             _log.info(
-                "the coordinator's database has room again: the progress of webhooks is written as usual"
+                "the coordinator's database has free space again: the progress of webhooks is written as usual"
             )
 
     def _is_due(self, *, is_new: bool = False) -> bool:

@@ -1,15 +1,15 @@
-"""Delivering to one endpoint while this instance owns its webhook: three loops around an `Outbox`.
+"""Delivers alerts to one endpoint while this instance owns its webhook: three loops around an `Outbox`.
 
-One loop reads alerts on from the webhook's position, as long as the outbox has room. One tries the due deliveries, a
-few at a time. One writes the progress (`ProgressWriter`). A slow or failing endpoint holds up its own loops only.
+One loop reads alerts from the webhook's position, as long as the outbox has capacity. A second attempts the due deliveries, a
+few at a time. A third writes the progress (`ProgressWriter`). A slow or failing endpoint blocks only its own loops.
 
-Of a delivery that a former owner began only the alert's place is known. Its alert is read when the delivery is due,
-beside the attempts and one at a time for each partition (`_find`), so an unreadable partition holds up its own
-deliveries only.
+For a delivery that a previous owner started, only the alert's place is known. The alert is read when the delivery is due,
+concurrently with the attempts and one at a time per partition (`_find`), so an unreadable partition blocks only its own
+deliveries.
 
-The owner key lives under a lease. No attempt begins once the lease may have run out (`Shared.lease`), and the
-coordinator refuses later writes. So two instances deliver at the same time for no longer than an attempt takes, and
-the progress has one writer.
+The owner key is attached to a lease. No attempt starts once the lease may have expired (`Shared.lease`), and the coordinator
+refuses later writes. Two instances therefore overlap for at most the duration of one attempt, and the progress has a single
+writer.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _log = logging.getLogger(__name__)
 
 READ_MAX = 64  # alerts read at a time
 READ_WAIT_S = 20.0  # how long a read may wait for alerts
-_LOOK_S = 0.2  # between two checks whether the lease has been renewed
+_POLL_S = 0.2  # between two checks whether the lease has been renewed
 _UNREADABLE_S = 5.0  # pause after a failed read of an alert
 _EMPTY_S = 0.05  # pause after a read without alerts, because the source may end waits early
 
@@ -151,7 +151,7 @@ class Endpoint:
             room = pending_max(shared.webhooks) - outbox.outstanding
             is_held = self._progress.is_stuck or self._is_held(outbox)
             if room <= 0 or is_held or not shared.lease.is_valid:
-                await self._wait(self._room, self._look_s())
+                await self._wait(self._room, self._poll_s())
                 continue
             try:
                 batch = await shared.reader.next_batch(
@@ -190,7 +190,7 @@ class Endpoint:
             now_ns = shared.clock.now_ns()
             free = self._attempts_max(outbox) - len(self._under_way)
             if free <= 0 or self._is_held(outbox) or not shared.lease.is_valid:
-                await self._wait(self._news, self._look_s())
+                await self._wait(self._news, self._poll_s())
                 continue
             for delivery in outbox.due(now_ns, free):
                 if delivery.alert is None:
@@ -211,9 +211,9 @@ class Endpoint:
         """Return how many attempts may run at one time: one if the endpoint has asked for fewer messages."""
         return 1 if outbox.throttle.is_on else self._shared.connections
 
-    def _look_s(self) -> float | None:
+    def _poll_s(self) -> float | None:
         """Return when to check again after nothing could be tried; None: an event will tell."""
-        return None if self._shared.lease.is_valid else _LOOK_S
+        return None if self._shared.lease.is_valid else _POLL_S
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._under_way.discard(task)

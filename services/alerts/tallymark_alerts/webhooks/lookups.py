@@ -1,8 +1,8 @@
-"""Looking up the hosts of webhooks, in threads of their own.
+"""Resolves the host names of webhooks in dedicated threads.
 
-The C library waits for seconds if a name server is silent. The event loop's own pool is small, and other parts of the
-process need it, so lookups have their own threads, in two groups. Names whose last lookup was slow or failed share a
-few threads, and so can't take the threads of other names.
+The C library blocks for seconds if a name server doesn't respond. The event loop's default thread pool is small, and other
+parts of the process need it, so lookups have their own threads, in two groups. Names whose last lookup was slow or failed share
+a few threads, so they can't starve the lookups of other names.
 """
 
 from __future__ import annotations

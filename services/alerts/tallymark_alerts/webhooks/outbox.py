@@ -1,17 +1,17 @@
-"""One webhook's deliveries: which are due, and what must be written of them. Pure; callers pass the time.
+"""Tracks one webhook's deliveries: which are due, and which changes must be persisted. Pure; callers pass the time.
 
-An alert that was read is a **delivery** until the endpoint has it, or until it is given up and becomes a dead letter.
-The position of a partition moves as soon as its alerts are read. So the written record (`unsaved`) names every
-unfinished delivery, also those under way and those never tried. An instance that takes over from that record misses
-no alert, and repeats those that were delivered after the record was written.
+An alert that was read is a **delivery** until the endpoint receives it, or until it is abandoned and becomes a dead letter. A
+partition's position advances as soon as its alerts are read. The persisted record (`unsaved`) therefore lists every unfinished
+delivery, including those in flight and those never attempted. An instance that takes over from that record misses no alert, and
+resends the alerts that were delivered after the record was written.
 
-A new letter is `unsaved` until it has been written. Until then the record still names it as a pending delivery, so
-that a takeover in between tries it once more instead of losing it.
+A new dead letter is `unsaved` until it is written. Until then the record still lists it as a pending delivery, so a takeover in
+between retries it once more instead of losing it.
 
-    take() ──> waiting ── due() ──> under way ── finish() ──> delivered: forgotten
-                  ^                     │  └──> given up: a letter, `unsaved` until `saved()`
+    take() ──> waiting ── due() ──> in flight ── finish() ──> delivered: forgotten
+                  ^                     │  └──> abandoned: a dead letter, `unsaved` until `saved()`
                   └──── next attempt ───┘
-    redeliver() of a letter ──> waiting, as a new delivery
+    redeliver() of a dead letter ──> waiting, as a new delivery
 """
 
 from __future__ import annotations

@@ -1,18 +1,18 @@
-"""The webhooks that this instance owns: it claims them, gives them up and takes them over by keys under its lease.
+"""Webhook ownership: this instance claims, releases and takes over webhooks through keys attached to its lease.
 
-An instance has a lease and, under it, a key that shows that it runs and an owner key for each of its webhooks. When
-the instance dies or can't renew the lease, the keys go, and its webhooks are **free** for the others. The instance
-with the fewest webhooks claims first: an instance waits a step longer for each instance that has fewer, looks again,
-and claims a few. An instance with more than its part gives up one webhook at a time, after it has written the
-webhook's progress, so that newer instances get their part.
+An instance has a lease, with one key that shows that it is alive and an owner key for each of its webhooks. When the instance
+dies or can't renew the lease, the keys are deleted, and its webhooks are **free** for other instances. The instance with the
+fewest webhooks claims first: an instance waits one step longer for each instance that has fewer, checks again, and claims a
+few. An instance with more than its share releases one webhook at a time, after writing the webhook's progress, so that newer
+instances get their share.
 
-Each instance writes under its key whether it is cut off from some partition's leader. If it is and another instance
-isn't, it claims no webhooks, and after a while gives up those that it has. If all are cut off, or the partition has
-no leader, webhooks stay where they are, and the alerts of the other partitions are delivered.
+Each instance records in its key whether it is cut off from some partition's leader. If it is and another instance isn't, it
+claims no webhooks, and after a while releases those that it owns. If all instances are cut off, or the partition has no leader,
+webhooks keep their owners, and the alerts of the other partitions are delivered.
 
-The coordinator decides about a claim, which requires that the webhook exists and its owner key doesn't. From then on
-every write of the progress requires that very owner key. When the lease is lost, all deliveries stop before the
-instance asks for another lease.
+The coordinator decides each claim, which requires that the webhook exists and its owner key doesn't. After that, every progress
+write is conditional on that exact owner key. When the lease is lost, all deliveries stop before the instance requests a new
+lease.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ FINISH_S: Final = 5.0  # how long running attempts may take when a webhook is gi
 # An instance gives up its webhooks if it has been cut off for so long while another one isn't. If no instance can
 # reach a leader, the last one notices it no later than that after the first.
 BEHIND_S: Final = 15.0
-_LOOK_S: Final = 2.0  # between two checks of the reached leaders
+_POLL_S: Final = 2.0  # between two checks of the reached leaders
 _RETRY_S: Final = 0.5
 _RESTART_FIRST_S: Final = 1.0  # pause after deliveries have failed
 _RESTART_MOST_S: Final = 60.0
@@ -194,7 +194,7 @@ class Owners:
                 _log.warning("no lease for delivering to webhooks: %s", error)
                 await self._pause()
             except Exception:
-                _log.exception("owning webhooks failed")
+                _log.exception("managing the ownership of webhooks failed")
                 await self._pause()
 
     async def _pause(self) -> None:
@@ -237,7 +237,7 @@ class Owners:
         try:
             await self._coordinator.lease_revoke(lease)
         except TallymarkError as error:
-            _log.info("the lease of webhooks is left to run out: %s", error)
+            _log.info("the lease for delivering to webhooks is left to expire: %s", error)
 
     # ------------------------------------------------------------ the distribution of webhooks
 
@@ -267,9 +267,9 @@ class Owners:
                     await asyncio.sleep(GIVE_UP_INTERVAL_S)
                     await self._give_up()
                 else:
-                    await self._wait_change(_LOOK_S)
+                    await self._wait_change(_POLL_S)
             except TallymarkError as error:
-                _log.warning("webhooks can't be claimed or given up: %s", error)
+                _log.warning("webhooks can't be claimed or released: %s", error)
                 await asyncio.sleep(_RETRY_S)
 
     async def _compare(self) -> None:

@@ -1,12 +1,12 @@
-"""Reading and writing one webhook's progress at the coordinator, as its owner.
+"""Reads and writes one webhook's progress in the coordinator, on behalf of the webhook's owner.
 
-Every write is a transaction that requires this instance's owner key and the progress of the last write. So the
-progress has one writer, and neither an owner that has lost its lease nor a late write of its own can undo anything.
-The same transaction writes dead letters and deletes the requests to redeliver.
+Every write is a transaction that requires this instance's owner key and the progress from the previous write. The progress
+therefore has a single writer: neither an owner that lost its lease nor the owner's own delayed write can undo anything. The
+same transaction writes dead letters and deletes redelivery requests.
 
-`write_quota` decides when the next write may come; until then the outbox collects changes. Requests don't wait for a write:
-the outbox gets them at once (`grant`), and the coordinator keeps them until a progress with their deliveries is
-written.
+`write_quota` decides when the next write is allowed; until then the outbox accumulates changes. Redelivery requests don't wait
+for a write: the outbox gets them at once (`grant`), and the coordinator keeps them until a progress record that includes their
+deliveries is written.
 """
 
 from __future__ import annotations

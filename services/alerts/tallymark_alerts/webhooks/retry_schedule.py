@@ -1,14 +1,14 @@
-"""The retry schedule of webhooks: when a delivery is tried again, and when it is given up. Pure.
+"""The retry schedule of webhooks: when a delivery is retried, and when it is abandoned. Pure.
 
-An attempt ends in an `Outcome`. 2xx means delivered. 410 means that the endpoint is gone for good, and pauses the
-webhook. After any other outcome the delivery is tried again: after `first_ns` (the setting `webhook_retry_s`), doubled
-with each attempt up to `most_ns`, each with up to a fifth of jitter on top, until `total_ns` have passed since the first
-attempt. The last attempt comes at the very end of that time; if it fails, too, the delivery becomes a dead letter.
+An attempt ends in an `Outcome`. 2xx means delivered. 410 means that the endpoint is permanently gone, and pauses the webhook.
+After any other outcome the delivery is retried. The delay starts at `first_ns` (the setting `webhook_retry_s`), doubles with
+each attempt up to `most_ns`, and gets up to 20% of jitter added. Retries continue until `total_ns` have passed since the first
+attempt. The last attempt is made at the very end of that time; if it fails too, the delivery becomes a dead letter.
 
-The Standard Webhooks specification ("Delivery success and failure") asks senders to throttle after 429, 502 and 504,
-and to heed `Retry-After`. 503 counts with them, because RFC 9110 (section 15.6.4) defines it as an overload.
-`Throttle` says how long the endpoint gets no messages after such an answer. Any other answer with `Retry-After`
-delays its own message only.
+The Standard Webhooks specification ("Delivery success and failure") asks senders to throttle after 429, 502 and 504, and to
+honour `Retry-After`. 503 is treated the same way, because RFC 9110 (section 15.6.4) defines it as an overload. `Throttle`
+decides how long the endpoint gets no messages after such a response. Any other response with `Retry-After` delays only its own
+message.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
-"""Posting to an endpoint over HTTP, with bounded time, bytes and connections, and only to checked addresses.
+"""Posts to an endpoint over HTTP, with limits on time, bytes and connections, and only to validated addresses.
 
-Each webhook has its own client session, so that no endpoint can use up another's connections. The host's name is
-looked up for each connection, once for simultaneous ones. All of its addresses must be public, and each socket checks
-its address once more (`socket_factory`), so no second lookup can lead elsewhere. Certificates are verified by the
-system's authorities. The client follows no redirects and uses no cookies and proxies.
+Each webhook has its own client session, so that no endpoint can exhaust another's connections. The host name is resolved for
+each connection; simultaneous connections share one lookup. All of its addresses must be public, and each socket checks its
+address again (`socket_factory`), so a second lookup can't lead elsewhere. Certificates are verified against the system's
+certificate authorities. The client follows no redirects and uses no cookies or proxies.
 
-The answer's status is read beside the HTTP client (`_Connection`): the client refuses an answer with a header that is
-too long or malformed, but an endpoint that has answered 2xx has the message all the same.
+The response status is parsed independently of the HTTP client (`_Connection`): the client rejects a response with an oversized
+or malformed header, but an endpoint that responded 2xx has still received the message.
 """
 
 from __future__ import annotations

@@ -21,10 +21,10 @@ DELIVERED_SECONDS = Family(
     "Time from alert to delivery.",
     scale=NS,
 )
-GIVEN_UP = Family("tallymark_webhook_given_up_total", "counter", "Deliveries given up.")
+GIVEN_UP = Family("tallymark_webhook_given_up_total", "counter", "Deliveries abandoned as dead letters.")
 # Dashboards know this name. OpenMetrics allows no counter with it beside the gauge `DEAD`.
 LETTERS = Family(
-    "tallymark_webhook_dead_letters_total", "unknown", "Other name of tallymark_webhook_given_up_total."
+    "tallymark_webhook_dead_letters_total", "unknown", "Alias of tallymark_webhook_given_up_total."
 )
 OWNED = Family("tallymark_webhook_owned", "gauge", "Webhooks of this instance.")
 # As far as this instance knows.
@@ -35,13 +35,13 @@ OUTSTANDING = Family(
     "gauge",
     "Undelivered alerts, failed deliveries included.",
 )
-DEAD = Family("tallymark_webhook_dead_letters", "gauge", "Dead letters of own webhooks.")
-PAUSED = Family("tallymark_webhook_paused", "gauge", "Own webhooks that are paused.")
+DEAD = Family("tallymark_webhook_dead_letters", "gauge", "Dead letters of this instance's webhooks.")
+PAUSED = Family("tallymark_webhook_paused", "gauge", "Paused webhooks of this instance.")
 WRITES = Family("tallymark_webhook_progress_writes_total", "counter", "Writes of webhooks' progress.")
 WRITE_FAILURES = Family(
     "tallymark_webhook_progress_failures_total",
     "counter",
-    "Failed writes of progress, repeated.",
+    "Failed progress writes, which are retried.",
 )
 # This instance notices the loss when it writes a webhook's progress.
 LOST = Family(
@@ -53,7 +53,7 @@ LOST = Family(
 DATABASE = Family(
     "tallymark_coordinator_database_bytes",
     "gauge",
-    "Coordinator's database in use.",
+    "Bytes in use in the coordinator's database.",
 )
 # etcd's quota limits the file. 0 where a store embeds the coordinator.
 DATABASE_FILE = Family(
@@ -71,7 +71,7 @@ DATABASE_QUOTA = Family(
 SHARE = Family(
     "tallymark_webhook_progress_share",
     "gauge",
-    "Permitted share of usual progress writes.",
+    "Allowed fraction of the normal progress write rate.",
 )
 LEASE = Family("tallymark_webhook_lease", "gauge", "1 while this instance has its lease.")
 

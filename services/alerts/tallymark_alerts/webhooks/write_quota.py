@@ -1,18 +1,18 @@
-"""The limit on the bytes that webhooks write to the coordinator: so many an hour, for all webhooks of a cluster. Pure.
+"""Limits the bytes per hour that all webhooks of a cluster write to the coordinator. Pure.
 
-etcd keeps every value ever written until it compacts its history. Once its database has reached its quota (2 GiB by
-default) it refuses every change, even the grant of a lease, so that no store can lead. The progress of failing
-webhooks could fill the database: it has 26 bytes for each of up to 1,000 pending deliveries in one record, written
-anew as attempts end. Written once a second by 35 webhooks, that is 3 GB an hour.
+etcd keeps every value ever written until it compacts its history. Once its database reaches its quota (2 GiB by default) it
+refuses every change, even a lease grant, so no store can lead. The progress of failing webhooks could fill the database: one
+record holds 26 bytes for each of up to 1,000 pending deliveries, and is rewritten as attempts finish. With 35 webhooks that
+each write once a second, that is 3 GB an hour.
 
-So each webhook has an equal share of `WRITTEN_BYTES_PER_HOUR`. A write is **paid** by waiting: the next write comes
-after the time in which the share allows the last one's bytes, and includes all changes up to then. The time until
-which all writes are paid is part of the progress itself (`Progress.paid_ns`), so it follows the webhook to each new
-owner. The limit holds for any number of instances and takeovers.
+Each webhook therefore gets an equal share of `WRITTEN_BYTES_PER_HOUR`. A write is **paid** for by waiting: the next write is
+delayed until the share covers the bytes of the previous write, and includes all changes up to then. The time at which all
+writes are paid for is stored in the progress itself (`Progress.paid_ns`), so it passes to each new owner of the webhook. The
+limit holds for any number of instances and takeovers.
 
-With hourly compaction etcd keeps up to two hours of history, which is 128 MiB of progress at most. If the database is
-nearly full, webhooks write less, then nothing (`share_of`). A new owner then repeats the deliveries since the last
-write, and loses none.
+With hourly compaction etcd keeps up to two hours of history, which is at most 128 MiB of progress. If the database is nearly
+full, webhooks write less, and finally nothing (`share_of`). A new owner then resends the deliveries made since the last write,
+and loses none.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Twins of what senders need: usage and a ledger in memory, and a way to an account at Stripe."""
+"""Twins of what senders need: usage and a report log in memory, and a way to an account at Stripe."""
 
 from __future__ import annotations
 
@@ -58,8 +58,8 @@ def sender_from(start_ns: int, **changes: Any) -> Sender:
     return msgspec.structs.replace(sender, **changes)
 
 
-class MemoryBooks:
-    """The port `Books` in memory.
+class MemoryUsage:
+    """The port `SenderUsage` in memory.
 
     Attributes:
         step: awaited before and after each call does its work; a test may end the caller there.
@@ -77,7 +77,7 @@ class MemoryBooks:
         self._negative: set[int] = set()  # accounts with values below 0
         self.used: dict[int, dict[int, tuple[int, int]]] = defaultdict(dict)  # amount and events by hour
         self._marks: dict[int, dict[int, Marks]] = defaultdict(dict)
-        # The ledger's events by account and hour, then by id.
+        # The report log's events by account and hour, then by id.
         self._entries: dict[tuple[int, int], dict[Any, tuple[Event, int]]] = defaultdict(dict)
         self._voided: dict[int, list[int]] = defaultdict(list)  # hours of voided events
         # Results of `_sums_of`, by account and range of a day or more. Each change forgets the ranges that it lies in.
@@ -120,7 +120,7 @@ class MemoryBooks:
         self.corrections = self.corrections._replace(revision=self.corrections.revision + 1)
 
     async def take_corrections(self) -> int:
-        """Return 0: these books have no corrections with a name."""
+        """Return 0: this fake has no corrections with a name."""
         return 0
 
     def payers(self, account_id):
@@ -246,7 +246,7 @@ class MemoryBooks:
         return written
 
     def record(self, event: Event) -> Written:
-        """Store an entry of the ledger, as a store judges events with ids."""
+        """Store an entry of the report log, as a store judges events with ids."""
         entries = self._entries[event.account_id, event.timestamp]
         known = entries.get(event.id)
         if known is not None:
@@ -319,9 +319,9 @@ class MemoryOutlet:
         """As in the port."""
 
 
-def rounds_of(
+def reporter_of(
     sender: Sender,
-    books: Any,
+    usage: Any,
     outlet: Any,
     clock: Any,
     *,
@@ -329,12 +329,12 @@ def rounds_of(
     seed: int = 1,
     heard_ns: int = 0,
 ) -> Reporter:
-    """Return the rounds of a sender on one instance."""
+    """Return the reporter of a sender on one instance."""
     return Reporter(
         SENDER_ID,
         sender,
         UTC,
-        books,
+        usage,
         outlet,
         MemoryCustomers({} if customers is None else customers),
         clock,

@@ -19,7 +19,7 @@ def scene_of(customer: str, *meters: dict[str, Any]) -> Scene:
     scene.account.customers = {"cus_right"}
     scene.account.meters = list(meters)
     scene.customers[1] = customer
-    scene.books.use(1, START_NS, 7)
+    scene.usage.use(1, START_NS, 7)
     return scene
 
 
@@ -29,12 +29,12 @@ def hide(scene: Scene, code: str) -> None:
         scene.account.rejected[f"other{number}"] = scene.clock.now_ns(), code
 
 
-async def rounds(scene: Scene, instance: Any = None) -> None:
-    """Do a round each minute."""
+async def run_reporter(scene: Scene, instance: Any = None) -> None:
+    """Do a run each minute."""
     for _ in range(3):
-        await (instance or scene.rounds).run()
+        await (instance or scene.reporter).run()
         await asyncio.sleep(60)
-        await (instance or scene.rounds).follow()
+        await (instance or scene.reporter).follow()
 
 
 @pytest.mark.parametrize(
@@ -52,9 +52,9 @@ def test_nothing_goes_to_a_meter_that_would_lose_it(changes: dict[str, Any], fau
 
     async def run() -> None:
         scene = scene_of("cus_right", {**meter("mtr_test_1", METER), **changes})
-        await rounds(scene)
-        assert fault in scene.rounds.stopped
-        assert (scene.rounds.is_paused, scene.outlet.sent) == (True, [])
+        await run_reporter(scene)
+        assert fault in scene.reporter.stopped
+        assert (scene.reporter.is_paused, scene.outlet.sent) == (True, [])
 
     run_virtual(run())
 
@@ -63,8 +63,8 @@ def test_nothing_goes_to_a_meter_that_would_lose_it(changes: dict[str, Any], fau
 async def test_a_meter_that_keeps_the_last_report_is_told() -> None:
     """Reports go on, as most hours have one."""
     scene = scene_of("cus_right", meter("mtr_test_1", METER, event_time_window="hour"))
-    await rounds(scene)
-    assert "only the last report of each hour" in scene.rounds.notes[0]
+    await run_reporter(scene)
+    assert "only the last report of each hour" in scene.reporter.notes[0]
     assert scene.total("cus_right") == 7
 
 
@@ -73,10 +73,10 @@ async def test_a_rejection_is_found_behind_those_of_others() -> None:
     """Stripe names another program's reports, and counts the sender's."""
     scene = scene_of("cus_wrong", meter("mtr_test_1", METER))
     hide(scene, "meter_event_customer_not_found")
-    await rounds(scene)
+    await run_reporter(scene)
     assert len(scene.account.rejected) == SAMPLES + 1
     scene.customers[1] = "cus_right"
-    await rounds(scene)
+    await run_reporter(scene)
     assert scene.total("cus_right") == 7
 
 
@@ -98,17 +98,17 @@ def test_what_a_wrong_meter_rejected_is_found_behind_others(code: str, wrong: di
         scene.account.allowed = ("/v2/core/events",)
         scene.account.meter_error = code
         hide(scene, code)
-        await rounds(scene)
+        await run_reporter(scene)
         assert len(scene.account.rejected) == SAMPLES + 1
-        assert "which customers and meters" in scene.rounds.notes[0]
+        assert "which customers and meters" in scene.reporter.notes[0]
         scene.account.allowed = ("/v",)
         await asyncio.sleep(3_600)
-        await rounds(scene)
-        assert scene.rounds.stopped
+        await run_reporter(scene)
+        assert scene.reporter.stopped
         scene.account.meter_error = ""
         right = meter("mtr_test_2", METER, created=scene.clock.now_ns() // 10**9)
         scene.account.meters = [{**wrong, "status": "inactive"}, right]
-        await rounds(scene, scene.instance(retried_ns=scene.clock.now_ns()))
+        await run_reporter(scene, scene.instance(retried_ns=scene.clock.now_ns()))
         assert scene.total("cus_right") == 7
 
     run_virtual(run())
@@ -121,5 +121,5 @@ async def test_errors_of_another_meter_are_none_of_the_sender() -> None:
     scene.account.allowed = ("/v2/core/events", "/v1/billing", "/v1/subscriptions", "/v1/events")
     hide(scene, "meter_event_customer_not_found")
     scene.account.rejected["other"] = scene.clock.now_ns(), "meter_event_customer_not_found"
-    await rounds(scene)
-    assert (scene.rounds.notes, scene.total("cus_right")) == ([], 7)
+    await run_reporter(scene)
+    assert (scene.reporter.notes, scene.total("cus_right")) == ([], 7)

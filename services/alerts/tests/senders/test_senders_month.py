@@ -12,7 +12,7 @@ from tallymark_alerts.senders import reporter
 from tallymark_protocol.messages import SenderBacklog
 
 from ..alerts_virtual import BASE_NS, LoopClock, run_virtual
-from .senders_fakes import MemoryBooks, MemoryOutlet, rounds_of, sender_from
+from .senders_fakes import MemoryOutlet, MemoryUsage, reporter_of, sender_from
 from .stripe_account import DAY, HOUR, SECOND, StripeAccount
 
 pytestmark = pytest.mark.ci
@@ -32,11 +32,11 @@ class Month:
         self.heard_ns = 0  # as the coordinator has it
         self.rng = random.Random(seed)
         self.clock = LoopClock()
-        self.books = MemoryBooks(self.clock.now_ns)
+        self.usage = MemoryUsage(self.clock.now_ns)
         self.account = StripeAccount(self.clock.now_ns, calls_per_second=4)
         self.faults = 0.0  # the share of requests with a fault
         self.outlet = MemoryOutlet(self.account, self.fault)
-        self.books.step = self.step
+        self.usage.step = self.step
         self.sender = sender_from(START_NS)
         self.instances = [self.instance() for _ in range(2)]
         self.kills = 0
@@ -46,9 +46,9 @@ class Month:
             self.account.customers = {f"cus_{account}" for account in range(1, ACCOUNTS + 1)}
 
     def instance(self) -> Any:
-        return rounds_of(
+        return reporter_of(
             self.sender,
-            self.books,
+            self.usage,
             self.outlet,
             self.clock,
             customers=self.customers,
@@ -76,7 +76,7 @@ class Month:
             for _ in range(self.rng.randrange(3)):
                 age_ns = HOUR * (self.rng.randrange(24 * DAYS) if self.rng.random() < 0.1 else 0)
                 value = self.rng.choice([1, 2, 7, 1_000, -1])
-                self.books.use(account, max(now_ns - age_ns, START_NS), value)
+                self.usage.use(account, max(now_ns - age_ns, START_NS), value)
         if self.is_corrected and self.rng.random() < 0.05:
             self.move()
         if self.has_typos and self.rng.random() < 0.1:
@@ -91,14 +91,14 @@ class Month:
     def move(self) -> None:
         """Correct the time of some usage: the account's sum stays."""
         account = self.rng.randrange(1, ACCOUNTS + 1)
-        hours = [hour for hour, (amount, events) in self.books.used[account].items() if amount > 0 and events]
+        hours = [hour for hour, (amount, events) in self.usage.used[account].items() if amount > 0 and events]
         if len(hours) > 1:
             self.moves += 1
-            correct = self.rng.choice([self.books.move, self.books.replace])
+            correct = self.rng.choice([self.usage.move, self.usage.replace])
             correct(account, *self.rng.sample(hours, 2))
 
-    async def round(self) -> None:
-        """Let one instance do a round, or two at once; perhaps they die in it."""
+    async def run_once(self) -> None:
+        """Let one instance do a run, or two at once; perhaps they die in it."""
         self.steps_left = self.rng.randrange(1, 60) if self.rng.random() < 0.3 else 0
         chosen = self.instances if self.rng.random() < 0.2 else [self.rng.choice(self.instances)]
         self.running = [asyncio.create_task(self.later(one)) for one in chosen]
@@ -110,16 +110,16 @@ class Month:
                 raise result
 
     async def later(self, instance: Any) -> None:
-        """Do a round that begins in the middle of another one."""
+        """Do a run that begins in the middle of another one."""
         await asyncio.sleep(self.rng.random() * 5)
-        await asyncio.gather(instance.run(self.books.corrections), instance.follow())
+        await asyncio.gather(instance.run(self.usage.corrections), instance.follow())
         self.heard_ns = instance.heard_ns
 
     def expected(self) -> dict[tuple[str, int], int]:
         """Return what every customer used in every hour."""
         return {
             (f"cus_{account}", hour): used[0]
-            for account, hours in self.books.used.items()
+            for account, hours in self.usage.used.items()
             for hour, used in hours.items()
             if used[0]
         }
@@ -132,7 +132,7 @@ async def prove(seed: int, *, is_corrected: bool = False, has_typos: bool = Fals
         month.use()
         month.faults = 0.9 if hour % 168 < 12 else 0.1  # an outage of half a day each week
         await asyncio.sleep(3_600)
-        await month.round()
+        await month.run_once()
     month.faults = 0.0
     month.customers.clear()
     for _ in range(4):  # the last hours, and reports that were left open
@@ -141,7 +141,7 @@ async def prove(seed: int, *, is_corrected: bool = False, has_typos: bool = Fals
         state = None
         for one in month.instances:
             await one.follow()
-            state = (await one.run(month.books.corrections)).state("snd", 6, owner="")
+            state = (await one.run(month.usage.corrections)).state("snd", 6, owner="")
     assert state is not None
     assert (state.unclear, state.behind, state.expired) == ([], SenderBacklog(), SenderBacklog())
     assert month.account.sums() == month.expected()

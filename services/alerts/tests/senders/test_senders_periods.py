@@ -24,7 +24,7 @@ def scene_of(**changes: str) -> Scene:
     """Return a scene with usage on both sides of half past."""
     scene = Scene(**changes)
     for minute, value in ((5, 5), (29, 3), (30, 7), (59, 11)):
-        scene.books.use(1, HOUR_NS + minute * MINUTE, value)
+        scene.usage.use(1, HOUR_NS + minute * MINUTE, value)
     return scene
 
 
@@ -36,16 +36,16 @@ def test_usage_before_the_end_of_a_period_is_reported_at_once(kind: str) -> None
         scene = scene_of()
         getattr(scene.account, kind).append(("cus_1", HALF_NS))
         await at(scene, HALF_NS + MINUTE)
-        await scene.rounds.run()
+        await scene.reporter.run()
         assert not scene.account.times
         await at(scene, HALF_NS + 3 * MINUTE)
-        tally = await scene.rounds.run()
+        tally = await scene.reporter.run()
         assert (scene.account.times["cus_1"], tally.left) == ([(HALF_NS // SECOND - 1, 8)], {1: 0})
-        scene.books.use(1, HOUR_NS + MINUTE, 2)  # late
-        await scene.rounds.run()
+        scene.usage.use(1, HOUR_NS + MINUTE, 2)  # late
+        await scene.reporter.run()
         await at(scene, HOUR_NS + HOUR + 3 * MINUTE)
         for _ in range(2):
-            await scene.rounds.run()
+            await scene.reporter.run()
         assert scene.account.times["cus_1"][1:] == [
             (HALF_NS // SECOND - 1, 2),
             ((HOUR_NS + HOUR) // SECOND - 1, 18),
@@ -67,7 +67,7 @@ def test_an_hour_that_is_reported_late_has_two_parts_as_well(
         scene = scene_of(report_time=report_time)
         scene.account.renewals.append(("cus_1", HALF_NS))
         await at(scene, HOUR_NS + HOUR + 3 * MINUTE)
-        await scene.rounds.run()
+        await scene.reporter.run()
         expected = [(time_ns // SECOND, amount) for time_ns, amount in zip(times, (8, 18), strict=True)]
         assert scene.account.times["cus_1"] == expected
 
@@ -78,13 +78,13 @@ def test_an_hour_that_is_reported_late_has_two_parts_as_well(
 async def test_only_the_customers_concerned_are_reported_early() -> None:
     """Others' hours are reported whole, and so is an hour that nobody may ask about."""
     scene = scene_of()
-    scene.books.use(2, HOUR_NS + MINUTE, 1)
+    scene.usage.use(2, HOUR_NS + MINUTE, 1)
     scene.account.renewals += [("cus_1", HALF_NS), ("cus_3", HALF_NS), ("cus_2", HOUR_NS)]
     scene.account.allowed = ("/v2/core/events",)
     await at(scene, HALF_NS + 3 * MINUTE)
-    await scene.rounds.run()
+    await scene.reporter.run()
     assert not scene.account.times
-    assert "reported whole" in scene.rounds.notes[0]
+    assert "reported whole" in scene.reporter.notes[0]
     scene.account.allowed = ("/v",)
     await scene.instance().run()
     assert list(scene.account.times) == ["cus_1"]
@@ -97,7 +97,7 @@ async def test_a_lost_answer_about_a_part_is_asked_for_again() -> None:
     scene.account.renewals.append(("cus_1", HALF_NS))
     await at(scene, HALF_NS + 3 * MINUTE)
     scene.faults = ["after"] + ["before"] * 20
-    await scene.rounds.run()
+    await scene.reporter.run()
     await at(scene, HOUR_NS + HOUR + 3 * MINUTE)
     scene.faults = []
     await scene.instance().run()

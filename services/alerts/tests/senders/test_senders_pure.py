@@ -1,4 +1,4 @@
-"""What senders say to endpoints and read from their answers, and the rules of ledger, spans and pace."""
+"""What senders say to endpoints and read from their answers, and the rules of report log, spans and pace."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tallymark_alerts.senders.report_log import (
     parse_identifier,
     plan_of,
 )
-from tallymark_alerts.senders.spans import DELAY_NS, looks
+from tallymark_alerts.senders.spans import DELAY_NS, scan_spans
 from tallymark_alerts.webhooks.sender import TIMEOUT_S
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
@@ -184,14 +184,14 @@ def test_spans_follow_each_other(zone: str) -> None:
     table = UTC if zone == "UTC" else transitions(zone)
     for start_ns in (AT.start_ns, AT.start_ns - 100 * DAY, AT.start_ns - 20 * DAY):
         for now_ns in range(AT.start_ns, AT.start_ns + 2 * DAY, HOUR // 4):
-            found = looks(start_ns, now_ns, table)
+            found = scan_spans(start_ns, now_ns, table)
             if not found:
                 assert now_ns - start_ns < 2 * HOUR
                 continue
             assert found[0].span.start_ns == start_ns
             assert all(a.span.end_ns == b.span.start_ns for a, b in itertools.pairwise(found))
             assert now_ns - HOUR - 120 * SECOND < found[-1].span.end_ns <= now_ns - 120 * SECOND
-            sent = [look.span for look in found if not look.is_expired]
+            sent = [scan.span for scan in found if not scan.is_expired]
             assert all(now_ns - span.start_ns < 35 * DAY for span in sent)
 
 
@@ -210,7 +210,7 @@ def test_the_pace_rises_and_falls() -> None:
     assert pace.wait_ns(4) == 0
 
 
-PAGE = (Path(__file__).resolve().parents[4] / "docs" / "senders.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).resolve().parents[4] / "docs/reference/senders.md").read_text(encoding="utf-8")
 
 
 def test_the_page_says_what_the_code_does() -> None:

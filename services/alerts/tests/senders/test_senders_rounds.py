@@ -1,4 +1,4 @@
-"""The rounds of a sender, one fault at a time: usage, ledger and Stripe in memory, and hours in virtual time."""
+"""The runs of a sender, one fault at a time: usage, report log and Stripe in memory, and hours in virtual time."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from .stripe_account import HOUR, StripeAccount
 
 @virtual
 async def test_late_usage_is_sent_as_a_report_of_its_own() -> None:
-    """Each report is new usage of one hour; a round without news sends nothing."""
+    """Each report is new usage of one hour; a run without news sends nothing."""
     scene = Scene()
-    scene.books.use(1, START_NS, 5)
-    await scene.rounds.run()
-    await scene.rounds.run()
-    scene.books.use(1, START_NS + HOUR - 1, 2)
-    await scene.rounds.run()
+    scene.usage.use(1, START_NS, 5)
+    await scene.reporter.run()
+    await scene.reporter.run()
+    scene.usage.use(1, START_NS + HOUR - 1, 2)
+    await scene.reporter.run()
     assert [(one.amount, one.hour.start_ns) for one in scene.outlet.sent] == [(5, START_NS), (2, START_NS)]
     assert len({one.identifier for one in scene.outlet.sent}) == 2
 
@@ -35,11 +35,11 @@ async def test_late_usage_is_sent_as_a_report_of_its_own() -> None:
 async def test_hours_that_are_not_over_wait() -> None:
     """An hour is reported two minutes after its end."""
     scene = Scene()
-    scene.books.use(1, scene.clock.now_ns())
-    await scene.rounds.run()
+    scene.usage.use(1, scene.clock.now_ns())
+    await scene.reporter.run()
     assert not scene.outlet.sent
     await asyncio.sleep(3_600 + 120)
-    await scene.rounds.run()
+    await scene.reporter.run()
     assert scene.total("cus_1") == 1
 
 
@@ -47,11 +47,11 @@ async def test_hours_that_are_not_over_wait() -> None:
 async def test_hours_that_differ_below_equal_sums_are_found() -> None:
     """Usage moves from one hour to another, and the account's sum stays."""
     scene = Scene()
-    scene.books.use(1, START_NS, 5)
-    await scene.rounds.run()
-    scene.books.use(1, START_NS, -5)
-    scene.books.use(1, START_NS + 2 * HOUR, 5)
-    await scene.rounds.run()
+    scene.usage.use(1, START_NS, 5)
+    await scene.reporter.run()
+    scene.usage.use(1, START_NS, -5)
+    scene.usage.use(1, START_NS + 2 * HOUR, 5)
+    await scene.reporter.run()
     assert [one.amount for one in scene.outlet.sent] == [5, -5, 5]
     assert scene.account.totals["cus_1", START_NS] == 0
 
@@ -62,9 +62,9 @@ def test_a_lost_answer_is_asked_for_again(fault: str) -> None:
 
     async def run() -> None:
         scene = Scene()
-        scene.books.use(1, START_NS, 5)
+        scene.usage.use(1, START_NS, 5)
         scene.faults = [fault] * 2
-        await scene.rounds.run()
+        await scene.reporter.run()
         assert len({one.identifier for one in scene.outlet.sent}) == 1
         assert (len(scene.outlet.sent), scene.total("cus_1")) == (3, 5)
         assert scene.steps() == [Step.PLANNED, Step.SENT]
@@ -76,13 +76,13 @@ def test_a_lost_answer_is_asked_for_again(fault: str) -> None:
 async def test_a_report_that_another_instance_sends_is_not_withdrawn() -> None:
     """The process that planned a report is told "no" all the time, while another one gets it through."""
     scene = Scene()
-    scene.books.use(1, START_NS, 5)
+    scene.usage.use(1, START_NS, 5)
     cut_off = scene.instance(MemoryOutlet(scene.account, lambda: "refused"))
     first = asyncio.create_task(cut_off.run())
     await asyncio.sleep(0.5)  # it has planned the report, and waits for its second attempt
-    await scene.rounds.run()
+    await scene.reporter.run()
     await first
-    await scene.rounds.run()
+    await scene.reporter.run()
     assert scene.total("cus_1") == 5
     assert Step.WITHDRAWN not in scene.steps()
 
@@ -92,14 +92,14 @@ async def test_an_endpoint_that_cannot_be_reached_for_days_leaves_nothing_unclea
     """Reports that certainly didn't arrive are withdrawn, and made anew."""
     scene = Scene()
     for account in range(1, 30):
-        scene.books.use(account, START_NS, account)
+        scene.usage.use(account, START_NS, account)
     scene.faults = ["refused"] * 10_000
     for _ in range(72):
-        tally = await scene.rounds.run()
+        tally = await scene.reporter.run()
         await asyncio.sleep(3_600)
     assert sum(tally.left.values()) == sum(range(1, 30))
     scene.faults = []
-    tally = await scene.rounds.run()
+    tally = await scene.reporter.run()
     state = tally.state(SENDER_ID, 6, owner="")
     assert (state.unclear, state.behind.accounts, state.last_error) == ([], 0, "")
     assert sum(scene.account.totals.values()) == sum(range(1, 30))
@@ -111,21 +111,21 @@ def test_a_report_without_an_answer_for_a_day_waits_for_a_person(is_taken: bool)
 
     async def run() -> None:
         scene = Scene()
-        scene.books.use(1, START_NS, 5)
+        scene.usage.use(1, START_NS, 5)
         scene.faults = ["before"] * 4 + ["after" if is_taken else "before"]
-        await scene.rounds.run()
+        await scene.reporter.run()
         await asyncio.sleep(25 * 3_600)
-        scene.books.use(1, START_NS, 2)
-        scene.books.use(2, START_NS, 3)
-        tally = await scene.rounds.run()
+        scene.usage.use(1, START_NS, 2)
+        scene.usage.use(2, START_NS, 3)
+        tally = await scene.reporter.run()
         assert (scene.total("cus_1"), scene.total("cus_2")) == (5 if is_taken else 0, 3)
         (unclear,) = tally.state(SENDER_ID, 6, owner="").unclear
         assert (unclear.account, unclear.amount) == ("cus_1", 5)
         assert unclear.identifier == scene.outlet.sent[0].identifier
-        ((plan, *_),) = await scene.books.filed(1, scene.outlet.sent[0].hour)
+        ((plan, *_),) = await scene.usage.filed(1, scene.outlet.sent[0].hour)
         step = Step.SENT if is_taken else Step.WITHDRAWN
-        scene.books.record(event_of(SENDER_ID, plan, step, is_end=True))
-        await scene.rounds.run()
+        scene.usage.record(event_of(SENDER_ID, plan, step, is_end=True))
+        await scene.reporter.run()
         assert scene.total("cus_1") == 7
 
     run_virtual(run())
@@ -133,23 +133,23 @@ def test_a_report_without_an_answer_for_a_day_waits_for_a_person(is_taken: bool)
 
 @virtual
 async def test_what_people_see_is_whole_at_any_moment() -> None:
-    """A round with much to report takes long, and its figures are written all the time."""
+    """A run with much to report takes long, and its figures are written all the time."""
     scene = Scene()
-    scene.books.use(1, START_NS, 5)
+    scene.usage.use(1, START_NS, 5)
     scene.faults = ["before"] * 5
-    await scene.rounds.run()
+    await scene.reporter.run()
     await asyncio.sleep(25 * 3_600)
-    scene.books.use(900, START_NS, 7, name="acme")
+    scene.usage.use(900, START_NS, 7, name="acme")
     for account in range(10, 300):
-        scene.books.use(account, START_NS)
-    await scene.rounds.run()
-    scene.books.use(10, START_NS)
+        scene.usage.use(account, START_NS)
+    await scene.reporter.run()
+    scene.usage.use(10, START_NS)
     for account in range(300, 600):
-        scene.books.use(account, START_NS)
-    running = asyncio.create_task(scene.rounds.run())
+        scene.usage.use(account, START_NS)
+    running = asyncio.create_task(scene.reporter.run())
     behind = set()
     while not running.done():
-        state = scene.rounds.tally.state(SENDER_ID, 6, owner="")
+        state = scene.reporter.tally.state(SENDER_ID, 6, owner="")
         behind.add(state.behind.accounts)
         assert ([one.account for one in state.unclear], state.unknown.accounts) == (["cus_1"], 1)
         await asyncio.sleep(0.01)
@@ -160,13 +160,13 @@ async def test_what_people_see_is_whole_at_any_moment() -> None:
 async def test_accounts_without_a_customer_wait() -> None:
     """The others go on; and the account does as soon as its customer is known."""
     scene = Scene()
-    scene.books.use(1, START_NS, 5, name="acme")
-    scene.books.use(2, START_NS, 3)
-    state = (await scene.rounds.run()).state(SENDER_ID, 6, owner="")
+    scene.usage.use(1, START_NS, 5, name="acme")
+    scene.usage.use(2, START_NS, 3)
+    state = (await scene.reporter.run()).state(SENDER_ID, 6, owner="")
     assert (state.unknown.examples, int128.from_bytes(state.unknown.amount)) == (["acme"], 5)
     assert scene.total("cus_2") == 3
     scene.customers[1] = "cus_acme"
-    state = (await scene.rounds.run()).state(SENDER_ID, 6, owner="")
+    state = (await scene.reporter.run()).state(SENDER_ID, 6, owner="")
     assert (state.unknown.accounts, state.behind.accounts, scene.total("cus_acme")) == (0, 0, 5)
 
 
@@ -175,17 +175,17 @@ async def test_a_refused_customer_holds_up_its_account_alone() -> None:
     """The refusal is shown, and not provoked anew before an hour has passed or the customer is another one."""
     scene = Scene()
     scene.account.customers = {"cus_2", "cus_right"}
-    scene.books.use(1, START_NS, 5, name="acme")
-    scene.books.use(2, START_NS, 3)
+    scene.usage.use(1, START_NS, 5, name="acme")
+    scene.usage.use(2, START_NS, 3)
     scene.customers[1] = "cus_wrong"
     for _ in range(3):
-        tally = await scene.rounds.run()
+        tally = await scene.reporter.run()
     assert [one.customer for one in scene.outlet.sent].count("cus_wrong") == 1
     state = tally.state(SENDER_ID, 6, owner="")
     assert state.refused.examples == ["acme: Stripe answered 400: No such customer: 'cus_wrong'"]
     assert scene.total("cus_2") == 3
     scene.customers[1] = "cus_right"
-    await scene.rounds.run()
+    await scene.reporter.run()
     assert scene.total("cus_right") == 5
 
 
@@ -201,16 +201,16 @@ async def test_a_customer_whose_reports_fail_holds_up_nobody_else() -> None:
     scene.outlet.send = fail_one  # type: ignore[method-assign]
     for hour in range(3):
         for account in range(1, 200):
-            scene.books.use(account, START_NS + hour * HOUR)
+            scene.usage.use(account, START_NS + hour * HOUR)
         for _ in range(5):
-            tally = await scene.rounds.run()
+            tally = await scene.reporter.run()
             await asyncio.sleep(60)
         assert sum(scene.account.totals.values()) == 198 * (hour + 1)
         assert tally.state(SENDER_ID, 6, owner="").refused.examples == ["cus_7: Stripe answered 500"]
     is_broken = False
     await asyncio.sleep(600)
     for _ in range(2):
-        await scene.rounds.run()
+        await scene.reporter.run()
     assert scene.total("cus_7") == 3
 
 
@@ -231,9 +231,9 @@ def test_lost_answers_delay_an_account_for_seconds(lost: int) -> None:
         scene.outlet.send = lose  # type: ignore[method-assign]
         for account in range(1, 20):
             for hour in range(4):
-                scene.books.use(account, START_NS + hour * HOUR)
+                scene.usage.use(account, START_NS + hour * HOUR)
         for _ in range(3):
-            await scene.rounds.run()
+            await scene.reporter.run()
             await asyncio.sleep(30)
         assert (failures, scene.total("cus_7"), sum(scene.account.totals.values())) == ([], 4, 76)
 
@@ -256,8 +256,8 @@ async def test_an_account_that_keeps_failing_is_tried_every_ten_minutes() -> Non
     scene.outlet.send = fail_one  # type: ignore[method-assign]
     for _ in range(120):
         for account in range(1, 20):
-            scene.books.use(account, START_NS)
-        await scene.rounds.run()
+            scene.usage.use(account, START_NS)
+        await scene.reporter.run()
         await asyncio.sleep(30)
     pauses_s = [later - earlier for earlier, later in itertools.pairwise(tried_s) if later - earlier >= 30]
     assert pauses_s[0] < 60
@@ -270,10 +270,10 @@ async def test_an_endpoint_that_fails_for_all_gets_few_reports() -> None:
     """Each of them may have arrived, and would be unclear after a day."""
     scene = Scene()
     for account in range(1, 200):
-        scene.books.use(account, START_NS)
+        scene.usage.use(account, START_NS)
     scene.faults = ["before"] * 10_000
     for _ in range(60):
-        await scene.rounds.run()
+        await scene.reporter.run()
         await asyncio.sleep(60)
     assert len({report.identifier for report in scene.outlet.sent}) <= 3
 
@@ -285,7 +285,7 @@ def test_a_refused_key_stops_everything(verdict: Verdict, error: str) -> None:
     async def run() -> None:
         scene = Scene()
         for account in range(1, 50):
-            scene.books.use(account, START_NS)
+            scene.usage.use(account, START_NS)
         sent: list[Report] = []
 
         async def refuse(report: Report) -> Answer:
@@ -293,8 +293,8 @@ def test_a_refused_key_stops_everything(verdict: Verdict, error: str) -> None:
             return Answer(verdict, error)
 
         scene.outlet.send = refuse  # type: ignore[method-assign]
-        tally = await scene.rounds.run()
-        assert (scene.rounds.stopped, tally.last_error, len(sent)) == (error, error, 1)
+        tally = await scene.reporter.run()
+        assert (scene.reporter.stopped, tally.last_error, len(sent)) == (error, error, 1)
         assert scene.steps() == [Step.PLANNED, Step.WITHDRAWN]
 
     run_virtual(run())
@@ -304,11 +304,11 @@ def test_a_refused_key_stops_everything(verdict: Verdict, error: str) -> None:
 async def test_usage_that_comes_too_late_is_shown() -> None:
     """Stripe takes no events that are older than 35 days."""
     scene = Scene()
-    scene.books.use(1, START_NS, 5)
-    await scene.rounds.run()
+    scene.usage.use(1, START_NS, 5)
+    await scene.reporter.run()
     await asyncio.sleep(40 * 86_400)
-    scene.books.use(1, START_NS + HOUR, 2)
-    state = (await scene.rounds.run()).state(SENDER_ID, 6, owner="")
+    scene.usage.use(1, START_NS + HOUR, 2)
+    state = (await scene.reporter.run()).state(SENDER_ID, 6, owner="")
     assert (scene.total("cus_1"), int128.from_bytes(state.expired.amount)) == (5, 2)
     assert (state.expired.examples, state.behind.accounts) == (["cus_1"], 0)
 
@@ -319,11 +319,11 @@ async def test_a_rate_limit_slows_the_sender_down() -> None:
     scene = Scene()
     scene.account = StripeAccount(scene.clock.now_ns, calls_per_second=3)
     scene.outlet = MemoryOutlet(scene.account)
-    scene.rounds = scene.instance()
+    scene.reporter = scene.instance()
     for account in range(1, 200):
-        scene.books.use(account, START_NS)
+        scene.usage.use(account, START_NS)
     for _ in range(20):
-        await scene.rounds.run()
+        await scene.reporter.run()
         await asyncio.sleep(60)
     assert len(scene.account.totals) == 199
     assert scene.account.limited > 10
@@ -336,8 +336,8 @@ async def test_accounts_of_one_customer_take_turns() -> None:
     for account in range(1, 100):
         scene.customers[account] = "cus_shared" if account % 2 else f"cus_{account}"
         for hour in range(3):
-            scene.books.use(account, START_NS + hour * HOUR, name=f"account {account}")
-    await scene.rounds.run()
+            scene.usage.use(account, START_NS + hour * HOUR, name=f"account {account}")
+    await scene.reporter.run()
     assert (scene.total("cus_shared"), len(scene.account.totals)) == (150, 3 * 50)
     assert scene.account.busy == 0
 
@@ -356,11 +356,11 @@ async def test_a_customer_that_others_keep_busy_holds_up_nobody_else() -> None:
 
     scene.outlet.send = keep_busy  # type: ignore[method-assign]
     for account in range(1, 200):
-        scene.books.use(account, START_NS)
-    await scene.rounds.run()
+        scene.usage.use(account, START_NS)
+    await scene.reporter.run()
     assert sum(scene.account.totals.values()) == 198
     assert scene.steps().count(Step.WITHDRAWN) == 1
-    await scene.rounds.run()
+    await scene.reporter.run()
     assert scene.total("cus_7") == 1
 
 
@@ -371,9 +371,9 @@ def test_amounts_beyond_15_digits_go_out_in_parts(sign: int) -> None:
     async def run() -> None:
         scene = Scene(decimals=9)
         amount = sign * 3_500_000_123_456_789
-        scene.books.use(1, START_NS, amount)
-        scene.books.use(1, START_NS + HOUR, 5)
-        await scene.rounds.run()
+        scene.usage.use(1, START_NS, amount)
+        scene.usage.use(1, START_NS + HOUR, 5)
+        await scene.reporter.run()
         assert scene.account.totals["cus_1", START_NS] == amount
         assert scene.total("cus_1") == amount + 5
         assert len(scene.outlet.sent) == 5
@@ -383,20 +383,20 @@ def test_amounts_beyond_15_digits_go_out_in_parts(sign: int) -> None:
 
 @virtual
 async def test_an_immense_amount_holds_up_nobody_for_long() -> None:
-    """An account sends a limited number of reports in a round, and the rest in further ones."""
+    """An account sends a limited number of reports in a run, and the rest in further ones."""
     scene = Scene()
-    scene.books.use(1, START_NS, 250 * 10**15)
+    scene.usage.use(1, START_NS, 250 * 10**15)
     for _ in range(4):
-        await scene.rounds.run()
+        await scene.reporter.run()
     assert scene.total("cus_1") == 250 * 10**15
 
 
 @virtual
-async def test_a_paused_sender_looks_and_sends_nothing() -> None:
+async def test_a_paused_sender_scans_and_sends_nothing() -> None:
     """People see what is behind."""
     scene = Scene(paused="by a person")
-    scene.books.use(1, START_NS, 5)
-    state = (await scene.rounds.run()).state(SENDER_ID, 6, owner="")
+    scene.usage.use(1, START_NS, 5)
+    state = (await scene.reporter.run()).state(SENDER_ID, 6, owner="")
     assert (scene.outlet.sent, int128.from_bytes(state.behind.amount), scene.steps()) == ([], 5, [])
 
 
@@ -404,9 +404,9 @@ async def test_a_paused_sender_looks_and_sends_nothing() -> None:
 async def test_a_sender_of_some_accounts_leaves_the_others_out() -> None:
     """Neither sent nor counted as behind."""
     scene = Scene(account_ids=[2])
-    scene.books.use(1, START_NS)
-    scene.books.use(2, START_NS)
-    tally = await scene.rounds.run()
+    scene.usage.use(1, START_NS)
+    scene.usage.use(2, START_NS)
+    tally = await scene.reporter.run()
     assert ({one.account_id for one in scene.outlet.sent}, tally.left) == ({2}, {2: 0})
 
 
@@ -415,12 +415,12 @@ async def test_a_sender_that_is_stopped_leaves_no_report_open() -> None:
     """Reports that are planned and not sent yet are taken back, and made anew later."""
     scene = Scene()
     for hour in range(60):
-        scene.books.use(1, START_NS + hour * HOUR)
-    running = asyncio.create_task(scene.rounds.run())
+        scene.usage.use(1, START_NS + hour * HOUR)
+    running = asyncio.create_task(scene.reporter.run())
     while len(scene.outlet.sent) < 20:  # noqa: ASYNC110 - time passes by that only
         await asyncio.sleep(0.01)
-    scene.rounds.end()
-    await scene.rounds.idle.wait()
+    scene.reporter.end()
+    await scene.reporter.idle.wait()
     await running
     assert scene.total("cus_1") == len(scene.outlet.sent) < 30
     steps = scene.steps()

@@ -1,4 +1,4 @@
-"""Which instance does a sender's rounds, what the coordinator gets to know, and what pauses a sender."""
+"""Which instance does a sender's runs, what the coordinator gets to know, and what pauses a sender."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tallymark_runtime.coordinator import MemoryCoordinator
 from tallymark_runtime.system.clock import RealClock
 
 from ..alerts_webhook_fakes import Alerts, make_webhooks, until
-from .senders_fakes import SENDER_ID, MemoryBooks, sender_from
+from .senders_fakes import SENDER_ID, MemoryUsage, sender_from
 from .stripe_account import HOUR
 
 
@@ -40,14 +40,14 @@ async def coordinator() -> AsyncIterator[MemoryCoordinator]:
 
 
 class Scene:
-    """A stored sender with usage, and instances that may do its rounds."""
+    """A stored sender with usage, and instances that may do its runs."""
 
     def __init__(self, coordinator: MemoryCoordinator) -> None:
         self.coordinator = coordinator
         self.clock = RealClock()
-        self.books = MemoryBooks(self.clock.now_ns)
+        self.usage = MemoryUsage(self.clock.now_ns)
         self.start_ns = self.clock.now_ns() // HOUR * HOUR - 5 * HOUR
-        self.books.use(1, self.start_ns, 7)
+        self.usage.use(1, self.start_ns, 7)
         self.sent: list[Report] = []
         self.answer = Answer(Verdict.TAKEN)
 
@@ -61,8 +61,8 @@ class Scene:
     def instance(self, falls_here: Callable[[str], bool] = lambda _: True) -> Senders:
         """Return an instance, which isn't started."""
 
-        async def make_books(*_: object) -> MemoryBooks:
-            return self.books
+        async def make_usage(*_: object) -> MemoryUsage:
+            return self.usage
 
         return Senders(
             SendersConfig(node_id="alerts-1", interval_s=0.01),
@@ -70,7 +70,7 @@ class Scene:
             self.clock,
             random.Random(1),
             falls_here,
-            make_books=make_books,
+            make_usage=make_usage,
             make_outlet=lambda *_: self,
         )
 
@@ -102,7 +102,7 @@ class Scene:
 
 @pytest.mark.ci
 async def test_a_sender_moves_with_the_instances(coordinator: MemoryCoordinator) -> None:
-    """The instance to which it falls does its rounds, and notes how far it is behind."""
+    """The instance to which it falls does its runs, and notes how far it is behind."""
     scene = Scene(coordinator)
     await scene.store()
     here = [False, True]
@@ -115,7 +115,7 @@ async def test_a_sender_moves_with_the_instances(coordinator: MemoryCoordinator)
     await until(lambda: instances[0].running and not instances[1].running)
     assert instances[1].reports == 1
     scene.answer = Answer(Verdict.LATER, "no answer", may_be_taken=True)
-    scene.books.use(1, scene.start_ns, 2)
+    scene.usage.use(1, scene.start_ns, 2)
     await until(lambda: len(scene.sent) == 2)
     _, state = await scene.stored_when(lambda _, state: bool(state.last_error))
     assert (state.owner, state.last_error) == ("alerts-1", "no answer")

@@ -1,10 +1,11 @@
-"""Operations: changes of several steps, which gateways finish by themselves (ADR 34).
+"""Operations: multi-step changes that gateways finish by themselves (docs/internals/adr/0034-operations.md).
 
-    calls          submits operations, waits for their ends, and tells readers of them
-    runner         takes operations over, repeats their steps until they end, and reports their progress
-    run            what the steps of one operation work with
-    kinds          for each kind of request: its checks, what it concerns, and its steps
+    calls            submits operations, waits for them to finish, and tells readers about running operations
+    runner           claims operations, retries their steps until they finish, and reports their progress
+    run              the context in which the steps of one operation run
+    kinds            for each kind of request: its validation, what it affects, and its steps
     early_backfills  runs the operation for an SDK whose own backfill would count events twice
 
-The other modules have the steps. Each step can be repeated, so an attempt begins again at the first one, or at the last saved state.
+The other modules contain the steps. Every step is idempotent, so each attempt restarts at the first step, or at the last saved
+state.
 """

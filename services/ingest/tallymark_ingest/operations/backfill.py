@@ -1,12 +1,12 @@
-"""Metrics after the fact: a new metric gets the earlier events of the metric whose events it counts.
+"""The steps of a backfill: a new derived metric gets the earlier events of its source metric.
 
-Each partition says from which offset on every event of the other metric counts for the new one by itself. Such events go on coming in, and
-are left alone. Of the events below that offset, those count already that came when the partition knew the new metric and its source: the
-new metric has an event like each of them in the same record of the log. All others are sent into a load of the new metric, so every event
-counts once.
+Each partition reports the offset from which every source event counts for the derived metric automatically. Such events keep
+arriving, and the backfill ignores them. An event below that offset already counts if the partition knew the derived metric and
+its source when the event arrived: the derived metric then has a matching event in the same log record. All other events are
+copied into a load of the derived metric, so every event counts once.
 
-The offset holds as long as the source stays the same. So the partitions are asked again before the load is applied, and
-the copying begins anew if the metric has changed.
+The offset is valid as long as the source stays the same. The partitions are therefore queried again before the load is applied,
+and the copy restarts if the metric changed.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ async def backfill(run: Run, request: BackfillRequest) -> Outcome:
     schema = await client.metrics.get(code, timeout=STEP_S)
     if schema.source is None or not schema.source.metric:
         raise InvalidRequestError(
-            f"{code!r} counts the events of no other metric: create it with a source that names one"
+            f"{code!r} is not a derived metric: create it with a source that names another metric"
         )
     state = run.saved(_Copying)
     counted = schema.source.metric if state is None else state.begins.source_metric
@@ -93,7 +93,7 @@ async def _check_unerased(run: Run, code: str, version: str) -> None:
         except InvalidRequestError as error:
             if erased_account(error) is not None:
                 raise InvalidRequestError(
-                    f"the earlier backfill of {code!r} has usage of an erased account, which another one would lose. Corrections of "
+                    f"the earlier backfill of {code!r} has usage of an erased account, which a new backfill would lose. Corrections of "
                     f"the source reach {code!r} by themselves; send other events to it"
                 ) from error
         run.heartbeat()
@@ -156,7 +156,7 @@ async def _begins(client: AsyncClient, metric_code: str, counted: str) -> Begins
     if found.source_metric == counted and found.source_offsets.keys() == found.offsets.keys():
         return found
     raise UnavailableError(
-        f"the metric {metric_code!r} was changed while it got its earlier events: call again",
+        f"the metric {metric_code!r} was changed during its backfill: call again",
         code=ErrorCode.CHANGED,
         retriable=False,
     )
@@ -243,7 +243,7 @@ async def _send(client: AsyncClient, batch: list[Event], *, is_again: bool) -> i
         first = refused[0]
         if first.reason == Reason.PERIOD_SEALED:
             raise InvalidRequestError(
-                "the metric's periods are sealed, and take no earlier events: create it without grace_seconds, and set these after "
+                "the metric's periods are sealed, and accept no earlier events: create it without grace_seconds, and set grace_seconds after "
                 "`backfill`"
             )
         if first.reason == Reason.UNKNOWN_METRIC:

@@ -1,4 +1,4 @@
-"""The calls that submit an operation and wait for it, and that keep a reader from seeing a state between two steps."""
+"""Handles the calls that submit and await an operation, and the check that hides its intermediate states from readers."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ class OperationCalls:
         request, name = call.request, call.name
         if not _NAME.fullmatch(name) or isinstance(request, EraseRequest):
             raise InvalidRequestError(
-                "an operation is named after its kind and 16 hexadecimal digits, and is no erasure"
+                "an operation's name must consist of its kind and 16 hexadecimal digits, and the kind can't be an erasure"
             )
         encoded = encode(request)
         if len(encoded) > limits.OPERATION_BYTES_MAX:
@@ -150,7 +150,7 @@ class OperationCalls:
             await self._entry_of(name, request, actor), digest, request, rights_of(actor.grants)
         )
         await check_nodes(
-            self._coordinator, lambda node: node.knows_operations, "runs no operations", ALL_ROLES
+            self._coordinator, lambda node: node.knows_operations, "doesn't support operations", ALL_ROLES
         )
         put = put_record(record)
         others = [one for one in self._catalog.unfinished() if not isinstance(one.request, EraseRequest)]
@@ -279,7 +279,7 @@ class OperationCalls:
         return OperationsRevision(self._catalog.revision)
 
     async def _read_for(self, codes: Sequence[str]) -> list[str]:
-        """Return the metrics whose changes show in a read. The grants and the books of a feature stand for what accounts have used of it."""
+        """Return the metrics whose changes show in a read. A feature's grant and tracking metrics stand for its usage."""
         found = list(codes)
         for feature in {kind_of(code).name_in(code): None for code in codes if kind_of(code) in OF_FEATURES}:
             if item := await self._coordinator.get(feature_key(feature)):

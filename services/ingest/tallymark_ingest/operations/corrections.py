@@ -1,6 +1,6 @@
-"""The steps of a correction, of its revert, and of a single void that needs a recount.
+"""The steps that apply a correction, revert a correction, or void a single event that needs a recount.
 
-A correction that can't be finished is reverted, so that the totals are the old ones.
+A correction that can't be finished is reverted, which restores the previous totals.
 """
 
 from __future__ import annotations
@@ -126,7 +126,7 @@ async def _terms_of(run: Run, terms: CorrectionTerms) -> tuple[CorrectionTerms, 
     if not all(0 <= number < count for number in terms.until) or (
         terms.choice.account_id is not None and len(terms.until) > 1
     ):
-        raise InvalidRequestError("`until` is that of the same choice's preview")
+        raise InvalidRequestError("`until` must come from a preview of the same selection of events")
     return _after_moves(terms, run.partitioning), known
 
 
@@ -245,7 +245,7 @@ async def _plan_of_revert(run: Run, request: RevertRequest, known: Correction) -
     terms, version = known.terms, ""
     if request.account_id is not None and terms.choice.account_id is None:
         raise InvalidRequestError(
-            f"the correction {terms.name!r} is of all accounts, and can only be reverted for all: name no account"
+            f"the correction {terms.name!r} covers all accounts, and can only be reverted for all: don't name an account"
         )
     if terms.with_load and known.erased_accounts and known.reverted_at is None:
         raise InvalidRequestError(

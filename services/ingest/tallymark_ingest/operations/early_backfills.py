@@ -1,6 +1,7 @@
-"""The backfill of an early SDK, which would count events twice that come while it copies earlier ones.
+"""Replaces the backfill of an early SDK release, which would double-count events that arrive while it copies earlier events.
 
-That SDK names no versions of loads. Its version stays incomplete, so that it never counts; its last call runs the operation instead.
+That SDK doesn't name load versions. Its version stays incomplete, so it never counts; the SDK's last call runs the operation
+instead.
 """
 
 from __future__ import annotations
@@ -57,5 +58,5 @@ async def answer_early(
             OperationSubmit(f"backfill-{mark}", BackfillRequest(code), 1_000), actor
         )
         if not status.entry.finished_ns:
-            raise UnavailableError(f"the operation {status.entry.name} goes on by itself")
+            raise UnavailableError(f"the operation {status.entry.name} continues in the background")
     return None

@@ -1,4 +1,4 @@
-"""The steps of an erasure. Stores and alerts instances clear their own data; the operation repeats the gateway's part, and waits for them."""
+"""The steps of an erasure: retry the gateway's part, and wait for stores and alerts instances to clear their own data."""
 
 from __future__ import annotations
 

@@ -1,13 +1,14 @@
-"""Moving the credits of a joined account, and moving them back.
+"""Moves a joined account's credits to the account that it is joined into, and back.
 
-Two accounts may lie in different partitions, so no record can take from the one and give to the other. A move has two steps, each of
-which counts once, whoever repeats it:
+The two accounts may be in different partitions, so no single record can debit one and credit the other. A move has two steps,
+each of which takes effect once, whichever process retries it:
 
-1. The amount of the grant becomes 0. Its usage stays granted, so nothing is left.
-2. The other account gets a grant of what the first step has taken, from the time of that step on. The id of that grant is used once for ever.
+1. The grant's amount is set to 0. Its past usage stays covered, so nothing remains.
+2. The other account gets a grant of the amount that step 1 removed, from the time of step 1. That grant's id is never reused.
 
-Between the steps the credits are in neither account. The amount that the first step has taken follows from the grant's events and its balance.
-Where a recount finds that more or less was used before the move, `rebalance` revises the new grant, from its start on.
+Between the steps the credits are in neither account. The amount that step 1 removed is derived from the grant's events and its
+balance. If a recount finds that more or less was used before the move, `rebalance` revises the new grant, effective from its
+start.
 """
 
 from __future__ import annotations
@@ -168,7 +169,7 @@ async def _move(source: _Grants, offset: int, target: _Grants, name: str) -> Sto
     if await source.balance(offset) is None:
         return None
     made = await source.made_at(offset)
-    assert made.id is not None, "`made_at` has looked"
+    assert made.id is not None, "`made_at` has checked"
     closing = change_event(source.account, feature, made.id, amount=0, id=f"{name}/out")
     granted(await client.ingest(closing, timeout=timeout), feature)
     had, closed_ns = await _amount_before(source, made, f"{name}/out")

@@ -1,4 +1,4 @@
-"""The steps of a join and of a separation: the change itself, then the move of the credits."""
+"""The steps that join or separate accounts: first change the join, then move the credits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Steps that switch loads."""
+"""The steps that apply and revert loads."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def apply_loads(run: Run, request: LoadsRequest) -> Outcome:
         run.advance(done, len(request.versions))
     if failures:
         raise NotFoundError(
-            f"the load {request.name!r} is applied to all its metrics but {', '.join(failures[:3])}"
+            f"the load {request.name!r} is applied to all its metrics except {', '.join(failures[:3])}"
         )
     return Outcome(is_new)
 
@@ -59,7 +59,7 @@ def applicable(info: LoadInfo, version: str) -> str:
     are_complete = {info.code: True} | {one.code: one.is_complete for one in info.versions}
     if version not in are_complete:
         raise NotFoundError(
-            f"the load {info.name!r} doesn't have this version any more: a later one took its place, or it was discarded"
+            f"the load {info.name!r} doesn't have this version any more: a later version replaced it, or it was discarded"
         )
     if not are_complete[version]:
         raise InvalidRequestError(

@@ -1,4 +1,4 @@
-"""The steps that close a month's bills; a query node makes each. Other operations on the accounts come before or after."""
+"""The steps that close a month's bills; a query node executes each step. Other operations on the same accounts run before or after."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def _with_page(state: _State, page: ClosingResult) -> _State:
     known = state.result
     if len(known.unanswered) + len(page.unanswered) > _UNANSWERED_MAX:
         raise InvalidRequestError(
-            f"more than {_UNANSWERED_MAX:,} bills can't be made, as this one: {page.unanswered[0].reason}"
+            f"more than {_UNANSWERED_MAX:,} bills can't be computed, for example: {page.unanswered[0].reason}"
         )
     # The coordinator keeps no names of accounts.
     unanswered = [

@@ -1,4 +1,4 @@
-"""One gateway's run of an operation: its record, its saved state and its progress."""
+"""The context of an operation while one gateway runs it: its record, its saved state and its progress."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def is_transient(error: TallymarkError) -> bool:
 
 
 class TakenOverError(Exception):
-    """The operation's lease has run out, so another gateway may be running the operation."""
+    """The operation's lease has expired, so another gateway may be running the operation."""
 
 
 class Outcome(NamedTuple):

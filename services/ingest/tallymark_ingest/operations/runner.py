@@ -1,7 +1,8 @@
-"""Taking operations over, and running them to their ends.
+"""Claims operations and runs them to completion.
 
-Every gateway follows the records. It claims an operation that has no owner and whose turn has come, under a lease. The gateway that took
-the submission claims at once, and the others a moment later. Operations on the same metric and account run in the order of their submission.
+Every gateway watches the operation records. Under a lease, it claims an operation that has no owner and isn't blocked. The
+gateway that received the submission claims at once, and the others a moment later. Operations on the same metric and account
+run in submission order.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The steps that settle adjustments of several metrics and partitions."""
+"""The steps that settle adjustments across several metrics and partitions."""
 
 from __future__ import annotations
 

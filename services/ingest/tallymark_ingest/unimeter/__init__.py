@@ -1,6 +1,6 @@
-"""Unimeter's clients at the gateway's port: their protocol, translated into calls of the SDK.
+"""Serves Unimeter clients on the gateway's port, by translating their protocol into SDK calls.
 
-`layout` has the bytes, `requests` cuts a connection's bytes into requests, `events`, `schemas` and `usage` read and write the
-payloads. These are pure. `connection` is a client's connection, which answers in order; `calls` asks the cluster for the answers,
-and `alert_pushes` sends new alerts.
+`layout` defines the wire format, `requests` splits a connection's bytes into requests, and `events`, `schemas` and `usage`
+decode and encode the payloads. These modules are pure. `connection` handles one client and responds in request order, `calls`
+executes requests against the cluster, `ingestion` stores events, and `alert_pushes` pushes new alerts.
 """

@@ -1,4 +1,4 @@
-"""New alerts for the Unimeter clients that have asked for them: one subscription serves all connections."""
+"""Pushes new alerts to the Unimeter clients that requested them. One subscription serves all connections."""
 
 from __future__ import annotations
 

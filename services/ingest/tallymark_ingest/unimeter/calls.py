@@ -1,6 +1,6 @@
-"""What Unimeter's clients ask for, asked of the cluster by the SDK.
+"""Executes the requests of Unimeter clients against the cluster, through the SDK.
 
-The protocol knows no keys, so nothing is served once the cluster requires them. The SDK's client shows no key either.
+The protocol doesn't support keys, so nothing is served once the cluster requires them. The SDK client sends no key either.
 """
 
 from __future__ import annotations
@@ -194,7 +194,7 @@ class UnimeterCalls:
 
     def _check_open(self) -> None:
         if self._access is not None and not self._access.is_open_to(None):
-            raise NotAllowedError("this cluster asks for keys, which Unimeter's clients can't show")
+            raise NotAllowedError("this cluster requires keys, which Unimeter's clients can't send")
 
     def _is_news(self, text: str) -> bool:
         """Return whether to log a text: once a minute, so that a client that goes on failing fills no log."""
@@ -266,7 +266,7 @@ class UnimeterCalls:
                 if attempt == PUT_TRIES:  # before, another client may have changed the metric meanwhile
                     raise
         else:
-            raise UnavailableError(f"the metric {put.schema.code!r} is being deleted again and again")
+            raise UnavailableError(f"the metric {put.schema.code!r} keeps being deleted by other calls")
         return Status.OK, b""
 
     async def _delete_metric(self, _: UnimeterConnection, payload: bytes) -> Answer:

@@ -1,7 +1,8 @@
-"""A Unimeter client's connection: requests in, and answers out in the order of the requests.
+"""A Unimeter client's connection: reads requests, and sends responses in request order.
 
-Clients have many requests under way. Requests that store events run side by side, and so do questions. A request of another sort waits
-until all before it are done, so that a question counts the events that were sent before it. A change of a metric runs alone.
+Clients pipeline many requests. Requests that store events run concurrently, as do queries. A request of a different kind waits
+until all earlier requests are done, so that a query includes the events that were sent before it. A change to a metric runs
+alone.
 """
 
 from __future__ import annotations
@@ -101,7 +102,7 @@ class UnimeterConnection(OtherConnection):
             while len(self._slots) < REQUESTS_MAX and (request := self._requests.next()) is not None:
                 self._add(request)
         except RemoteProtocolError as error:
-            _log.warning("cut a connection: %s", error.message, extra={"peer": self.peer_name()})
+            _log.warning("closed a connection: %s", error.message, extra={"peer": self.peer_name()})
             self.abort_transport()
             return
         self.count_buffered(self._requests.buffered_bytes)

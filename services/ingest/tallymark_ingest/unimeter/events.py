@@ -1,12 +1,12 @@
-"""The events of a request as columns. Pure.
+"""Decodes the events of a Unimeter request into columns. Pure.
 
-An event is a row of 96 bytes, and so is a property. A request's events of one metric become one `Batch`; events with a time are in a
-batch of their own, because they have ids. Python runs for each distinct metric and property, not for each event.
+Each event and each property is a row of 96 bytes. A request's events of one metric become one `Batch`; events with a timestamp
+get a separate `Batch`, because they have ids. Python code runs once per distinct metric and property, not per event.
 
-**Ids.** The protocol has none, and clients repeat a request whose answer was lost. So an event with a time has an id made of all that
-it says, and of its number among the equal events of its request: a repeated request counts once, and equal events of one
-request count each. The id holds the parts themselves, since no other event may ever have it. An event without a time is another
-one with each request, and has no id.
+**Ids.** The protocol has no event ids, and clients retry a request whose response was lost. An event with a timestamp therefore
+gets an id made of its whole content and its index among the identical events of its request: a retried request counts once, and
+identical events in one request each count. The id contains these fields verbatim, because it must never collide with another
+event's id. An event without a timestamp is a new event in every request, and has no id.
 """
 
 from __future__ import annotations
@@ -123,7 +123,7 @@ def _metrics_of(fields: Words) -> tuple[list[str], Numbers]:
     first, numbers = _distinct(fields)
     if len(first) > limits.CHUNK_METRICS_MAX:
         raise InvalidRequestError(
-            f"a request names {len(first)} metrics: at most {limits.CHUNK_METRICS_MAX} are taken"
+            f"a request names {len(first)} metrics: at most {limits.CHUNK_METRICS_MAX} are allowed"
         )
     # Fields may differ behind their text.
     codes: dict[str, int] = {}
@@ -136,7 +136,7 @@ def _sets_of(rows: Words, counts: Numbers) -> tuple[list[dict[str, str]], Number
     numbers = np.zeros(len(counts), np.int64)
     count = int(counts.sum())
     if count != len(rows):
-        raise InvalidRequestError(f"the events have {count} properties, and the request {len(rows)}")
+        raise InvalidRequestError(f"the events have {count} properties, but the request contains {len(rows)}")
     if not len(rows):
         return [], numbers
     first, kinds = _distinct(rows)

@@ -1,7 +1,7 @@
-"""Storing the events of one request by the SDK, and the answer to it.
+"""Stores the events of one Unimeter request through the SDK, and builds the response.
 
-The SDK resends chunks under their identities, so no retry in here counts an event twice. Events are durable before the answer, also
-where a client asks for asynchronous delivery: it couldn't tell an event that a crash has lost.
+The SDK resends chunks under their identities, so no retry here counts an event twice. Events are durable before the response,
+even if the client requests asynchronous delivery: the client couldn't detect that a crash lost an event.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Sent(NamedTuple):
         if self.receipt is None:
             return self.refusal
         rejected = self.receipt.rejected
-        return rejected[0].message if rejected else "an event with its id has other content"
+        return rejected[0].message if rejected else "an event with the same id has different content"
 
     @property
     def is_open(self) -> bool:

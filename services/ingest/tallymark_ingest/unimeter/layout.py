@@ -1,15 +1,16 @@
-"""The bytes of Unimeter's protocol: structures, numbers and texts.
+"""The wire format of Unimeter's protocol: structures, constants and strings.
 
-A request is a header of 16 bytes and a payload; an answer, a header of 12 bytes and a payload. All integers are little-endian::
+A request is a 16-byte header and a payload; a response is a 12-byte header and a payload. All integers are little-endian::
 
-    request  0  u32  magic                     answer  0  u8   status; of a push its type
+    request  0  u32  magic                   response  0  u8   status; for a push, its type
              4  u8   version, 1                        1  3 bytes 0
              5  u8   type (`Kind`)                     4  u32  request id; 0: a push
              6  u16  partition, not used here          8  u32  payload length
              8  u32  payload length
             12  u32  request id
 
-Texts are UTF-8 in fields of fixed width, up to the first zero byte. Clients cut long texts within a character.
+Strings are UTF-8 in fixed-width fields, and end at the first zero byte. Clients may truncate a long string in the middle of a
+character.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Cutting a connection's bytes into requests. Pure.
+"""Splits a Unimeter connection's byte stream into requests. Pure.
 
-Requests are taken one by one, so that a client that sends many small ones at once is answered at its own pace. The payload of a
-request above the limit is read over, not kept, so that the next request is found.
+Requests are taken one at a time, so a client that sends many small requests at once is answered at its own pace. The payload of
+an oversized request is read and discarded, so that the next request can be found.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class Requests:
         if first != FIRST_BYTES:
             raise RemoteProtocolError(f"a request begins with {first.hex()}, not with {FIRST_BYTES.hex()}")
         if length > PAYLOAD_BYTES_MAX:
-            problem = f"a request of {length} bytes: at most {PAYLOAD_BYTES_MAX} are taken"
+            problem = f"a request of {length} bytes: at most {PAYLOAD_BYTES_MAX} are allowed"
             self._skipped = Request(kind, request_id, b"", problem)
             here = min(length, len(buffer) - REQUEST.size)
             del buffer[: REQUEST.size + here]

@@ -1,4 +1,4 @@
-"""Metrics as Unimeter's clients write and read them. Pure."""
+"""Converts between metric schemas and Unimeter's encoding of metrics. Pure."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def put_of(payload: bytes) -> Put:
 
 def _part(part: Struct, payload: bytes, place: int) -> tuple[Any, ...]:
     if place + part.size > len(payload):
-        raise InvalidRequestError(f"a metric of {len(payload)} bytes is shorter than it says")
+        raise InvalidRequestError(f"a metric of {len(payload)} bytes is shorter than its declared length")
     return part.unpack_from(payload, place)
 
 

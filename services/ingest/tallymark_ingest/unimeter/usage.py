@@ -1,4 +1,4 @@
-"""Questions for usage, events and alerts as Unimeter's clients send them, and the answers. Pure."""
+"""Decodes Unimeter queries for usage, events and alerts, and encodes the responses. Pure."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _OVERLAP_NS: Final = 60 * 10**9  # of two lists of alerts: partitions store aler
 
 
 class Question(NamedTuple):
-    """What usage of which account a client asks for."""
+    """A client's query for an account's usage."""
 
     account_id: int
     start_ns: int
@@ -51,7 +51,9 @@ class Question(NamedTuple):
 
 def _read(layout: Any, payload: bytes) -> tuple[Any, ...]:
     if len(payload) < layout.size:
-        raise InvalidRequestError(f"a question of {len(payload)} bytes: it has at least {layout.size}")
+        raise InvalidRequestError(
+            f"a query of {len(payload)} bytes is too short: the minimum is {layout.size}"
+        )
     found: tuple[Any, ...] = layout.unpack_from(payload)
     return found
 
@@ -67,7 +69,7 @@ def question_of(payload: bytes, *, is_breakdown: bool = False) -> Question:
     account_id, start_ns, end_ns, code, count = _read(USAGE, payload)
     size = NAME_BYTES if is_breakdown else DIMENSION.size
     if len(payload) < USAGE.size + count * size:
-        raise InvalidRequestError(f"a question of {len(payload)} bytes is shorter than it says")
+        raise InvalidRequestError(f"a query of {len(payload)} bytes is shorter than its declared length")
     parts = [payload[place : place + size] for place in range(USAGE.size, USAGE.size + count * size, size)]
     filters = []
     if not is_breakdown:

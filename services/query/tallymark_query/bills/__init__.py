@@ -1,11 +1,11 @@
-"""Bills: the one answer to what an account is billed for one of its periods (ADR 36).
+"""Bills: the single source of what an account is billed for in a billing period (docs/internals/adr/0036-bills.md).
 
-calls         the calls, and who may see what
-reader        the bills of a store's answer, with joined accounts and adjustments
-joined_lines  the lines of accounts that joins concern
-differences   an adjustment: the line as it would be now, less the closed line, less earlier adjustments
-reviews       finding the adjustments that are due
-senders       the part of an adjustment that a sender reports
-surroundings  joins, operations and senders, from the coordinator
-closing       the steps that close a month
+calls         handles the calls, and checks what the caller may see
+reader        completes the bills in a store's response with joined accounts and adjustments
+joined_lines  computes the lines of accounts that are affected by joins
+differences   computes an adjustment: the line's current value, minus the closed line, minus earlier adjustments
+reviews       finds the adjustments that are due
+senders       determines the part of an adjustment that a sender reports
+dependencies  reads joins, operations and senders from the coordinator
+month_close   the steps that close a month
 """

@@ -1,4 +1,4 @@
-"""The calls about bills that a query node answers."""
+"""Handles a query node's calls about bills."""
 
 from __future__ import annotations
 

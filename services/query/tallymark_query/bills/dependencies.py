@@ -1,4 +1,4 @@
-"""What bills depend on at the coordinator: joins, operations and senders."""
+"""Reads the coordinator state that bills depend on: joins, operations and senders."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The adjustments that a bill is due: each closed line as it would be now, less the closed line, less its earlier adjustments. Pure."""
+"""Computes a bill's due adjustments: each closed line's current value, minus its closed value, minus its earlier adjustments. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The lines of an account that joins concern. Its store has read the account's own events, and has said which lines the bill may have."""
+"""Computes the bill lines of an account that is affected by joins.
+
+The account's store has already read the account's own events, and listed the lines that the bill may have.
+"""
 
 from __future__ import annotations
 

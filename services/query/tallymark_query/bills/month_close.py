@@ -1,8 +1,8 @@
-"""The steps that close a month. An operation makes them in this order, and may repeat each.
+"""The steps that close a month. An operation runs them in this order, and may retry each step.
 
-begin   the partitions mark from now on what reaches into the month
-page    the next bills of a partition are read, and stored as they are, with the adjustments that stand on them
-end     all other bills of the partition are closed without lines
+begin   the partitions start to mark changes that affect the month
+page    the next bills of a partition are read and stored unchanged, with the adjustments that appear on them
+end     all remaining bills of the partition are closed without lines
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Closing:
         if call.step == "page":
             return await self._page(call, joins)
         if call.end is None:
-            raise InvalidRequestError("the last step of a closing says what was closed")
+            raise InvalidRequestError("the last step of closing a month must state what was closed")
         joined = sorted(account for account in joins.accounts if self._reader.home(account) == call.partition)
         changed = await self._change(call.partition, msgspec.structs.replace(call.end, joined=joined))
         return ClosingResult(is_new=changed.is_new)
@@ -117,7 +117,7 @@ class Closing:
         )
         if (await self._change(partition, call)).refused:
             raise UnavailableError(
-                "some of the bills were closed, or have got another period, since they were read"
+                "some of the bills were closed, or their period changed, after they were read"
             )
 
     async def _change(self, partition: int, call: BillsStore | BillsChange) -> BillsChanged:

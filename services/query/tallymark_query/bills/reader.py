@@ -1,4 +1,4 @@
-"""The bills of a store's answer as their accounts get them: with the accounts that are joined into them, and with their adjustments."""
+"""Reads bills from a store, and completes them with the usage of joined accounts and with adjustments."""
 
 from __future__ import annotations
 

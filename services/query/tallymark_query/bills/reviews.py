@@ -1,7 +1,7 @@
-"""Reviews: the closed lines of marked accounts are compared with the present, and the differences stored as adjustments.
+"""Reviews: compares the closed lines of marked accounts with their current totals, and stores the differences as adjustments.
 
-A store refuses adjustments that were worked out before another review of the account, and keeps a mark whose cause is later than the review's read.
-So any number of query nodes may review at once, and may die at any step.
+A store refuses adjustments that were computed before another review of the account, and keeps an account marked if it changed
+after the review read it. Any number of query nodes can therefore review concurrently, and may crash at any step.
 """
 
 from __future__ import annotations

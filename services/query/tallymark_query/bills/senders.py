@@ -1,4 +1,4 @@
-"""Which part of an adjustment a sender reports as usage of its hours, so that no bill has that part as well."""
+"""Determines which part of an adjustment a sender reports as hourly usage, so that no bill includes that part a second time."""
 
 from __future__ import annotations
 
