@@ -45,7 +45,7 @@ async def test_the_go_client_works(node, tmp_path):
     program = (MODULE / "quickstart/main.go").read_text()
     refund = (MODULE / "examples/refund.go").read_text().partition("\n)\n\n")[2]  # behind its imports
     for snippet in (program, refund):
-        assert f"```go\n{snippet}```" in (ROOT / "docs/go.md").read_text()
+        assert f"```go\n{snippet}```" in (ROOT / "docs/reference/go.md").read_text()
     (tmp_path / "main.go").write_text(program.replace("localhost:7080", node.api_address))
     (tmp_path / "go.mod").write_text(
         f"module program\n\ngo 1.22\n\nrequire tallymark v0.0.0\n\nreplace tallymark => {MODULE}\n"

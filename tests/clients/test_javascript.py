@@ -27,7 +27,7 @@ from .javascript import INSTALLED, PACKAGE, PROGRAMS, ROOT, install, run, starte
 pytestmark = pytest.mark.ci
 
 BLOCK = re.compile(r"^```js\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-EXAMPLES = BLOCK.findall((ROOT / "docs/javascript.md").read_text())
+EXAMPLES = BLOCK.findall((ROOT / "docs/reference/javascript.md").read_text())
 PAGE = "".join(EXAMPLES)
 SAID = [found.split(",")[0] for found in re.findall(r"console\.log\(.*; // (.*)", PAGE)]
 BIN = INSTALLED / "node_modules/.bin"

@@ -30,7 +30,7 @@ from .javascript import PACKAGE, PROGRAMS, ROOT, run
 
 pytestmark = pytest.mark.ci
 
-PAGE = (ROOT / "docs/opentelemetry.md").read_text()
+PAGE = (ROOT / "docs/guides/opentelemetry.md").read_text()
 NOW = time.time_ns()
 TYPE = [DimensionFilter(key="type")]
 

@@ -51,9 +51,9 @@ async def test_an_alert_is_posted_with_a_signature_that_verifies(coordinator: Me
         await webhooks.close()
 
 
-DOCS = Path(__file__).resolve().parents[3] / "docs"
-PAGE = (DOCS / "webhooks.md").read_text(encoding="utf-8")
-DEPLOY_PAGE = (DOCS / "deploy.md").read_text(encoding="utf-8")
+ROOT = Path(__file__).resolve().parents[3]
+PAGE = (ROOT / "docs/reference/webhooks.md").read_text(encoding="utf-8")
+DEPLOY_PAGE = (ROOT / "docs/reference/deployment.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.ci
@@ -119,8 +119,8 @@ def test_the_page_says_what_the_code_does() -> None:
     ):
         assert said in " ".join(PAGE.split()), said
     for said in (
-        f"at most {write_quota.WRITTEN_BYTES_PER_HOUR // 2**20} MiB an hour of it",
-        f"where {write_quota.LESS_FROM:.0%} of the quota are in use",
-        f"nothing from {write_quota.NOTHING_FROM:.0%} on, or where the file has {write_quota.FILE_NOTHING_FROM:.0%}",
+        f"at most {write_quota.WRITTEN_BYTES_PER_HOUR // 2**20} MiB of progress an hour",
+        f"once {write_quota.LESS_FROM:.0%} of the quota is in use",
+        f"nothing once {write_quota.NOTHING_FROM:.0%} is in use, or the file has reached {write_quota.FILE_NOTHING_FROM:.0%}",
     ):
         assert said in " ".join(DEPLOY_PAGE.split()), said
