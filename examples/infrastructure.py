@@ -1,7 +1,8 @@
-"""Meter infrastructure: machine hours by provider and region, with late reports and repeated ones.
+"""Meter infrastructure: machine hours by provider and region, with late and duplicate reports.
 
-An agent reports when a machine starts (+1) and stops (-1), and Tallymark counts the time in between. Reports come late and sometimes
-twice. The event id has the machine and the time, so a repeat counts once.
+An agent reports when a machine starts (+1) and stops (-1), and Tallymark counts the time in between. Reports arrive
+late and sometimes twice. The event id contains the machine and the time, so a duplicate counts once.
+
 Run it against a server (`tallymark dev`): python examples/infrastructure.py [host:port]
 """
 
@@ -47,7 +48,7 @@ FLEET = [  # machine, provider, region, running hours a day
 
 
 def reports(days: int) -> list[Event]:
-    """Return the agent's reports: one whenever a machine has started or stopped."""
+    """Return the agent's reports: one for each start or stop of a machine."""
     events = []
     for machine, provider, region, hours in FLEET:
         changes = [(START, 1)]  # a machine that runs all day needs no further report
@@ -73,11 +74,11 @@ def main(address: str) -> dict[str, Decimal]:
 
         first = client.ingest(reports(days=20))
         print(f"days 1-20:          {first.n_stored} stored, {first.n_duplicates} known")
-        # The agent has lost its position and starts again. Events that were counted before don't count again.
+        # The agent lost its position and resends everything. Events that are already stored don't count again.
         again = client.ingest(reports(days=31))
         print(f"days 1-31, resent:  {again.n_stored} stored, {again.n_duplicates} known")
 
-        # March as on the customer's invoice, in the metric's zone. Any other range is as exact.
+        # March in the metric's time zone, as on the customer's invoice. Any other range is just as exact.
         march = Period.between("2025-03-01T00:00:00+01:00", "2025-04-01T00:00:00+02:00")
         total = client.query(CUSTOMER, COMPUTE.code, march)
         print(f"March: {total.total} hours")

@@ -1,26 +1,26 @@
--- The events that a server took after the backup that replaces its data: this writes them to missing.jsonl.
+-- Exports the events that a server stored after its last backup to missing.jsonl, so that you can load them after a restore.
 --
--- The old data directory's archive has all of them but the last minutes (`archive_interval_seconds`). Stop the old server, restore
--- the backup, start the new server, and create the metrics that are younger than the backup. Then, with the two paths below
--- changed to yours, the names of all metrics that count another one's events, and a --property for each dimension and each other
+-- The old data directory's archive contains all of these events except the last few minutes (`archive_interval_seconds`). Stop the
+-- old server, restore the backup, start the new server, and create the metrics that are newer than the backup. Below, set your two
+-- paths and the names of all derived metrics. Then run these commands, with one --property for each dimension and each other
 -- property of your events:
 --
 --   duckdb < missing_events.sql
 --   tallymark ingest missing.jsonl --metric-column metric --account account --value value --time time_ns --time-unit ns --id id --operation operation --property region=dimensions.region
 --   tallymark cluster end-restore
 --
--- Load the file before applications send anything again: then nothing counts twice, however often it is loaded. Loads, grants
--- and the voiding of events are not in it: "Ending a restore" in docs/operations.md says how they come back.
+-- Load the file before applications resend anything: then no event counts twice, however often you load the file. The file contains
+-- no loads, grants or voids; docs/guides/back-up-and-restore.md explains how to recover those.
 --
--- - An event that is loaded without one of its properties never gets it, and the application's repeat of it is a conflict.
--- - Ids that were bytes, UUIDs or numbers are texts in the file: an application's repeats of these events are not recognised.
--- - New usage under a voided event's id has an id such as `again 1:91` in the file. If the voided event is younger than the backup, an
---   application's repeat of the new usage counts twice.
--- - Where a metric's code was deleted and created again, choose the rows by `metric_uid` as well.
--- - With `archive_url`, "A home elsewhere" in docs/archive.md has another statement for `files`.
+-- - An event that is loaded without one of its properties never gets that property, and the application's retry is a conflict.
+-- - Ids that were bytes, UUIDs or numbers are strings in the file, so an application's retries of these events aren't recognised.
+-- - New usage that reused a voided event's id has an id such as `again 1:91` in the file. If the voided event is newer than the
+--   backup, an application's retry of the new usage counts twice.
+-- - If a metric was deleted and created again under the same code, also filter the rows by `metric_uid`.
+-- - With `archive_url`, use the statement for `files` from the section on remote storage in docs/reference/archive.md.
 SET VARIABLE old_directory = 'old';
 SET VARIABLE backup = '/backups/tallymark/backups/00000012.json';
-SET VARIABLE counting_others = ['jobs_by_plan']; -- the server counts for them again
+SET VARIABLE counting_others = ['jobs_by_plan']; -- derived metrics, which the server derives again
 
 SET VARIABLE files = (
     SELECT list(replace(filename, 'MANIFEST.json', f.name))

@@ -1,10 +1,11 @@
-"""A gateway for a language model: customers pay in advance, and no answer costs more than they have.
+"""A prepaid gateway for a language model: no response costs more than the customer's remaining credits.
 
-What an answer costs is known at its end. So the gateway reserves the most that a request may cost, and at the end records the
-tokens that were really sent. The rest is free again at once. Parallel requests of one customer can't spend a credit twice.
+The cost of a response is known only when it ends. The gateway therefore reserves the maximum cost of a request, and
+then records the tokens that it actually sent. The rest of the reservation is released immediately. Concurrent requests
+from one customer can't spend the same credit twice.
 
-A customer who hangs up in the middle of an answer pays for the tokens that were sent. If the gateway itself dies, the reservation
-expires after ten minutes.
+A customer who disconnects in the middle of a response pays for the tokens that were sent. If the gateway itself
+crashes, the reservation expires after ten minutes.
 
 Run it against a server (`tallymark dev`): python examples/model_gateway.py [host:port]
 """
@@ -36,19 +37,19 @@ METRICS = [
     MetricSchema(code=code, agg_type=AggType.SUM, period_type=PeriodType.CALENDAR)
     for code in ("tokens_in", "tokens_out")
 ]
-OUT_CREDITS = 3  # for a token of an answer; a token of a question costs one
+OUT_CREDITS = 3  # per output token; an input token costs one credit
 CREDITS = Feature(code="credits", draws=[Draw("tokens_in"), Draw("tokens_out", OUT_CREDITS)])
 ANSWER_TOKENS_MAX = 20
 
 
 class Model:
-    """Stands for a language model: it repeats the question until its answer has ten tokens."""
+    """A fake language model that repeats the prompt until the response is ten tokens long."""
 
     def __init__(self) -> None:
         self.pause_after = 0  # tokens; 0: the model doesn't pause
 
     async def answer(self, question: str) -> AsyncIterator[str]:
-        """Yield the tokens of an answer."""
+        """Yield the tokens of a response."""
         for number, word in enumerate(itertools.islice(itertools.cycle(question.split()), 10), start=1):
             yield f"{word} "
             if number == self.pause_after:
@@ -57,7 +58,7 @@ class Model:
 
 @contextlib.asynccontextmanager
 async def gateway(client: AsyncClient, model: Model) -> AsyncIterator[str]:
-    """Serve on a free port of loopback; yield the URL."""
+    """Serve on a free loopback port, and yield the URL."""
 
     async def complete(request: web.Request) -> web.StreamResponse:
         question = await request.text()
@@ -78,7 +79,7 @@ async def gateway(client: AsyncClient, model: Model) -> AsyncIterator[str]:
 
     app = web.Application()
     app.router.add_post("/", complete)
-    # aiohttp cancels the handler of a customer who hangs up. The reservation is settled all the same.
+    # aiohttp cancels the handler of a customer who disconnects. The reservation is still settled.
     runner = web.AppRunner(app, handle_signals=False, handler_cancellation=True)
     await runner.setup()
     try:
@@ -91,8 +92,8 @@ async def gateway(client: AsyncClient, model: Model) -> AsyncIterator[str]:
 
 
 async def run(address: str) -> dict[str, int]:
-    """Buy credits, ask until they are used up; return the credits left after each step."""
-    customer = f"customer-{secrets.token_hex(4)}"  # another run has a new one
+    """Buy credits and send requests until the credits run out. Return the credits left after each step."""
+    customer = f"customer-{secrets.token_hex(4)}"  # a new customer for each run
     model = Model()
     async with AsyncClient([address]) as client:
 
@@ -107,7 +108,7 @@ async def run(address: str) -> dict[str, int]:
                 await client.metrics.create(metric)
         with contextlib.suppress(AlreadyExistsError):
             await client.features.create(CREDITS)
-        for _ in range(2):  # the payment provider calls twice
+        for _ in range(2):  # the payment provider's notification arrives twice
             await client.grant(customer, CREDITS.code, 100, id="payment-1")
         found = {"bought": await left()}
         async with gateway(client, model) as url, ClientSession(headers={"X-Account": customer}) as session:

@@ -1,11 +1,12 @@
-"""An API with four plans: middleware for any ASGI application, which answers 429 once a customer's plan is used up.
+"""An API with four plans: ASGI middleware that responds with 429 once a customer's plan is used up.
 
-Each request takes one call of the feature `api_calls`. Taking records the request and checks the limit in one step, so requests
-at the same time can't pass the limit together. The middleware is the same for all plans: the free plan is the feature's default, a
-plan with overage is a monthly grant with a soft limit, and prepaid calls are a grant that comes once. Seats are a feature of their own.
+Each request takes one call from the feature `api_calls`. A take records the request and checks the limit in one step,
+so concurrent requests can't exceed the limit together. The middleware is the same for all plans. The free plan is the
+feature's default allowance, a plan with overage is a monthly grant with a soft limit, and prepaid calls are a one-time
+grant. Seats are a separate feature.
 
-If the meter doesn't answer in time, requests are served, and counted later: the middleware prefers that to refusing customers
-who pay. With `otherwise=False` it would refuse them.
+If Tallymark doesn't respond in time, the middleware serves the request, which is counted later. That avoids refusing
+paying customers. With `otherwise=False` the middleware refuses the request instead.
 
 Run it against a server (`tallymark dev`): python examples/plan_limits.py [host:port]
 """
@@ -38,13 +39,13 @@ SEATS = Feature(code="api_seats", default=Allowance(1, None))
 
 
 class PlanLimits:
-    """Serves a customer's requests as long as its plan has calls left.
+    """Serves a customer's requests as long as the customer's plan has calls left.
 
     Args:
         app: the application.
         client: a connected client.
         account_of: returns the account of a request.
-        answer_seconds: for which a request waits for the meter.
+        answer_seconds: how long a request waits for Tallymark's response.
     """
 
     def __init__(
@@ -69,7 +70,7 @@ class PlanLimits:
             self._account_of(scope), CALLS.code, timeout=self._answer_seconds, otherwise=True
         )
         headers = []
-        if answer.left is not None:  # None: unlimited, or the meter hasn't answered
+        if answer.left is not None:  # None: unlimited, or Tallymark didn't respond in time
             headers.append((b"ratelimit", b'"plan";r=%d' % answer.left))
         if answer.over:  # a soft limit: the request is served, and billed
             headers.append((b"x-overage", b"%d" % answer.over))
@@ -90,16 +91,16 @@ class PlanLimits:
 
 
 async def may_add_member(client: AsyncClient, account: str, members: int) -> bool:
-    """Say whether an account with so many members has a seat for another one. Ask in the transaction that adds the member."""
+    """Return whether an account with `members` members has a free seat. Call this in the transaction that adds the member."""
     seats = (await client.entitlement(account, SEATS.code)).left
     return seats is None or members < seats
 
 
-# ---------------------------------------------------------------- an application to try it with
+# ---------------------------------------------------------------- a sample application
 
 
 async def hello(scope: Scope, receive: Receive, send: Send) -> None:
-    """Answer every HTTP request."""
+    """Respond to every HTTP request with a greeting."""
     if scope["type"] != "http":
         return
     await receive()
@@ -108,15 +109,15 @@ async def hello(scope: Scope, receive: Receive, send: Send) -> None:
 
 
 async def run(address: str) -> dict[str, Any]:
-    """Let a customer call too often under each plan; return the statuses, and the lines of its invoice."""
-    customer = f"customer-{secrets.token_hex(4)}"  # another run has a new one
+    """Exceed the limit of each plan. Return the response statuses and the customer's invoice lines."""
+    customer = f"customer-{secrets.token_hex(4)}"  # a new customer for each run
     async with AsyncClient([address]) as client:
         with suppress(AlreadyExistsError):
             await client.metrics.create(CALLS)
         for feature in (PLAN, SEATS):
             with suppress(AlreadyExistsError):
                 await client.features.create(feature)
-        # A demonstration waits for each answer, also on a slow machine.
+        # The example waits for every response, even on a slow machine.
         app = PlanLimits(hello, client, lambda scope: scope["account"], answer_seconds=30)
 
         async def call() -> int:
@@ -141,7 +142,7 @@ async def run(address: str) -> dict[str, Any]:
         await client.accounts.set_billing(customer, day=17, time_zone="Pacific/Auckland")
         await client.grant(customer, PLAN.code, 10, every="month", limit="soft", max_overage=4, id="plan-pro")
         statuses["10 included, 4 more billed"] = await calls(20)
-        await client.grant(customer, SEATS.code, 2, id="plan-pro")  # beside the default seat
+        await client.grant(customer, SEATS.code, 2, id="plan-pro")  # in addition to the default seat
         month = await client.entitlement(customer, PLAN.code, period="current")
         return {
             "statuses": statuses,

@@ -1,9 +1,10 @@
-"""Meter the messages of a queue that delivers at least once, so that each message counts exactly once.
+"""Meter the messages of an at-least-once queue, so that each message counts exactly once.
 
 Three rules are enough:
-  - The event id is the message's id, so a message that is delivered again is a duplicate for any consumer.
-  - A message is acknowledged to the queue only after the receipt, so a crash before that delivers it again.
-  - A rejected event goes to a dead letter list, because sending it again unchanged can't help.
+
+  - The event id is the message id, so a redelivered message is a duplicate, whichever consumer receives it.
+  - The consumer acknowledges a message only after Tallymark's receipt arrives, so an earlier crash causes a redelivery.
+  - A rejected event goes to a dead letter list, because an unchanged retry would be rejected again.
 
 Run it against a server (`tallymark dev`): python examples/queue_consumer.py [host:port]
 """
@@ -24,7 +25,7 @@ BATCH_MESSAGES = 100
 
 @dataclass(frozen=True)
 class Message:
-    """A message of the queue: a body, and an id that stays the same at every delivery."""
+    """A queue message: a body, and an id that stays the same across deliveries."""
 
     id: str
     customer: int
@@ -34,7 +35,7 @@ class Message:
 
 @dataclass
 class Queue:
-    """Stands for SQS, Pub/Sub or RabbitMQ: a message comes back until it is acknowledged."""
+    """A stand-in for SQS, Pub/Sub or RabbitMQ: it redelivers a message until the message is acknowledged."""
 
     ready: deque[Message] = field(default_factory=deque)
     in_flight: dict[str, Message] = field(default_factory=dict)
@@ -50,17 +51,17 @@ class Queue:
         self.in_flight.pop(message.id, None)
 
     def redeliver(self) -> None:
-        """Deliver the messages in flight again, as after the visibility timeout of a dead consumer."""
+        """Redeliver the messages in flight, as a queue does when a crashed consumer's visibility timeout expires."""
         self.ready.extend(self.in_flight.values())
         self.in_flight.clear()
 
 
 class Crash(Exception):
-    """The consumer dies at the worst moment: the events are counted, but the messages not acknowledged."""
+    """A crash at the worst moment: the events are counted, but the messages aren't acknowledged yet."""
 
 
 class Consumer:
-    """Takes messages in batches, meters them, acknowledges them."""
+    """Receives messages in batches, meters them, and acknowledges them."""
 
     def __init__(self, queue: Queue, client: AsyncClient) -> None:
         self.n_stored = 0
@@ -89,8 +90,8 @@ class Consumer:
         try:
             receipt = await self._client.ingest(events)
         except IngestError as error:
-            # The messages are not acknowledged, so the queue delivers them again, and their ids make them count once.
-            # Without a queue that delivers again, `await error.retry()` goes on with exactly the unresolved events.
+            # The messages are not acknowledged, so the queue redelivers them, and their ids make them count once.
+            # Without a queue that redelivers, `await error.retry()` resends exactly the unresolved events.
             print(f"not metered for now: {error}", file=sys.stderr)
             return
         self.n_stored += receipt.n_stored
@@ -105,7 +106,7 @@ class Consumer:
 
 
 async def run(address: str) -> dict[str, int]:
-    """Fill a queue; let one consumer die, and another one finish. Return the counted emails."""
+    """Fill a queue, let one consumer crash, and let a second consumer finish. Return the counted emails."""
     queue = Queue()
     for number in range(1_000):
         queue.ready.append(

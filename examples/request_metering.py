@@ -1,7 +1,7 @@
-"""Meter a web application's requests: middleware for any ASGI application, with no framework to depend on.
+"""Meter a web application's requests with ASGI middleware that depends on no framework.
 
-Every finished request becomes an event of its customer, with route, method and status class as dimensions. The
-request never waits for the meter: events gather in memory, and a separate task sends them in batches.
+Every finished request becomes an event for its customer, with route, method and status class as dimensions. A request
+never waits for Tallymark: events are buffered in memory, and a background task sends them in batches.
 
     app = RequestMetering(app, ["localhost:7001"], account_of=customer_of_request)
 
@@ -49,9 +49,9 @@ REQUESTS = MetricSchema(
     ],
 )
 
-FLUSH_EVENTS = 500  # in one batch; a full batch is sent before its second is over
+FLUSH_EVENTS = 500  # per batch; a full batch is sent without waiting for FLUSH_SECONDS
 FLUSH_SECONDS = 1.0
-PENDING_MAX = 100_000  # while the server is away; further requests are counted in `n_lost`
+PENDING_MAX = 100_000  # buffered while the server is unreachable; further requests are counted in `n_lost`
 
 
 class RequestMetering:
@@ -60,7 +60,7 @@ class RequestMetering:
     Args:
         app: the application.
         addresses: Tallymark gateways.
-        account_of: returns a request's account from its scope; None for requests that nobody pays for.
+        account_of: returns a request's account from its scope, or None if the request isn't billed.
     """
 
     def __init__(
@@ -76,14 +76,14 @@ class RequestMetering:
         self._sender: asyncio.Task[None] | None = None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Run the application, and count its request after the answer."""
+        """Run the application, and count the request after the response."""
         if scope["type"] == "lifespan":
             await self._app(scope, self._lifespan(receive), send)
             return
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        status = 500  # the server's answer if the application raises an exception
+        status = 500  # the ASGI server's response if the application raises an exception
 
         async def watched(message: MutableMapping[str, Any]) -> None:
             nonlocal status
@@ -106,7 +106,7 @@ class RequestMetering:
         properties = {"method": scope["method"], "status": f"{status // 100}xx"}
         if (route := scope.get("route_pattern")) is not None:
             properties["route"] = route
-        # Use the time of the request, not of the batch: a request of 23:59:59 belongs to the month that ends then.
+        # Use the time of the request, not of the batch: a request at 23:59:59 belongs to the month that ends then.
         event = Event(
             account_id=account_id,
             metric_code=REQUESTS.code,
@@ -164,7 +164,7 @@ class RequestMetering:
                 if self._stopping or not error.retriable:
                     self.n_lost += len(error.receipt.unknown) + len(error.receipt.not_stored)
                 else:
-                    # The next round sends the same Event objects under the same identity, so those that were stored
+                    # The retry sends the same Event objects, which keep their identity, so stored events
                     # don't count twice.
                     continue
             else:
@@ -173,11 +173,11 @@ class RequestMetering:
             del self._pending[: len(batch)]
 
 
-# ---------------------------------------------------------------- an application to try it with
+# ---------------------------------------------------------------- a sample application
 
 
 async def shop(scope: Scope, receive: Receive, send: Send) -> None:
-    """A small application: /users/{id} answers, /orders takes POST only, everything else is not found."""
+    """A small application: it serves /users/{id}, accepts only POST on /orders, and returns 404 for other paths."""
     if scope["type"] == "lifespan":
         while (await receive())["type"] == "lifespan.startup":
             await send({"type": "lifespan.startup.complete"})
@@ -193,7 +193,7 @@ async def shop(scope: Scope, receive: Receive, send: Send) -> None:
 
 
 def customer_of_request(scope: Scope) -> int | None:
-    """Return the customer, from a header that a gateway in front has checked."""
+    """Return the customer id from a header that an upstream API gateway has verified."""
     for name, value in scope["headers"]:
         if name == b"x-customer-id":
             return int(value)
@@ -221,8 +221,8 @@ async def serve(app: Application, requests: list[tuple[str, str, int | None]]) -
 
 
 async def run(address: str) -> dict[tuple[str | None, str], int]:
-    """Serve some requests, and return one customer's by route (None: no route matched) and status."""
-    # New customers, so that another run starts without usage.
+    """Serve some requests. Return one customer's request counts by route (None: no route matched) and status."""
+    # New customers, so that each run starts without usage.
     customer, another = secrets.randbits(63), secrets.randbits(63)
     app = RequestMetering(shop, [address], account_of=customer_of_request)
     requests: list[tuple[str, str, int | None]] = [("GET", f"/users/{n}", customer) for n in range(700)]

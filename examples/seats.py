@@ -1,9 +1,9 @@
-"""Meter seats: how many people have one now, and how many different people used one in a month.
+"""Meter seats: how many people hold a seat now, and how many distinct people were active in a month.
 
-`seats` is a lasting set: a join adds a member, a leave removes one. Its period is LIFETIME, so the running total is
-the number of people with a seat now. `members_active` is a set per month: a person who was active at least once
-counts once. Both are exact. The order in which joins and leaves arrive doesn't matter, only the times at which they
-happened.
+`seats` is a set that never resets: a join adds a member, and a leave removes the member. Its period is LIFETIME, so the
+running total is the number of people who hold a seat now. `members_active` is a monthly set: a person who was active at
+least once counts once. Both counts are exact. They depend on the event times of joins and leaves, not on the order of
+arrival.
 
 Run it against a server (`tallymark dev`): python examples/seats.py [host:port]
 """
@@ -47,19 +47,19 @@ def at(month: int, day: int, hour: int = 9) -> dt.datetime:
 
 
 def join(member: str, when: dt.datetime) -> Event:
-    """Return the event of a member who gets a seat."""
+    """Return the event that gives a member a seat."""
     return Event(TEAM, SEATS.code, member, when, operation_type=OperationType.ADD, id=f"join/{member}/{when}")
 
 
 def leave(member: str, when: dt.datetime) -> Event:
-    """Return the event of a member who gives the seat back."""
+    """Return the event that releases a member's seat."""
     return Event(
         TEAM, SEATS.code, member, when, operation_type=OperationType.REMOVE, id=f"leave/{member}/{when}"
     )
 
 
 def active(member: str, when: dt.datetime) -> Event:
-    """Return the event of an active member. One a day is enough."""
+    """Return the event that marks a member as active. One event per day is enough."""
     return Event(TEAM, ACTIVE.code, member, when, id=f"{member}/{when:%Y-%m-%d}")
 
 

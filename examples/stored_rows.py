@@ -1,13 +1,14 @@
-"""Bill for what an application stores: its own database counts, and a job reports the total.
+"""Bill for stored data: the application's database counts the rows, and a job reports the total.
 
-Rows, seats and stored bytes are state of the application's own database, which knows at any moment how many there are. A job
-reports that number as an event. Events of +1 and -1 would be a second count beside the first: a bulk delete, a restored backup or a
-forgotten line of code would shift it for ever. A wrong report is corrected by the next one.
+The application's own database always knows how many rows, seats or bytes a customer has. A job reports that number as
+an event, and each report corrects any error in the previous report. Events of +1 and -1 would instead maintain a second
+count, which a bulk delete, a restored backup or a forgotten line of code would put permanently out of step.
 
-- The metric is a MAX if the highest number of a month is billed, a LATEST if the last one is. MAX sees only what is reported, so
-  report as often as a peak should count; each hour is usual. To bill the average or row-days, use `set_level`.
-- The limit is a grant of a feature on which no metric draws. The application enforces it in the transaction that inserts, and
-  may keep the limit for some minutes.
+- Use a MAX metric to bill the month's highest number, or a LATEST metric to bill the last number. MAX sees only
+  reported values, so report often enough to catch the peaks that should count; hourly is typical. To bill the average
+  or row-days, use `set_level`.
+- The limit is a grant of a feature that no metric draws on. The application enforces the limit in the inserting
+  transaction, and may cache the limit for a few minutes.
 
 Run it against a server (`tallymark dev`): python examples/stored_rows.py [host:port]
 """
@@ -48,11 +49,11 @@ class Table:
         self.read_limit()
 
     def read_limit(self) -> None:
-        """Read how many rows the customer's plan allows: now and then, and after a change of the plan."""
+        """Read how many rows the customer's plan allows. Call this periodically, and after a plan change."""
         self._limit = self._client.entitlement(self._customer, LIMIT.code).left
 
     def insert(self, content: str) -> bool:
-        """Insert a row if the plan has room for it. Counting and inserting are one statement."""
+        """Insert a row if the plan's limit allows it. One SQL statement both counts and inserts."""
         added = self._rows.execute(
             "insert into row select ?1, ?2 where ?3 is null or (select count(*) from row where customer = ?1) < ?3",
             (self._customer, content, self._limit),
@@ -60,11 +61,11 @@ class Table:
         return added.rowcount == 1
 
     def delete_all(self) -> None:
-        """Delete all rows, which needs no event."""
+        """Delete all rows. Deleting needs no event."""
         self._rows.execute("delete from row where customer = ?", (self._customer,))
 
     def report(self, now: dt.datetime) -> None:
-        """Report how many rows there are. The hour is the event's id, so a job that runs twice reports once."""
+        """Report the number of rows. The event id is the hour, so a job that runs twice reports once."""
         (count,) = self._rows.execute(
             "select count(*) from row where customer = ?", (self._customer,)
         ).fetchone()
@@ -80,7 +81,7 @@ def main(address: str) -> dict[str, int | None]:
             client.metrics.create(PEAK)
         with suppress(AlreadyExistsError):
             client.features.create(LIMIT)
-        customer = f"customer-{secrets.token_hex(4)}"  # another run has a new one
+        customer = f"customer-{secrets.token_hex(4)}"  # a new customer for each run
         table = Table(client, customer)
         free = sum(table.insert("text") for _ in range(5))
         client.grant(customer, LIMIT.code, 10, id="plan-pro")

@@ -1,4 +1,4 @@
-"""What accounts by name and keys cost."""
+"""Measures the cost of named accounts and of API keys."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Measurements of alerts: how soon a subscriber and a webhook get them, and how many an instance delivers.
+"""Measures alert delivery: the latency to a subscriber and to a webhook, and the throughput of one instance.
 
-The cluster has one instance of the alerts role. One process sends a steady load of events. Beside it single events
-cross a threshold each, one after the other. Their latency is the time from the event's receipt to the alert, which
-may come first. Then a thousand subscribers in other processes, each with its own filter, get ten alerts a second
+The cluster has one instance of the alerts role. One process sends a steady load of events. Meanwhile, single events
+cross one threshold each, in sequence. Latency is the time from the event's receipt to the alert, and the alert may
+arrive first. Then a thousand subscribers in other processes, each with its own filter, receive ten alerts per second
 each.
 """
 

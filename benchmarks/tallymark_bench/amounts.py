@@ -1,4 +1,4 @@
-"""What amounts over time cost beside sums, with very many accounts whose amounts stand."""
+"""Measures the cost of time-weighted metrics compared with sums, for very many accounts whose levels stay constant."""
 
 from __future__ import annotations
 

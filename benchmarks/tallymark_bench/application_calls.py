@@ -1,8 +1,8 @@
-"""The calls that a load makes: what applications do all day, each through the SDK, against metrics of the load's own.
+"""The calls of a load test: typical application calls, made through the SDK against the load test's own metrics.
 
-A `Caller` makes calls and counts them. It decides by its own seeded random numbers; event ids carry a prefix of its
-own, so that runs and processes don't repeat each other's. A call that is answered but stores less than it sent has
-failed: nothing that a load sends is to be rejected.
+A `Caller` makes calls and counts them. It chooses calls with its own seeded random generator, and gives event ids its
+own prefix, so that ids never collide between runs or processes. A call that stores fewer events than it sent counts as
+failed, because the server should reject nothing that a load test sends.
 """
 
 from __future__ import annotations

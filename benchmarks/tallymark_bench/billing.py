@@ -1,4 +1,4 @@
-"""What bills cost: one bill, exporting and closing all of them beside other calls, and recounts."""
+"""Measures the cost of bills: reading one bill, exporting and closing all bills during other calls, and recounts."""
 
 from __future__ import annotations
 

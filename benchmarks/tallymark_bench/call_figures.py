@@ -1,7 +1,8 @@
-"""What a load has measured: calls, events, latencies and errors, by kind of call; and the report of it.
+"""Collects and reports the results of a load test: calls, events, latencies and errors for each kind of call.
 
-Latencies go into buckets whose bounds grow by 2 %, so figures of many processes add up and a percentile is right to
-that, from a microsecond to hours. A process sends its `Figures` as JSON, and another adds them to its own.
+Latencies go into histogram buckets whose boundaries grow by 2 %, from a microsecond to hours. Results from many
+processes can therefore be merged, and percentiles are accurate to 2 %. A process sends its `Figures` as JSON, and the
+receiving process merges them into its own.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Closed loops of callers, and the times of their calls."""
+"""Runs callers in closed loops, and records the latency of their calls."""
 
 from __future__ import annotations
 

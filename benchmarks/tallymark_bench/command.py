@@ -1,4 +1,4 @@
-"""The command `tallymark bench`: its options, the choice of scenarios, and the table."""
+"""The command `tallymark bench`: parses its options, selects the scenarios, and prints the table."""
 
 from __future__ import annotations
 

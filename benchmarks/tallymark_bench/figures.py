@@ -1,4 +1,4 @@
-"""The rows of the performance table, and the sizes of what is measured."""
+"""The rows of the performance table, and the workload sizes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`tallymark ingest` beside the SDK: the same events from a file of CSV, and as columns with ids."""
+"""Compares `tallymark ingest` with the SDK: the same events from a CSV file, and as columns with ids."""
 
 from __future__ import annotations
 

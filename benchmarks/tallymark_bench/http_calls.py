@@ -1,6 +1,6 @@
-"""The HTTP API beside the binary protocol: single events, and batches of 1,000.
+"""Compares the HTTP API with the binary protocol, for single events and for batches of 1,000.
 
-Connections and requests are as plain as possible, because client and server share the processors.
+The HTTP client is as minimal as possible, because client and server share the CPUs.
 """
 
 from __future__ import annotations

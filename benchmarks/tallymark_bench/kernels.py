@@ -1,4 +1,4 @@
-"""The fold alone: time per event, and memory per cell."""
+"""Measures the fold in isolation: time per event, and memory per cell."""
 
 from __future__ import annotations
 

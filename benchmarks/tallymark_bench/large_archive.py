@@ -1,10 +1,10 @@
-"""A store with a large archive: how fast it answers, how many bytes an event takes on disk, how long a start takes.
+"""Measures a store with a large archive: query latency, bytes per event on disk, and startup time.
 
-`tallymark bench --archive EVENTS` fills an archive through the SDK, as fast as the engine allows and archiving keeps
-up. It sends usual events (value 1, no properties, no ids) of many accounts, one of which has a hundredth of all.
-Their times rise with the load over three months, as in a store that has run for so long. When archiving and merging
-have finished, the queries are measured. In the end the stored totals are compared with the sent events.
-With `--move-to`, the server is moved to more partitions under a load.
+`tallymark bench --archive EVENTS` fills an archive through the SDK, as fast as ingestion and archiving allow. It sends
+plain events (value 1, no properties, no ids) for many accounts, and one account gets 1 % of all events. Event times
+advance over three months, as in a store that has run that long. The queries are measured after archiving and merging
+finish. Finally, the stored totals are compared with the sent events. With `--move-to`, the server is moved to more
+partitions under load.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The measured cluster: etcd, three stores, a gateway, a query node and perhaps alerts, all on this machine.
+"""Starts the cluster under test on this machine: etcd, three stores, a gateway, a query node and optionally alerts.
 
-Every role has its own process, started as a user would start it. All listen on one loopback address that no other
-program uses, so that a killed store finds its port free.
+Every role has its own process, started as a user would start it. All roles listen on one loopback address that no other
+program uses, so that a killed store finds its port free when it restarts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The measured server, in its own process and directory."""
+"""Starts the server under test, in its own process and directory."""
 
 from __future__ import annotations
 

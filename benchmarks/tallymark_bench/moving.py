@@ -1,4 +1,4 @@
-"""The wait of calls during a move to more partitions, under a steady load."""
+"""Measures how long calls wait during a move to more partitions, under a steady load."""
 
 from __future__ import annotations
 

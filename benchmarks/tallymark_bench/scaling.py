@@ -1,4 +1,4 @@
-"""What partitions and processes cost: at rest, at a start, and for each event."""
+"""Measures the cost of partitions and processes: when idle, at startup, and per event."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The measured scenarios, each against a fresh server or a fresh cluster."""
+"""The benchmark scenarios, each of which runs against a fresh server or cluster."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Readings of a measured server: from its telemetry, from /proc, and from its data directory.
+"""Reads the resource use of the server under test.
 
-Telemetry has its own figures, /proc memory, handles and processor time, and the data directory its files.
+The server's own figures come from its telemetry. Memory, file handles and CPU time come from /proc, and file sizes from
+the data directory.
 """
 
 from __future__ import annotations

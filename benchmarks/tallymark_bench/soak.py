@@ -1,10 +1,10 @@
-"""A check that a store stays the same over a long run: `tallymark bench --soak MINUTES`.
+"""The soak test, which checks that a store stays stable over a long run: `tallymark bench --soak MINUTES`.
 
-One server runs in its own process with archive, recycling, checkpoints and a memory budget. `soak_load` sends to it,
-at a fixed rate or as fast as archiving keeps up. Each minute a line is printed. In the end every total of a sample of
-accounts, and each metric's total over all accounts, is compared with the sent events, before and after the server was
-killed and started again. Then each condition gets a verdict. Wrong numbers make the command fail; slow ones don't,
-because the command doesn't know how fast the machine is.
+One server runs in its own process, with archiving, log recycling, checkpoints and a memory budget. `soak_load` sends it
+events at a fixed rate, or as fast as archiving allows. The command prints one line per minute. At the end it compares
+every total of a sample of accounts, and each metric's total over all accounts, with the sent events, both before and
+after killing and restarting the server. It then reports whether each condition held. Wrong totals make the command
+fail. Slowness doesn't, because the command doesn't know how fast the machine is.
 """
 
 from __future__ import annotations

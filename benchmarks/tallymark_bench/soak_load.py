@@ -1,11 +1,11 @@
-"""The events and queries of a soak, and the ledger of the expected totals.
+"""Generates the events and queries of the soak test, and tracks the expected totals.
 
-Batch `n` is computed from `n` alone, so sent batches need not be kept. Of ten batches seven are usual events (a
-million accounts, two dimensions, no event time), one has ids, one is late, and one is of members. Some batches with
-ids are sent a second time, which must store no events. One account has a hundredth of all events.
+Batch `n` is computed from `n` alone, so sent batches need not be kept. Of every ten batches, seven hold plain events (a
+million accounts, two dimensions, no event time), one has ids, one is late, and one holds set members. Some batches with
+ids are sent twice, and the retry must store no events. One account gets 1 % of all events.
 
-The ledger has each metric's totals, and for a sample of accounts all totals by dimension values. It counts exactly
-the events that receipts reported as stored.
+The expected totals cover each metric as a whole, and every combination of dimension values for a sample of accounts.
+They count exactly the events that receipts reported as stored.
 """
 
 from __future__ import annotations

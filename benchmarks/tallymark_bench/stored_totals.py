@@ -1,6 +1,7 @@
-"""The totals on a stopped server's disk, by metric: all accounts and periods together.
+"""Reads each metric's total over all accounts and periods from a stopped server's disk.
 
-No query adds up a million accounts. This module does what a start does, on a disk layer that changes no files.
+No query sums a million accounts, so this module recovers the state as a starting server does, through a read-only disk
+layer.
 """
 
 from __future__ import annotations

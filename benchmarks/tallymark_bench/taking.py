@@ -1,4 +1,4 @@
-"""What taking events and grants cost, beside plain events."""
+"""Measures the cost of takes and grants, compared with plain events."""
 
 from __future__ import annotations
 

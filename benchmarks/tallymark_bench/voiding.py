@@ -1,4 +1,4 @@
-"""What voiding costs: one event in a small account and in a large one, and a day's repeats by the command."""
+"""Measures the cost of voiding: one event in a small and in a large account, and a day's duplicates through the command."""
 
 from __future__ import annotations
 

@@ -70,12 +70,12 @@ def load(name):
 
 
 def settings(folder):
-    """Return the settings of a separate server on a free port."""
+    """Return the settings for a separate server on a free port."""
     return Settings(port=0, data_dir=str(folder))
 
 
 def test_every_example_is_run():
-    """Every example has its expected numbers here."""
+    """EXPECTED has an entry for every example."""
     assert sorted(path.stem for path in FOLDER.glob("*.py")) == sorted(EXPECTED)
 
 

@@ -78,7 +78,7 @@ async def test_a_backup_becomes_a_cluster(server, cluster, tmp_path):
     )
     await tallymark(*restore, "--data-dir", first.data)
     refused = await tallymark(*restore, "--data-dir", tmp_path / "second", status=2)
-    assert "has a cluster already" in refused
+    assert "already has a cluster" in refused
     assert not (tmp_path / "second").exists()
 
     cluster.etcd.kill()  # the cluster starts it again
@@ -87,7 +87,7 @@ async def test_a_backup_becomes_a_cluster(server, cluster, tmp_path):
     await tallymark(*gateway, "cluster", "rebalance", "--copies", 3)
     assert json.loads(await tallymark(*gateway, "--json", "cluster", "status", "--check"))
     assert "restore not ended" in await tallymark(*gateway, "cluster", "status")
-    assert "sealed by log time again" in await tallymark(*gateway, "cluster", "end-restore")
+    assert "sealing of periods has resumed" in await tallymark(*gateway, "cluster", "end-restore")
     assert "restore not ended" not in await tallymark(*gateway, "cluster", "status")
     await cluster.check_replicas()
     first.kill()

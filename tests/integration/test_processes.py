@@ -130,7 +130,7 @@ async def test_twenty_killed_workers_lose_and_double_nothing(dev):
             world.rng.choice(dev.workers()).kill()
             await world.wait_acknowledged()
             await dev.check_replicas()
-    assert dev.output().count("is started again") == 20
+    assert dev.output().count("restarting it") == 20
     assert await dev.stop() == 0
     assert "nothing is wrong" in await command("verify", "--data-dir", dev.data)
 

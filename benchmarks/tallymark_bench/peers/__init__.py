@@ -1,1 +1,1 @@
-"""Tallymark, PostgreSQL and Redis at the same work: `tallymark bench --peers`."""
+"""Runs the same workload on Tallymark, PostgreSQL and Redis: `tallymark bench --peers`."""

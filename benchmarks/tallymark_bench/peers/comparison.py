@@ -1,4 +1,4 @@
-"""The comparison of Tallymark with its peers: rounds in which the systems take turns, and the table of medians."""
+"""Compares Tallymark with its peers: runs the systems in turn, several times, and prints a table of medians."""
 
 from __future__ import annotations
 

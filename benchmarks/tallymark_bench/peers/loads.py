@@ -1,4 +1,4 @@
-"""The loads that the comparison puts on each system, and the rows that they have figures for."""
+"""The loads that the comparison runs on each system, and the table rows that each load produces."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""PostgreSQL as a compared system: a table of events, a table of totals, and one statement that changes both."""
+"""PostgreSQL in the comparison: a table of events, a table of totals, and one statement that updates both."""
 
 from __future__ import annotations
 

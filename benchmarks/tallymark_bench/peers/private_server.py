@@ -1,4 +1,4 @@
-"""A peer's server as a private process: its own folder, a free loopback port, and an end with the benchmark."""
+"""Runs a peer's server as a private process, with its own folder and a free loopback port, until the benchmark ends."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Redis as a compared system: a set of ids, a hash of totals, and a script that changes both."""
+"""Redis in the comparison: a set of ids, a hash of totals, and a script that updates both."""
 
 from __future__ import annotations
 

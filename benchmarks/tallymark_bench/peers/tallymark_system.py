@@ -1,4 +1,4 @@
-"""Tallymark as a compared system: `tallymark dev`, and one client of the SDK for all callers or a client for each."""
+"""Tallymark in the comparison: `tallymark dev`, with either one shared SDK client or one client per caller."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The work that every compared system does: count events with ids, durably, into a running total for each account."""
+"""The workload of every compared system: durably count events with ids into a running total for each account."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A private authority, and certificates for the nodes of a first cluster: for `tallymark cluster certificates`."""
+"""Creates a private certificate authority and node certificates, for `tallymark cluster certificates`."""
 
 from __future__ import annotations
 
@@ -58,18 +58,18 @@ def make(folder: Path, hosts: Sequence[str], now: dt.datetime) -> list[Path]:
         authority = x509.load_pem_x509_certificate(authority_file.read_bytes())
         signing = serialization.load_pem_private_key(authority_key_file.read_bytes(), password=None)
     except (OSError, ValueError, TypeError) as error:
-        raise InvalidRequestError(f"the authority in {folder} can't be used: {error}") from None
+        raise InvalidRequestError(f"the certificate authority in {folder} can't be used: {error}") from None
     if not isinstance(signing, ec.EllipticCurvePrivateKey):
         raise InvalidRequestError(
-            f"the authority's key in {folder} is of a kind that this command didn't make"
+            f"the certificate authority's key in {folder} is not an elliptic-curve key, so this command can't use it"
         )
     for text in hosts:
         node, _, listed = text.partition("=")
         file, key_file = folder / f"{node}.pem", folder / f"{node}-key.pem"
         if not node or "/" in node or node.startswith("."):
-            raise InvalidRequestError(f"{text!r:.80} names no host: write NAME or NAME=HOST,HOST")
+            raise InvalidRequestError(f"{text!r:.80} is not a valid node: write NAME or NAME=HOST,HOST")
         if file.exists() or key_file.exists():
-            raise InvalidRequestError(f"{file} is there already: remove it to make a new one")
+            raise InvalidRequestError(f"{file} already exists: remove it to create a new certificate")
         key = ec.generate_private_key(ec.SECP256R1())
         # Programs on the node itself, such as health checks, reach it by loopback.
         names = list(dict.fromkeys([node, *(listed.split(",") if listed else []), *_LOOPBACK]))
@@ -123,7 +123,7 @@ def _named(host: str) -> x509.GeneralName:
     try:
         return x509.DNSName(host)
     except ValueError:
-        raise InvalidRequestError(f"{host!r:.80} is neither a host's name nor an address") from None
+        raise InvalidRequestError(f"{host!r:.80} is neither a host name nor an IP address") from None
 
 
 def _text_of(key: ec.EllipticCurvePrivateKey) -> bytes:

@@ -1,7 +1,7 @@
-"""The settings of a node: defaults, then a TOML file, then environment variables, then the command line.
+"""Loads a node's settings from defaults, a TOML file, environment variables and the command line; later sources win.
 
-Each setting is a field of `Settings`. Its environment variable is `TALLYMARK_` and the field's name in capitals. An unknown
-setting, or a value of the wrong kind, is an error that names the setting.
+Each setting is a field of `Settings`. Its environment variable is `TALLYMARK_` followed by the field's name in
+capitals. An unknown setting or a value of the wrong type raises an error that names the setting.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ OTHER_VARIABLES = frozenset(
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """All settings. Sizes are bytes; the names of times have their units."""
+    """All settings. Sizes are in bytes, and the name of a duration includes its unit."""
 
     # Which node this is, and where it listens. Port 0 takes a free one.
     node_id: str = "node-1"
@@ -46,7 +46,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     port: int = 7001
     advertise: str = ""  # "host:port" that others use to reach this node; empty: host and port as bound
     advertise_inside: str = ""  # "host:port" for the role api, where it can't use the applications' address
-    zone: str = ""  # stores: the zone this node is in; copies of a partition are spread over zones
+    zone: str = ""  # stores: the zone this node is in; replicas of a partition are spread over zones
     # The cluster's coordinator: "embedded" in the store's data directory; "tcp://host:port", the address of the store that
     # embeds it; or "etcd://host:port,host:port,...", members of an etcd cluster.
     coordinator: str = "embedded"
@@ -74,7 +74,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     # The cluster's constants, fixed when its first store starts.
     partition_count: int = 4
-    replication_factor: int = 1  # copies of each partition; 3 where etcd coordinates and nothing is set
+    replication_factor: int = 1  # replicas of each partition; 3 where etcd coordinates and nothing is set
 
     # Store.
     wal_segment_bytes: int = 64 * 1024 * 1024
@@ -97,7 +97,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     # "s3://bucket/folder". Empty: no list is kept.
     erasure_list: str = ""
     # Memory for data that can also lie on disk: cells and sets, remembered event ids, alert records. 0: half of the memory of
-    # the machine or container; -1: no bound.
+    # the machine or container; -1: no limit.
     memory_bytes: int = 0
     dedup_window_seconds: int = limits.DEDUP_WINDOW_NS // 10**9  # a constant of the cluster, too
     account_names_max: int = 10_000_000  # names of accounts in the cluster
@@ -124,7 +124,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     # Alerts.
     webhook_allow_private: bool = False  # deliver to private, loopback and link-local addresses, too
     webhook_retry_s: float = limits.WEBHOOK_RETRY_FIRST_S  # from the first attempt to the second
-    sender_interval_s: float = limits.SENDER_INTERVAL_S  # between two looks for usage to report
+    sender_interval_s: float = limits.SENDER_INTERVAL_S  # between two polls for usage to report
 
     # No setting: the names of the settings that the user has set to their defaults.
     given_defaults: frozenset[str] = frozenset()
@@ -262,7 +262,7 @@ def unknown_variables(environment: Mapping[str, str]) -> list[str]:
             continue
         near = difflib.get_close_matches(rest.upper(), sorted(known), n=1)
         hint = f"; did you mean {ENV_PREFIX}{near[0]}?" if near else ""
-        warnings.append(f"the variable {name:.80} is no setting, and is ignored{hint}")
+        warnings.append(f"the variable {name:.80} is not a setting and is ignored{hint}")
     return warnings
 
 
@@ -275,7 +275,9 @@ def sites_of(settings: Settings, name: str) -> list[str]:
     sites = [site.strip().lower() for site in getattr(settings, name).split(",") if site.strip()]
     for site in sites:
         if not _ORIGIN.fullmatch(site):
-            raise InvalidRequestError(f"{name} names sites as in https://app.example.com, not {site!r:.100}")
+            raise InvalidRequestError(
+                f"{name} must list origins such as https://app.example.com, not {site!r:.100}"
+            )
     return sites
 
 
@@ -297,7 +299,7 @@ def _check_texts(settings: Settings) -> None:
         sites_of(settings, name)
     if settings.api_brand_color and not re.fullmatch(r"#[0-9a-fA-F]{6}", settings.api_brand_color):
         raise InvalidRequestError(
-            f"api_brand_color is a colour such as #0b57d0, not {settings.api_brand_color!r:.40}"
+            f"api_brand_color must be a colour such as #0b57d0, not {settings.api_brand_color!r:.40}"
         )
     factory.addresses_of(settings.coordinator)
     prefix = settings.coordinator_prefix
@@ -316,7 +318,8 @@ def _check_texts(settings: Settings) -> None:
         )
     if settings.unimeter_address and not unimeter_address_of(settings):
         raise InvalidRequestError(
-            f"unimeter_address has at most {_UNIMETER_ADDRESS_BYTES_MAX} bytes: Unimeter's clients take no longer ones"
+            f"unimeter_address must be at most {_UNIMETER_ADDRESS_BYTES_MAX} bytes: Unimeter's clients don't "
+            "accept longer addresses"
         )
     for name in ("telemetry", "grpc", "unimeter_address"):
         address = getattr(settings, name)

@@ -1,4 +1,4 @@
-"""The stores in a data directory: `store`, and for further processes of `tallymark dev` `store-2`, `store-3` and so on."""
+"""The store folders in a data directory: `store`, plus `store-2`, `store-3` and so on with `tallymark dev --processes`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""All roles in one process: with an embedded coordinator, or as one of the workers of `processes`.
+"""Runs all roles in one process, either with an embedded coordinator or as a worker of `processes`.
 
-The roles run the same code as on separate machines. They listen on loopback, but reach each other without sockets, which saves a
-tenth of a lone call's time.
+The roles run the same code as on separate machines. They listen on loopback, but call each other without sockets, which
+cuts the latency of a single call by a tenth.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The gRPC endpoint of a process, at the setting `grpc`: health, and at a gateway the administration of the cluster.
+"""A process's gRPC endpoint (the setting `grpc`): health checks, and on a gateway also cluster administration.
 
-The endpoint starts after the roles, and says whether they are ready. When the process stops, the endpoint says so first: load
-balancers then send requests elsewhere in time.
+The endpoint starts after the roles and reports whether they are ready. At shutdown it reports "not serving" first, so
+that load balancers redirect requests in time.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from tallymark_ingest.server import GatewayServer
     from tallymark_runtime.monitoring.grpc_health import HealthServer, Service
 
-_LOOK_S: Final = 0.25  # between two looks at the readiness
+_POLL_S: Final = 0.25  # between two readiness checks
 
 
 @contextlib.asynccontextmanager
@@ -74,4 +74,4 @@ def _check(guard: Guard, authorization: str) -> None:
 async def _tell(server: HealthServer, readiness: Readiness) -> None:
     while True:
         server.set_serving(not readiness.problems())
-        await asyncio.sleep(_LOOK_S)
+        await asyncio.sleep(_POLL_S)

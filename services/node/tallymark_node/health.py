@@ -1,7 +1,8 @@
-"""The health check of a container: `python -m tallymark_node.health`.
+"""The container health check: `python -m tallymark_node.health`.
 
-It asks the role's telemetry endpoint (`/readyz`), and prints the answer. It runs every few seconds on every node, so it imports
-next to nothing. Exit status 0: the role is ready; 1: it is not; 2: there is no address to ask; 3: nobody answers.
+It requests `/readyz` from the role's telemetry endpoint and prints the response. It runs every few seconds on every
+node, so it imports almost nothing. Exit status: 0 the role is ready; 1 the role isn't ready; 2 no address was given; 3
+no response.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ def check(address: str, timeout_seconds: float = TIMEOUT_SECONDS) -> tuple[int, 
     """Ask the telemetry endpoint at "host:port" whether its role is ready; return the exit status and a sentence."""
     host, colon, port = address.rpartition(":")
     if not colon or not port.isdecimal() or int(port) > 65_535:
-        return NO_ADDRESS, f"{address!r} is no address: write HOST:PORT"
+        return NO_ADDRESS, f"{address!r} is not an address: write HOST:PORT"
     host = host.removeprefix("[").removesuffix("]")
     try:
         status, body = _get(_EVERYWHERE.get(host, host), int(port), timeout_seconds)
@@ -64,7 +65,7 @@ def main(arguments: list[str], environment: Mapping[str, str]) -> int:
     """Check the address in the arguments, or else the role's own one, in TALLYMARK_TELEMETRY; return the exit status."""
     address = arguments[0] if arguments else environment.get("TALLYMARK_TELEMETRY", "")
     if not address:
-        status, sentence = NO_ADDRESS, "no address to ask: name one, or set TALLYMARK_TELEMETRY"
+        status, sentence = NO_ADDRESS, "no address to check: give one, or set TALLYMARK_TELEMETRY"
     else:
         status, sentence = check(address)
     print(sentence, file=sys.stdout if status == READY else sys.stderr)

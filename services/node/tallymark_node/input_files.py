@@ -1,4 +1,4 @@
-"""Files that a command loads: regular ones, and pipes, which may pause for any time."""
+"""Input files for commands: regular files, and pipes, which may stall indefinitely."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The `tallymark` command: one entry for the server's roles, the demo, and a client for people and scripts.
+"""The entry point of the `tallymark` command, which runs the server's roles and the demo, and is also the client.
 
 `tallymark_node.cli.tree` lists the commands; each group of commands is a module of `tallymark_node.cli`.
 """
@@ -11,8 +11,8 @@ try:
     import click
 except ModuleNotFoundError:  # the SDK brings the command's name along, and not what it needs
     sys.exit(
-        "error: the SDK is installed without the server, which the tallymark command belongs to: "
-        "run pip install '.[server]' in Tallymark's repository"
+        "error: the tallymark command needs the server package, and only the SDK is installed: run pip "
+        "install '.[server]' in Tallymark's repository"
     )
 
 from tallymark_node.cli.common import DEFAULT_TIMEOUT, Options, global_options
@@ -25,7 +25,7 @@ Example:
   tallymark send acme api_calls
   tallymark usage acme api_calls
 
-Exit status: 0 done; 1 done in part, or refused by the server; 2 wrong command line; 3 no server answers.
+Exit status: 0 success; 1 partial success, or refused by the server; 2 invalid command line; 3 no server responds.
 """
 
 
@@ -49,14 +49,14 @@ def _print_completion(context: click.Context, _: click.Parameter, shell: str | N
     callback=_print_completion,
     expose_value=False,
     is_eager=True,
-    help='Print the script for tab completion: eval "$(tallymark --completion bash)".',
+    help='Print the tab completion script. To enable it: eval "$(tallymark --completion bash)".',
 )
 @click.version_option(package_name="tallymark", prog_name="tallymark")
 @click.pass_context
 def cli(context: click.Context, server: str, as_json: bool, timeout: float | None) -> None:
     """Tallymark counts what your customers use, exactly.
 
-    --server, --json and --timeout may stand before or after a command's name.
+    You can put --server, --json and --timeout before or after a command's name.
     """
     context.obj = Options(
         server=server, as_json=as_json, timeout=DEFAULT_TIMEOUT if timeout is None else timeout

@@ -1,14 +1,14 @@
-"""The telemetry, readiness and liveness of a process, at the endpoint of the setting `telemetry`.
+"""A process's telemetry, readiness and liveness, served at the address in the setting `telemetry`.
 
-The endpoint starts before the roles and stops after them, so that a long start or stop can be watched. Without the setting no
-telemetry is gathered; readiness is known all the same, for gRPC health.
+The endpoint starts before the roles and stops after them, so that a slow startup or shutdown can be observed. Without
+the setting no telemetry is collected, but readiness is still tracked for gRPC health checks.
 
-**Ready** means that this process serves the requests that it gets, as far as it can know:
+**Ready** means that, as far as the process can tell, it can serve the requests that it receives:
 
-    store   its log is recovered, and each of its copies leads, or has caught up with a leader
-    ingest  it has seen a leader for every partition once, and knows at least one now. A gateway that counted as not ready
-            for one partition without a leader would get no requests for the others either
-    query   as `ingest`
+    store   its log is recovered, and each of its replicas is a leader or has caught up with a leader
+    ingest  it has seen a leader for every partition once, and currently knows at least one leader. If one leaderless
+            partition made a gateway unready, the gateway would get no requests for the other partitions either
+    query   same as `ingest`
     alerts  it has reached the leader of every partition once, and can deliver webhooks
 """
 

@@ -1,4 +1,4 @@
-"""A server's process while its cluster moves to more partitions: it follows the switch, and doesn't start again afterwards."""
+"""The server's side of a move to more partitions: a process follows the switch, and refuses to start after the move."""
 
 from __future__ import annotations
 
@@ -37,4 +37,7 @@ async def following_move(
 
 def farewell(switch: Switch) -> str:
     """Return the sentence with which a process of a moved cluster ends."""
-    return f"this cluster has moved to more partitions, and serves no more: its data is in {switch.data_dir}. Start the server on that folder"
+    return (
+        "this cluster has moved to more partitions and has stopped serving: its data is in "
+        f"{switch.data_dir}. Start the server on that folder"
+    )

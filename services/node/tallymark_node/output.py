@@ -1,9 +1,9 @@
-"""The output of the command: tables for people, JSON for programs, and values, times and sums in both.
+"""Formats the command's output: tables for people, JSON for programs, and values, times and totals in both.
 
-This module has the form of all text on standard output, and knows nothing of its origin. rich is imported only when a
-table is drawn. Numbers are exact in both forms: grouped digits in tables, plain integers in JSON. A number that may
-exceed 2^53 also comes as text. Values in units are shown as decimals, in JSON as text, because programs would read a
-JSON number as a float.
+This module formats all text on standard output, and doesn't know where the data comes from. It imports rich only to
+draw a table. Numbers are exact in both forms: grouped digits in tables, and plain integers in JSON. A number that may
+exceed 2^53 also appears as a string. Values in units are shown as decimals; in JSON they are strings, because programs
+would parse a JSON number as a float.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""`tallymark dev --processes`: one server on several cores.
+"""`tallymark dev --processes`: runs one server on several cores.
 
-The parent process has the coordinator and the two listening sockets, and handles no usage. Each worker has a store with some of the
-partitions, a gateway, a query node and the API. All workers accept callers from the parent's sockets, so a caller waits there while no
-worker runs. The workers form a cluster with one copy of each partition: partitions move between them as between any stores.
+The parent process owns the coordinator and the two listening sockets, and handles no usage. Each worker runs a store
+with some of the partitions, a gateway, a query node and the API. All workers accept connections from the parent's
+sockets, so connections queue there while no worker is running. The workers form a cluster with one replica of each
+partition, and partitions move between workers as they do between any stores.
 """
 
 from __future__ import annotations
@@ -145,8 +146,9 @@ def _check_folders(data_dir: Path) -> None:
     """Raise InvalidRequestError for a missing store: after a start on a new folder, the store would refuse its real folder as outdated."""
     if missing := missing_stores(data_dir):
         raise InvalidRequestError(
-            f"the folder {missing[0]} is missing or has no log: put the folder back, and start again. If the folder is lost, "
-            f"restore a backup; or give its partitions up for good, and serve the others, after `mkdir -p {missing[0] / 'wal'}`"
+            f"the folder {missing[0]} is missing or has no log: put the folder back and start again. If the "
+            "folder is lost, restore a backup; or, to abandon its partitions permanently and serve the others, "
+            f"run `mkdir -p {missing[0] / 'wal'}`"
         )
 
 

@@ -1,7 +1,7 @@
-"""How a process protects its ports: keys, the cluster's secret, certificates, as the settings say.
+"""Protects a process's ports with keys, the cluster secret and TLS certificates, according to the settings.
 
-Applications reach gateways, query nodes, instances of the alerts role and the API. Stores, and the coordinator that one of
-them may host, are reached by nodes alone once keys are required.
+Applications connect to gateways, query nodes, instances of the alerts role and the API. Once keys are required, only
+nodes can connect to stores and to a coordinator that a store hosts.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ _HOSTS_EVERYWHERE = {"", "0.0.0.0", "::"}  # noqa: S104
 
 
 class Protection:
-    """What a process shows to others, and what it asks of them. Made by `protected`.
+    """The credentials that a process presents, and those that it requires from callers. Created by `protected`.
 
     Attributes:
-        identity: shown to other nodes.
-        context: encrypts ports that applications and people reach; None without a certificate.
+        identity: presented to other nodes.
+        context: encrypts the ports that applications and people connect to; None without a certificate.
     """
 
     def __init__(self, settings: Settings, own_secret: str) -> None:
@@ -50,7 +50,9 @@ class Protection:
         outward: ssl.SSLContext | None = None
         if self.files is not None:
             if not settings.tls_ca:
-                raise InvalidRequestError("tls_cert needs tls_ca, by which the nodes know each other")
+                raise InvalidRequestError(
+                    "tls_cert needs tls_ca, with which the nodes authenticate each other"
+                )
             outward = self.files.use_in(node_context(settings.tls_ca))
         self.identity = Identity(
             self._shown(),
@@ -163,5 +165,5 @@ def warn_if_open(catalog: KeyCatalog, address: str, report: Callable[[str], None
     host, _ = split_address(address)
     if not catalog.is_required and (host in _HOSTS_EVERYWHERE or not is_loopback(host)):
         report(
-            f"everybody who can reach {address} may read and write all usage: `tallymark keys require` asks for keys"
+            f"everybody who can reach {address} may read and write all usage: run `tallymark keys require` to require keys"
         )

@@ -1,4 +1,4 @@
-"""How each role starts: in the process of `dev`, and in one of its own."""
+"""Starts each role from the settings. `dev` and `run` share these functions."""
 
 from __future__ import annotations
 
@@ -211,7 +211,7 @@ def open_coordinator(settings: Settings) -> FileCoordinator:
         return FileCoordinator(Path(settings.data_dir) / "coordinator", RealClock())
     except UnavailableError:
         raise UnavailableError(
-            f"a server runs on the data in {settings.data_dir} already: use it, stop it, or choose another folder",
+            f"a server already runs on the data in {settings.data_dir}: use it, stop it, or choose another folder",
             retriable=False,
         ) from None
 

@@ -1,4 +1,4 @@
-"""One role in a process of its own."""
+"""Runs one role in its own process, for `tallymark run`."""
 
 from __future__ import annotations
 
@@ -202,7 +202,7 @@ async def _wait_coordinator(
         try:
             if await coordinator.get(CLUSTER) is not None:  # the first store creates it
                 if told:
-                    report("the cluster is there: starting")
+                    report("the cluster exists: starting")
                 return
             error = UnavailableError(
                 f"no cluster at {settings.coordinator} yet: waiting for its first stores"

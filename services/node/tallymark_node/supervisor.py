@@ -1,4 +1,4 @@
-"""A worker's process, as its parent keeps it running."""
+"""Supervises one worker of `tallymark dev --processes`: starts its process, restarts it, and stops it."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class Worker:
                     )
                     return
                 how = f"with status {status}" if status >= 0 else f"by signal {-status}"
-                self._report(f"{name} has ended {how}, and is started again")
+                self._report(f"{name} exited {how}; restarting it")
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._stopping.wait(), self._pause_s)
                 self._pause_s = min(2 * self._pause_s, _PAUSE_MAX_S)
@@ -85,7 +85,7 @@ class Worker:
                 start_new_session=True,  # Ctrl-C is for the parent, which stops the workers in order
             )
         except OSError as error:
-            self._report(f"no process can be started: {error}")
+            self._report(f"can't start a process: {error}")
             return 1
         assert process.stdin is not None
         assert process.stdout is not None

@@ -1,11 +1,11 @@
-"""One of the processes of `tallymark dev --processes`: `python -m tallymark_node.worker`.
+"""One worker process of `tallymark dev --processes`: `python -m tallymark_node.worker`.
 
-The worker and its parent talk in lines:
+The worker and its parent exchange lines of text:
 
-    parent  a `WorkerSpec`, as JSON
-    worker  `ready` and its addresses
-    worker  `drained`, after SIGTERM, when its gateway and its API have answered all requests
-    parent  closes the worker's input, when no other worker's gateway needs this worker's store
+    parent  sends a `WorkerSpec` as JSON
+    worker  sends `ready` and its addresses
+    worker  sends `drained` after SIGTERM, once its gateway and its API have responded to all requests
+    parent  closes the worker's input, once no other worker's gateway needs this worker's store
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ async def _work(plan: WorkerSpec, stop: asyncio.Event) -> int:
 
 @click.command()
 def main() -> None:
-    """Run the plan that comes on standard input."""
+    """Run the worker that standard input specifies."""
     plan = msgspec.json.decode(sys.stdin.buffer.readline(), type=WorkerSpec)
     end_with(plan.lifeline)
     run_server(None, lambda stop: _work(plan, stop))

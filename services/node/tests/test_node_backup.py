@@ -429,7 +429,7 @@ async def test_a_backup_without_an_archive_says_so(tmp_path: Path, monkeypatch: 
         refused = await command(*arguments, "--json")
         assert not list(folder.glob("LACKS*"))
     assert rotten.exit_code == 4, rotten.output
-    told = f"its totals are complete, and its raw events start at offset {start} on"
+    told = f"its totals are complete, and its raw events start at offset {start}\n"
     assert rotten.stderr.startswith(f"incomplete: partition 1 without its archive: its file {file.name} is")
     assert told in rotten.stderr
     assert "backup 1 is in" in rotten.stdout
@@ -590,7 +590,7 @@ async def test_a_log_that_no_checkpoint_reaches_fails_the_backup(tmp_path: Path)
     for checkpoint in (b"", older):
         plan = BackupPlan("token", log_start=5, log_end=9, checkpoint=checkpoint, archive=b"", files=[])
         loan = cuts.Loan(0, None, plan, is_listed=False, timeout_s=1)  # type: ignore[arg-type]
-        with pytest.raises(UnavailableError, match="below its log"):
+        with pytest.raises(UnavailableError, match="no checkpoint that reaches the start of its log"):
             await taker._log(loan, ())
 
 

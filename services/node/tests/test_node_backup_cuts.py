@@ -250,7 +250,7 @@ async def test_metrics_that_never_stop_changing_fail_the_backup(
 
         # The keys are read twice for each cut. Only what changes between the two matters.
         changes = [create(number) for number in range(2 * writer.CUTS_MAX)]
-        with pytest.raises(ServerError, match="the key 'metrics/metric-14', so no backup was made"):
+        with pytest.raises(ServerError, match=r"no backup was made: .* the key 'metrics/metric-14'"):
             await take(node, target, changes=changes)
         assert layout.numbers(FolderTarget(target)) == []
         assert not node._store.backups._loans._loans
@@ -360,7 +360,7 @@ async def test_a_store_of_an_earlier_release(
         await client.ingest([Event(account, "calls") for account in ACCOUNTS])
         await node._store.checkpointer.take()
         if partition_count > 16:
-            with pytest.raises(ServerError, match=r"can't lend all 17 partitions .* go on with the upgrade"):
+            with pytest.raises(ServerError, match=r"can't pin all 17 partitions .* finish the upgrade"):
                 await take(node, target)
             return
         await take(node, target)

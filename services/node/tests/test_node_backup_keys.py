@@ -72,7 +72,7 @@ async def test_a_restore_never_deletes_another_clusters_keys() -> None:
     await coordinator.delete(b"prod/cluster")
     lease = await coordinator.lease_grant(10)
     await coordinator.put(b"nodes/query/q1", b"", lease=lease)
-    with pytest.raises(InvalidRequestError, match=r"still runs .* 'nodes/query/q1'. Stop"):
+    with pytest.raises(InvalidRequestError, match=r"still uses .* 'nodes/query/q1'; stop"):
         await write_keys(coordinator, cluster_keys("c"), seen=0, now_ns=clock.now_ns())
     await coordinator.lease_revoke(lease)
     await write_keys(coordinator, cluster_keys("c"), seen=0, now_ns=clock.now_ns())

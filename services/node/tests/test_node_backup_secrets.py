@@ -74,7 +74,7 @@ async def test_the_commands_encrypt_secrets_with_the_clusters_own(tmp_path: Path
         await client.webhooks.create("http://127.0.0.1:9/")
         code, said = await asyncio.to_thread(run, "backup", target, "--server", node.address, **shown)
     assert code == 0, said
-    assert ("2 webhooks, senders and others in plain text" in said) is not has_secret
+    assert ("2 secrets of webhooks, senders or customer tokens in plain text" in said) is not has_secret
     stored = b"".join(path.read_bytes() for path in target.rglob("*") if path.is_file())
     assert (STRIPE_KEY.encode() in stored) is not has_secret
 

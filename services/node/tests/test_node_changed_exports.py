@@ -38,8 +38,8 @@ def test_a_column_more_is_no_further_usage(tally, tmp_path, is_newest_first):
         "\n".join(["customer,day,calls,region", *(reversed(rows) if is_newest_first else rows), ""])
     )
     result = tally("ingest", path, "--metric", metric, "--value", "calls")
-    assert f"12 events of {metric}, such as the one of " in result.stderr
-    assert "are stored already, without region. So each counts once" in result.stderr
+    assert f"12 events of {metric}, such as one for " in result.stderr
+    assert "are already stored, without region. Each counts once" in result.stderr
     assert total(tally, metric) == sum(int(row.split(",")[2]) for row in DAYS)
     assert loaded(tally, path, "--metric", metric, "--value", "calls")["duplicates"] == len(DAYS)
 
@@ -52,7 +52,7 @@ def test_a_column_less_is_no_further_usage(tally, tmp_path):
     assert loaded(tally, path, "--yes")["stored"] == 13
     path.write_text("\n".join(["customer,day,seats", *DAYS, DAYS[0], ""]))
     result = tally("ingest", path, "--yes")
-    assert "are stored already, with region. So each counts once" in result.stderr
+    assert "are already stored, with region. Each counts once" in result.stderr
     assert total(tally, "seats") == sum(int(row.split(",")[2]) for row in [*DAYS, DAYS[0]])
 
 
@@ -66,7 +66,7 @@ def test_usage_that_only_resembles_other_usage_counts(tally, tmp_path):
     path.write_text("\n".join(["customer,day,calls,region", *with_region(others), ""]))
     result = tally("ingest", path, "--metric", "alike", "--value", "calls")
     assert (
-        "3 events of alike, such as the one of 1 at 2026-12-01 00:00 (UTC), are stored already, without region. They may be"
+        "3 events of alike, such as one for 1 at 2026-12-01 00:00 (UTC), are already stored, without region. They are counted again"
         in result.stderr
     )
     assert total(tally, "alike") == sum(int(row.split(",")[2]) for row in [*DAYS, *others])
@@ -132,6 +132,6 @@ def test_a_corrected_row_that_a_program_sent_as_well_counts_once(tally, server, 
     rejects = tmp_path / "both.rejects.csv"
     rejects.write_text(rejects.read_text().replace(",x", ",6", 1).replace(",x", ",7", 1))
     result = tally("ingest", rejects)
-    assert "1 row of this file may be events of both that a program has sent, too" in result.stderr
-    assert "the one of acme at 2026-12-01 12:00 (UTC)" in result.stderr
+    assert "1 row of this file may duplicate events of both that an application sent" in result.stderr
+    assert "one for acme at 2026-12-01 12:00 (UTC)" in result.stderr
     assert total(tally, "both") == 5 + 6 + 2 * 7

@@ -103,7 +103,7 @@ def test_a_metric_is_created_listed_updated_and_deleted(tally):
 def test_a_metric_can_be_created_again(tally):
     """The same schema changes nothing. Another schema under the same code is an error."""
     tally("metrics", "create", "twice")
-    assert "exists already" in tally("metrics", "create", "twice").stdout
+    assert "already exists" in tally("metrics", "create", "twice").stdout
     assert "another schema" in tally("metrics", "create", "twice", "--agg", "sum", status=1).stderr
 
 
@@ -154,7 +154,7 @@ def test_bad_dates_are_quoted(tally):
     assert "'yesterday' is not a date" in tally("usage", 1, "x", "--from", "yesterday", status=2).stderr
     assert "'2026-02-30' is not a date" in tally("events", 1, "--to", "2026-02-30", status=2).stderr
     assert "'1969-12-31' is before 1970" in tally("events", 1, "--from", "1969-12-31", status=2).stderr
-    assert "not an account's number" in tally("usage", 2**64, "x", status=2).stderr
+    assert "not an account number" in tally("usage", 2**64, "x", status=2).stderr
     assert "control character" in tally("usage", "a\tb", "x", status=2).stderr
 
 
@@ -167,12 +167,14 @@ def test_errors_about_dates_name_their_zone(tally):
     }
     for command, zone in zones.items():
         reversed_range = tally(*command, "--from", "2026-02-01", "--to", "2026-01-01T10:00", status=2).stderr
-        assert f"--to 2026-01-01 10:00 lies before --from 2026-02-01 00:00 (both {zone})" in reversed_range
+        assert f"--to 2026-01-01 10:00 is before --from 2026-02-01 00:00 (both {zone})" in reversed_range
     assert (
-        "without a zone it is the metric's" in tally("usage", 1, "x", "--from", "1.2.2026", status=2).stderr
+        "without a zone it is in the metric's time zone"
+        in tally("usage", 1, "x", "--from", "1.2.2026", status=2).stderr
     )
     assert (
-        "without a zone it is the metric's" in tally("recount", 1, "x", "--to", "1.2.2026", status=2).stderr
+        "without a zone it is in the metric's time zone"
+        in tally("recount", 1, "x", "--to", "1.2.2026", status=2).stderr
     )
     assert "without a zone it is UTC" in tally("events", 1, "--from", "1.2.2026", status=2).stderr
 
@@ -395,7 +397,7 @@ def test_alerts_lists_crossings(tally, usage_file):
     assert len({alert["id"] for alert in found}) == len(found)
     shown = tally("alerts", "--metric", "seconds", "--scaled").stdout
     assert "each (3, every 1)" in shown
-    assert "the first 1, and there are more" in tally("alerts", "--metric", "seconds", "--limit", 1).stdout
+    assert "showing only the first 1 alerts" in tally("alerts", "--metric", "seconds", "--limit", 1).stdout
     assert "no alerts" in tally("alerts", 77).stdout
 
 
@@ -461,7 +463,9 @@ def test_a_corrected_rejects_file_counts_nothing_twice(tally, tmp_path):
     path.write_text("account_id,n,at,region\n6,1.5,1767225600,eu\n6,4,1767225600,eu\n")
     last = document(tally("ingest", path, *mapping[:-2], "--scale", "--json"))
     assert (last["stored"], last["duplicates"]) == (0, 2)
-    assert "usage.rejects.csv for usage.csv" in " ".join(tally("ingest", "--help").stdout.split())
+    assert "usage.rejects.csv or usage.rejects-2.csv for usage.csv" in " ".join(
+        tally("ingest", "--help").stdout.split()
+    )
 
 
 def test_a_rejects_file_is_loaded_with_the_options_of_its_source(tally, tmp_path):
@@ -626,7 +630,10 @@ def test_a_table_is_folded_between_words():
         )
     ]
     output.table(
-        ("metric", "threshold", "period", "total then"), rows, numbers={3}, to=Console(file=text, width=60)
+        ("metric", "threshold", "period", "total when raised"),
+        rows,
+        numbers={3},
+        to=Console(file=text, width=60),
     )
     lines = text.getvalue().splitlines()
     assert max(map(len, lines)) <= 60
@@ -750,7 +757,7 @@ def test_the_command_without_the_servers_packages_says_what_is_missing():
     code = "import sys; sys.modules['click'] = None; import tallymark_node.main"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert result.returncode == 1
-    assert result.stderr.startswith("error: the SDK is installed without the server")
+    assert result.stderr.startswith("error: the tallymark command needs the server package")
     assert result.stderr.count("\n") == 1
 
 

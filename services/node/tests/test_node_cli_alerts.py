@@ -135,7 +135,7 @@ async def test_follow_outlives_a_restart_of_the_server(tmp_path):
             assert json.loads(await follow.line())["account_id"] == 2
             status, out, err = await follow.end()
             assert (status, out) == (0, "")
-            assert err.endswith("going on\n")
+            assert err.endswith("resumed\n")
 
 
 def test_alerts_lists_a_range_of_time(tally, server):
@@ -158,9 +158,9 @@ def test_alerts_lists_a_range_of_time(tally, server):
     ("arguments", "words"),
     [
         (("--follow", "--from", "2026-01-01"), "takes no --from or --to"),
-        (("--since", "FILE"), "goes with --follow"),
-        (("--from", "2026-01-02", "--to", "2026-01-01"), "lies before"),
-        (("--follow", "--since", "FILE"), "has no offsets"),
+        (("--since", "FILE"), "requires --follow"),
+        (("--from", "2026-01-02", "--to", "2026-01-01"), "is before"),
+        (("--follow", "--since", "FILE"), "contains no valid offsets"),
         (("--follow", "--since", "."), "directory"),
         (("--follow", "--since", "/no/such/folder/offsets"), "can't write"),
         (("--limit", "0"), "--limit"),

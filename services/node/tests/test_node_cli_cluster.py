@@ -36,7 +36,7 @@ def store(name, **more):
 
 
 def partition(number, wished="a b", members="a b", leader="a", **more):
-    """Return a partition, by default with all copies and the leader in their places."""
+    """Return a partition, by default with all replicas and the leader in their places."""
     return PartitionInfo(number, wished.split(), members.split(), leader, **more)
 
 
@@ -110,7 +110,7 @@ def tally(gateway):
 def test_status_of_a_single_copy_is_in_the_singular(tally, gateway):
     """`tallymark dev` has one copy of each partition."""
     gateway.statuses = [ClusterInfo([store("a")], [partition(0, wished="a", members="a")], 1)]
-    assert "Stores (1 copy of each partition)" in tally("cluster", "status").stdout
+    assert "Stores (1 replica of each partition)" in tally("cluster", "status").stdout
 
 
 def test_status_shows_stores_and_partitions(tally, gateway):
@@ -133,7 +133,7 @@ def test_status_shows_stores_and_partitions(tally, gateway):
     ]
     shown = tally("cluster", "status").stdout
     lines = {line.split()[0]: " ".join(line.split()) for line in shown.splitlines() if line.strip()}
-    assert "2 copies of each partition" in shown
+    assert "2 replicas of each partition" in shown
     assert "b z1 up, draining b:1" in lines["b"]
     assert "up, drained" in lines["c"]
     assert "down" in lines["d"]
@@ -147,7 +147,7 @@ def test_status_shows_stores_and_partitions(tally, gateway):
 
 
 def test_status_check_exits_with_1_until_all_copies_are_in_place(tally, gateway):
-    """The JSON output counts the copies and leaderships that are still to move."""
+    """The JSON output counts the replicas and leaderships that are still to move."""
     tally("cluster", "status", "--check")
     gateway.statuses = [info(partition(0, wished="c b"), partition(1, leader=""))]
     tally("cluster", "status")
@@ -171,13 +171,13 @@ def test_drain_waits_until_the_store_is_empty(tally, gateway):
     ]
     result = tally("cluster", "drain", "a")
     assert result.stdout.splitlines() == [
-        "2 copies move from a to c; 1 partitions get another preferred leader",
+        "2 replicas move from a to c; 1 partitions get a new preferred leader",
         "a is empty",
     ]
     assert result.stderr.splitlines() == [
-        "2 copies and 2 leaderships to move",
-        "1 copies and 1 leaderships to move",
-        "0 copies and 0 leaderships to move",
+        "2 replicas and 2 leaders to move",
+        "1 replicas and 1 leaders to move",
+        "0 replicas and 0 leaders to move",
     ]
     assert gateway.calls[0] == ClusterDrain("a")
 
@@ -189,7 +189,7 @@ def test_each_change_sends_its_arguments_to_the_gateway(tally, gateway):
     tally("cluster", "rebalance", "--copies", 3, "--no-wait")
     tally("cluster", "replace", "a", "--with", "c")
     tally("cluster", "replace", "a")
-    assert "may get copies" in tally("cluster", "undrain", "a").stdout
+    assert "can receive replicas" in tally("cluster", "undrain", "a").stdout
     assert [call for call in gateway.calls if not isinstance(call, ClusterStatus)] == [
         ClusterRebalance(),
         ClusterRebalance(3),
@@ -326,13 +326,13 @@ def test_status_names_stores_that_are_down_at_their_partitions(tally, gateway):
     ]
     found = json.loads(tally("cluster", "status", "--json").stdout)
     assert [item["state"] for item in found["partitions"]] == [
-        "2 of 3 copies; down: d",
-        "2 of 3 copies; down: d",
+        "2 of 3 replicas; down: d",
+        "2 of 3 replicas; down: d",
         "no leader, 2 of 3 copies needed; down: d, e",
-        "no leader, 2 of 3 copies; down: d",
+        "no leader, 2 of 3 replicas; down: d",
         "leader moves to b",
     ]
-    assert "2 of 3 copies; down: d" in tally("cluster", "status").stdout
+    assert "2 of 3 replicas; down: d" in tally("cluster", "status").stdout
 
 
 def test_a_timeout_reports_the_gateways_last_error(tally, gateway, monkeypatch):

@@ -256,7 +256,7 @@ def test_rows_count_once_that_an_early_release_loaded_without_a_dimension(tally,
     path.write_text(text)
     assert loaded(tally, path, "--metric", "bare", "-p", "plan")["stored"] == 2
     path.write_text(f"{text}1,2026-11-03,7,us,pro\n")
-    assert "stored already, without Region" in tally("ingest", path, "--metric", "bare").stderr
+    assert "already stored, without Region" in tally("ingest", path, "--metric", "bare").stderr
     assert total(tally, 1, "bare") == 18
     assert loaded(tally, path, "--metric", "bare")["duplicates"] == 3
 

@@ -49,7 +49,7 @@ def test_a_range_is_checked_once_the_metrics_zone_is_known():
     choose_period(None, *ends, with_units=False)
     found = resolved(*ends, "Europe/Berlin")
     assert found.end_ns - found.start_ns == 1_800 * 10**9
-    with pytest.raises(InvalidRequestError, match="lies before"):
+    with pytest.raises(InvalidRequestError, match="is before"):
         choose_period(None, *ends, with_units=False, zone="UTC")
 
 
@@ -299,5 +299,5 @@ def test_control_characters_are_escaped_in_output():
 def test_an_answer_of_followers_says_how_old_it_may_be():
     """The oldest copy counts. An answer of leaders says nothing."""
     assert heard_text({}) == ""
-    assert heard_text({1: 20, 4: 1_177}) == "from a copy that heard from its leader 1,177 ms ago"
+    assert heard_text({1: 20, 4: 1_177}) == "from a replica that heard from its leader 1,177 ms ago"
     assert "since it started" in heard_text({1: 20, 4: -1})

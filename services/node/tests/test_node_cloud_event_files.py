@@ -87,7 +87,7 @@ def test_a_changed_event_counts_as_it_is_stored(api, tally, tmp_path, metrics):
     assert load(tally, path, [event(1, kind=metrics, tokens=5)])["differing"] == 0
     found = load(tally, path, [event(1, kind=metrics, tokens=6)])
     assert (found["stored"], found["duplicates"], found["differing"]) == (0, 2, 1)
-    assert "1 of them with another value" in tally("ingest", path, "--yes").stdout
+    assert "1 of them with a different value" in tally("ingest", path, "--yes").stdout
     loaded = api("POST", "/v1/files", body=path.read_bytes())[1]
     assert (loaded["duplicates"], loaded["differing"]) == (2, 1)
     assert totals(api, metrics) == ["5", "1"]
@@ -98,9 +98,9 @@ def test_metrics_that_count_them_are_named(tally, tmp_path, metrics):
     path = tmp_path / "usage.csv"
     columns = ("--metric-column", "metric", "--value", "n", "--yes")
     path.write_text("customer,date,metric,n\nacme,2026-11-02,other,1\n")
-    assert "counts CloudEvents, too" not in tally("ingest", path, *columns).output
+    assert "also counts CloudEvents" not in tally("ingest", path, *columns).output
     path.write_text(f"customer,date,metric,n\nacme,2026-11-02,{metrics}_tokens,1\n")
-    assert f"{metrics}_tokens counts CloudEvents, too" in tally("ingest", path, *columns).output
+    assert f"{metrics}_tokens also counts CloudEvents" in tally("ingest", path, *columns).output
 
 
 def test_lines_that_cant_count_are_kept(api, tally, tmp_path, metrics):
@@ -226,7 +226,7 @@ def test_a_usage_file_can_name_the_source_of_its_events(api, tally, tmp_path, by
     assert (json.loads(done.stdout)["duplicates"], done.stderr) == (1, "")
     assert api("GET", f"/v1/usage?metric={code}&account=acme&period=2026-11")[1]["total"] == "11"
     assert "CloudEvents" in tally("ingest", path, "--json", *columns, *ids[:2]).stderr
-    assert "name that with --id" in tally("ingest", path, *columns, *ids[2:], status=2).stderr
+    assert "name it with --id" in tally("ingest", path, *columns, *ids[2:], status=2).stderr
 
 
 def test_no_load_is_begun_that_cant_be_whole(api, tally, tmp_path, metrics):

@@ -70,19 +70,22 @@ def test_the_later_source_wins(write: Any) -> None:
         ("lease_ttl_seconds = 0", "lease_ttl_seconds must be"),
         ("lease_ttl_seconds = nan", "lease_ttl_seconds must be"),
         ('coordinator = "elsewhere"', "coordinator must be .*not 'elsewhere'"),
-        ('coordinator = "tcp://host"', "coordinator must be .*'host' is no address"),
+        ('coordinator = "tcp://host"', "coordinator must be .*'host' is not an address"),
         ('coordinator = "etcd://a:1,a:1"', "one twice"),
         ('coordinator_prefix = "cluster"', "coordinator_prefix must be .*ends with"),
         ('coordinator_prefix = ""', "coordinator_prefix must be"),
         (f'coordinator_prefix = "{"x" * 128}/"', "coordinator_prefix must be"),
         (f'zone = "{"x" * 129}"', "zone must be"),
-        ('telemetry = "9100"', "telemetry must be .*'9100' is no address"),
+        ('telemetry = "9100"', "telemetry must be .*'9100' is not an address"),
         ('grpc = "host:port"', "grpc must be"),
         ('archive = "s3://bucket"', 'archive must be "on" or "off"'),
         ("archive_events = 0", "archive_events must be 1"),
         ('unimeter_lists = "go"', 'unimeter_lists must be "bare" or "counted"'),
-        ('unimeter_address = "meter.example"', "unimeter_address must be .*'meter.example' is no address"),
-        (f'unimeter_address = "{"m" * 20}:7001"', "unimeter_address has at most 23 bytes"),
+        (
+            'unimeter_address = "meter.example"',
+            "unimeter_address must be .*'meter.example' is not an address",
+        ),
+        (f'unimeter_address = "{"m" * 20}:7001"', "unimeter_address must be at most 23 bytes"),
         ("memory_bytes = -2", "memory_bytes must be -1"),
         ("archive_interval_seconds = 0.0", "archive_interval_seconds must be"),
     ],
@@ -195,8 +198,8 @@ def test_the_warning_of_a_mistyped_variable_names_the_setting() -> None:
         "PORTS": "1",
     }
     assert unknown_variables(environment) == [
-        "the variable TALLYMARK_DATADIR is no setting, and is ignored; did you mean TALLYMARK_DATA_DIR?",
-        "the variable TALLYMARK_QQQ is no setting, and is ignored",
+        "the variable TALLYMARK_DATADIR is not a setting and is ignored; did you mean TALLYMARK_DATA_DIR?",
+        "the variable TALLYMARK_QQQ is not a setting and is ignored",
     ]
 
 
@@ -209,7 +212,7 @@ def test_a_mistyped_variable_is_a_warning_at_the_start(
     assert serve._settings(None, {}) == load(None, {"TALLYMARK_PORT": "5"})
     captured = capsys.readouterr()
     assert captured.out == ""
-    assert "warning: the variable TALLYMARK_ZOEN is no setting" in captured.err
+    assert "warning: the variable TALLYMARK_ZOEN is not a setting" in captured.err
     assert "did you mean TALLYMARK_ZONE?" in captured.err
 
 
@@ -219,7 +222,7 @@ def test_the_error_of_a_port_in_use_says_how_to_choose_another() -> None:
     assert "choose another with --port" in launcher._start_problem(error, Settings(), None)
     shown = launcher._start_problem(error, Settings(), "query")
     assert "--port" not in shown
-    assert "choose another by TALLYMARK_PORT" in shown
+    assert "choose another with TALLYMARK_PORT" in shown
 
 
 def test_a_constant_that_the_user_sets_to_its_default_counts_as_set() -> None:
@@ -259,7 +262,7 @@ async def test_a_waiting_role_reports_why_it_waits_and_when_it_starts(
     assert told == [
         "waiting for the coordinator at etcd://a:1: no etcd",
         "no cluster at etcd://a:1 yet: waiting for its first stores",
-        "the cluster is there: starting",
+        "the cluster exists: starting",
     ]
     answers.append(object())
     told.clear()

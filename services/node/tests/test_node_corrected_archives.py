@@ -36,7 +36,7 @@ async def test_a_corrected_statement_is_proved_by_the_archive_and_a_list_of_even
                 await client.ingest([Event("acme", "peak")])  # the archive follows the log
     assert (statement["total"], differences_from_archive(statement, data)[-1]) == ("7", "total")
     listed.write_text("[]")
-    with pytest.raises(InvalidRequestError, match="is no output"):
+    with pytest.raises(InvalidRequestError, match="is not the output"):
         differences_from_archive(statement, data, listed)
 
 

@@ -218,7 +218,7 @@ def test_the_command_explains_and_corrects(client, metric, tally, tmp_path):
     assert "give the corrected data" in tally("amend", "acme", metric, "--id", "5", status=2).output
     found = json.loads(tally("explain", "acme", metric, "--json").stdout)
     assert (found["total"], [line["total"] for line in found["lines"]]) == ("13", ["118", "105"])
-    assert tally("explain", "acme", metric).stdout.split()[-3:] == ["all", "13", "2"]
+    assert tally("explain", "acme", metric).stdout.split()[-3:] == ["(total)", "13", "2"]
     code = f"{metric}.sealed"
     schema, _ = _sealed(client, code)
     client.metrics.update(msgspec.structs.replace(schema, grace_seconds=0))

@@ -106,7 +106,7 @@ async def test_made_up_usage_is_not_mixed_with_real_usage(client):
     """The data of `demo --git` is no real usage."""
     for code in (git_history.COUNT, TOKENS):
         await client.metrics.create(MetricSchema(code=code))
-    with pytest.raises(InvalidRequestError, match="metrics of its own, such as tokens"):
+    with pytest.raises(InvalidRequestError, match="other metrics, such as tokens"):
         await service.fill(client, time.time_ns())
     assert len(await client.metrics.list()) == 2
     await client.metrics.delete(TOKENS)

@@ -401,7 +401,7 @@ async def test_an_unfinished_operation_goes_on_after_the_move(
             ]
         )
         preview = await site.client.corrections.preview("seconds", JANUARY, load="")
-        with pytest.raises(UnavailableError, match="goes on by itself"):
+        with pytest.raises(UnavailableError, match="continues in the background"):
             await site.client.corrections.apply(preview, "replaced", with_load="right", timeout=0.5)
         await site.move(8)
         assert [row.value.total async for row in site.client.list_billed("seconds", JANUARY)] == [5] * 8
@@ -623,7 +623,7 @@ async def test_a_move_that_was_cut_off_is_finished_by_another_run(cut_off: str, 
                 Event(1, "seconds", 10, FIRST), timeout=30 if cut_off == "finish" else 0.3
             )
         if cut_off != "finish":
-            with pytest.raises(InvalidRequestError, match="has moved already"):
+            with pytest.raises(InvalidRequestError, match="has already moved"):
                 await site.run_mover(6)
         await site.move(4)
         assert (await site.client.query(1, "seconds", ALWAYS)).total == (11 if cut_off == "finish" else 1)
@@ -658,7 +658,7 @@ async def test_the_old_folder_serves_again_only_when_an_operator_puts_it_back(tm
         (site.data / "store" / "RESTORED").touch()
         await site.restart(site.data)
         assert (await site.client.ingest(Event(1, "seconds", 1, FIRST))).ok
-        with pytest.raises(InvalidRequestError, match="taken back: move into a new folder"):
+        with pytest.raises(InvalidRequestError, match="rolled back: move into a new folder"):
             await site.run_mover(4)
 
 
@@ -668,7 +668,7 @@ async def test_a_folder_that_would_be_lost_or_is_in_use_is_refused(tmp_path: Pat
         (tmp_path / "file").touch()
         for folder, said in (
             (site.data / "inner", "would be deleted with it"),
-            (site.data, "has moved already, and runs on"),
+            (site.data, "has already moved, and runs on"),
             (tmp_path / "file", "is a file"),
         ):
             options = "--server", site.node.address, "--partitions", 8, "--data-dir", folder

@@ -542,7 +542,7 @@ def test_the_command_previews_corrects_and_reverts(client, make, month, tally):
         (one["name"], one["state"]) for one in json.loads(tally("--json", "corrections", "list", code).stdout)
     ] == [("twice", "reverted"), ("triple", "in_force")]
     seal(client, code)
-    assert "sealed: an adjustment" in tally("void", "acme", code, "--id", "a", "--name", "one", "-y").stdout
+    assert "closed: an adjustment" in tally("void", "acme", code, "--id", "a", "--name", "one", "-y").stdout
     assert (
         "credit note CN-1"
         in tally("statement", "settle", code, "--account", "acme", "--credit-note", "CN-1").stdout

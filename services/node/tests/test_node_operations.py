@@ -143,7 +143,7 @@ def test_the_command_says_what_it_waits_for(client, code, held, tally):
     )
     said = tally(*words, "--timeout", 0.3, status=3).stderr
     assert "finishes it even if this command exits\n" in said
-    assert "waits: the leader is away" in said
+    assert "waiting: the leader is away" in said
     assert "is not cancelled" in said
     assert "the leader is away" in " ".join(tally("operations", "--running").stdout.split())
     held.set()

@@ -173,7 +173,7 @@ def test_a_second_call_adds_nodes_of_the_same_authority(files):
     """And refuses to write over a certificate."""
     before = (files / "ca.pem").read_bytes()
     again = CliRunner().invoke(cli, ["tls", "init", str(files), "--node", "a"])
-    assert (again.exit_code, "is there already" in again.output) == (2, True)
+    assert (again.exit_code, "already exists" in again.output) == (2, True)
     more = CliRunner().invoke(cli, ["tls", "init", str(files), "--node", "late=10.0.0.7"])
     assert more.exit_code == 0, more.output
     assert (files / "ca.pem").read_bytes() == before

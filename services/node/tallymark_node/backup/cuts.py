@@ -1,17 +1,18 @@
-"""Cuts: the coordinator's keys, and states of all partitions that fit them, taken while the cluster serves.
+"""Takes a cut of a running cluster: the coordinator's keys, and partition states that are consistent with them.
 
 A cut takes three steps::
 
-    the coordinator's keys are read
-    the leaders of all partitions lend their states, all at nearly the same moment (`tallymark_store.replicas.backups`)
-    the keys are read again
+    read the coordinator's keys
+    have all leaders pin their partitions for reading, at nearly the same moment (`tallymark_store.replicas.backups`)
+    read the keys again
 
-Leaders write into the logs what the keys say: which metrics and features there are, and which loads count. Where no such key has
-changed between the two reads, no lent log is ahead of the keys. A log may lack what a key says; the restored server's leaders
-write it, as after any time without a leader. Where a key has changed, the cut has to begin anew, and so it has where a partition
-has got another leader: the old one might lack events that the new one has acknowledged.
+The keys define which metrics and features exist and which loads count, and leaders copy these definitions into their
+logs. If no such key changed between the two reads, no pinned log is ahead of the keys. A log may lag behind the keys:
+the restored server's leaders then write the missing definitions, as after any period without a leader. If a key
+changed, the cut starts over. The cut also starts over if a partition changed its leader, because the old leader might
+lack events that the new leader acknowledged.
 
-The loans last until they are ended. Reading may take hours, and each piece is of the cut's moment.
+A pin (`Loan`) lasts until it is released. Reading may take hours, and every piece reflects the moment of the cut.
 """
 
 from __future__ import annotations
@@ -46,9 +47,9 @@ from tallymark_runtime.coordinator import Coordinator, KeyValue
 from tallymark_runtime.network.peer import PeerClient
 
 PIECE_BYTES: Final = 1024 * 1024
-# Between two questions that keep a loan: a store ends idle ones (`copies.backups.TERMS`).
+# Between two keep-alive requests: a store releases idle pins (`replicas.backups.TERMS`).
 KEEP_S: Final = 30.0
-_UNHEARD_MAX: Final = 4  # such questions without an answer: by then the store has ended the loan
+_UNHEARD_MAX: Final = 4  # unanswered keep-alives, after which the store has released the pin
 _RELEASE_S: Final = 2.0  # for telling a store that a partition was read
 _OLD_LOANS_MAX: Final = 16  # at a time, of a store whose release reads a checkpoint before it lends it
 # Keys that say what counts. Metrics' clock changes go with the version of their time zone data: beside another version, a
@@ -68,21 +69,21 @@ _COUNTING: Final = (
 
 
 class UnsettledError(UnavailableError):
-    """No cut was made, though all servers answer. A later one may succeed."""
+    """The cut failed although all servers respond. A retry may succeed."""
 
 
 class Loan:
-    """The state of one partition, as a store lends it.
+    """The state of one partition, which a store has pinned for reading.
 
     Args:
-        number: the partition's.
+        number: the partition's number.
         peer: the store.
-        plan: what the store lends.
+        plan: what the store has pinned.
         is_listed: whether the plan lists the checkpoint's files, as plans of earlier releases do.
         timeout_s: for each call.
 
     Attributes:
-        lost: why the store keeps the state no longer; None: it does, as far as anybody knows.
+        lost: why the store dropped the pin; None if the pin is believed to be intact.
     """
 
     def __init__(
@@ -148,7 +149,7 @@ class Loan:
 
 
 class Cut(NamedTuple):
-    """The keys of a cluster, and the states of its partitions that fit them."""
+    """A cluster's coordinator keys, and the partition states that are consistent with them."""
 
     items: list[KeyValue]  # the coordinator's keys, without those that end with a lease
     revision: int  # of the coordinator
@@ -203,8 +204,8 @@ class Cutter:
             changed = first_change(before.items, after.items)
             if changed:
                 raise UnsettledError(
-                    f"metrics, loads, features, operations or leaders changed each time that the partitions were read, the last time "
-                    f"the key {changed!r}, so no backup was made: try again when fewer are being changed"
+                    "no backup was made: metrics, loads, features, operations or leaders changed during every attempt to "
+                    f"read the partitions, most recently the key {changed!r}; try again when there are fewer changes"
                 )
             yield Cut([item for item in before.items if not item.lease], after.revision, loans)
         finally:
@@ -226,8 +227,8 @@ class Cutter:
             address = leaders[loan.number]
             if loan.is_listed and counts[address] > _OLD_LOANS_MAX:
                 raise ServerError(
-                    f"the store {address} runs an earlier release, which can't lend all {counts[address]} partitions that it leads "
-                    "at a time: go on with the upgrade, or back up with that release's own command"
+                    f"the store {address} runs an earlier release, which can't pin all {counts[address]} partitions that "
+                    "it leads at once: finish the upgrade, or back up with that release's own command"
                 )
         raise next(answer for answer in answers if isinstance(answer, BaseException))
 
@@ -264,7 +265,8 @@ def _leaders(items: list[KeyValue], partition_count: int) -> list[str]:
     for number in range(partition_count):
         if leader_key(number) not in found:
             raise UnsettledError(
-                f"nobody leads partition {number}, so no backup was made: `tallymark cluster status` and the stores' output say why",
+                f"partition {number} has no leader, so no backup was made: see `tallymark cluster status` and the "
+                "stores' logs for the cause",
                 code=ErrorCode.NOT_LEADER,
             )
     return [decode_value(Leader, found[leader_key(number)]).address for number in range(partition_count)]

@@ -1,8 +1,8 @@
-"""The secrets in a backup: of webhooks, senders and customer tokens.
+"""Encrypts the secrets of webhooks, senders and customer tokens in a backup.
 
-The coordinator has them in plain text, as it must. A backup is often read by more people, so it has the records with secrets encrypted
-with the cluster's secret (the setting `cluster_secret_file`). Equal records are equal there, too, so that a further backup copies
-nothing anew.
+The coordinator has to store these secrets in plain text. More people can usually read a backup, so records that contain
+secrets are encrypted there with the cluster secret (the setting `cluster_secret_file`). The encryption is
+deterministic, so a later backup doesn't copy unchanged records again.
 """
 
 from __future__ import annotations
@@ -69,8 +69,9 @@ def unseal(items: list[KeyValue], secrets: Sequence[str], cluster_id: str) -> li
                 for item in items
             ]
     raise InvalidRequestError(
-        "the backup's webhooks, senders and secrets of customer tokens are encrypted with the secret of its cluster: name that secret's "
-        "file in TALLYMARK_CLUSTER_SECRET_FILE; or leave them out by --without-secrets, and create them again"
+        "the backup's webhooks, senders and customer token secrets are encrypted with the old cluster's "
+        "secret: set TALLYMARK_CLUSTER_SECRET_FILE to that secret's file, or skip them with "
+        "--without-secrets and create them again"
     )
 
 

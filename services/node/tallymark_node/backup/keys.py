@@ -1,11 +1,12 @@
-"""A restored cluster's keys in a coordinator that runs already, such as etcd.
+"""Writes a restored cluster's keys to a coordinator that is already running, such as etcd.
 
-The logs refer to metrics and features by their uids. A uid is the key's create revision, which can't be chosen, plus a number that is
-stored with the record (`cluster_records.metric_of`). So each of them is written twice: once to get a revision, and then with the number that
-makes its uid the old one. The epoch base is raised above all epochs in the logs, as after a loss of etcd.
+The logs refer to metrics and features by uid. A uid is the key's create revision, which the writer can't choose, plus a
+number stored in the record (`tallymark_runtime.cluster.records.metric_of`). Each metric and feature is therefore
+written twice: first to get a revision, and then with the number that restores its old uid. The epoch base is raised
+above all epochs in the logs, as after a loss of etcd.
 
-The cluster's own key is written last: without it there is no cluster, and a second try begins anew. It removes the keys that the
-first one has left, but only keys that a restore writes: others may belong to a cluster with a longer prefix.
+The cluster key is written last. Without that key no cluster exists, and a retry starts over. The retry deletes leftover
+keys, but only keys that a restore writes: other keys may belong to a cluster with a longer prefix.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ async def check_free(coordinator: Coordinator, items: list[KeyValue]) -> list[by
     found = [item.key for item in there]
     if CLUSTER in found:
         raise InvalidRequestError(
-            "the coordinator has a cluster already: restore into an etcd without one, or under another coordinator_prefix"
+            "the coordinator already has a cluster: restore into an empty etcd, or under another coordinator_prefix"
         )
     own = {EPOCH_BASE, *(item.key for item in items)}
     for item in there:
@@ -50,12 +51,12 @@ async def check_free(coordinator: Coordinator, items: list[KeyValue]) -> list[by
         name = repr(item.key.decode(errors="replace"))
         if item.lease:
             raise InvalidRequestError(
-                f"a process of a cluster still runs with this coordinator, or did a moment ago: it has the key {name}. Stop "
-                "all of them, and try again"
+                f"a cluster process still uses this coordinator, or did a moment ago: it holds the key {name}; stop "
+                "all processes and try again"
             )
         raise InvalidRequestError(
-            f"under its coordinator_prefix the coordinator has the key {name}, which this restore doesn't write: restore "
-            "under another coordinator_prefix"
+            f"the coordinator has the key {name} under coordinator_prefix, and this restore doesn't write that "
+            "key: restore under another coordinator_prefix"
         )
     return found
 
@@ -99,7 +100,7 @@ async def write_keys(coordinator: Coordinator, items: list[KeyValue], *, seen: i
             raise
         return  # only the answer was lost: no other cluster has this id
     if not founded.succeeded:
-        raise UnavailableError("somebody else has founded a cluster meanwhile")
+        raise UnavailableError("another process created a cluster during the restore")
 
 
 async def _keep_uids(
@@ -115,4 +116,4 @@ async def _keep_uids(
         record = records[item.key]
         stored = encode(msgspec.structs.replace(record, uid=record.uid - item.create_revision))
         if not (await coordinator.txn([unchanged(item)], [Put(item.key, stored)])).succeeded:
-            raise UnavailableError("somebody else changes the coordinator's keys")
+            raise UnavailableError("another process is changing the coordinator's keys")

@@ -1,13 +1,13 @@
-"""The objects of a backup, and their names in its target.
+"""The format of a backup: its objects, and their names in the target.
 
 ::
 
-    objects/<kind>/<CRC-32C>-<bytes>-<name>    files: named by their content, shared by many backups
+    objects/<kind>/<CRC-32C>-<bytes>-<name>    files: named by their content, shared between backups
     backups/<number>.json                      a backup's manifest: lists its objects with their checksums
 
-A backup exists once its manifest does, which is written last. The manifest is JSON on one line, and ends with the CRC-32C of the
-text before. The newest backup has the highest number; numbers may be missing. Other objects in `backups` have no meaning here: some
-targets need them to give each backup a number of its own.
+The manifest is written last, and a backup exists once its manifest does. The manifest is one line of JSON that ends
+with the CRC-32C of the preceding text. The newest backup has the highest number, and the numbers may have gaps. This
+module ignores other objects in `backups`, which some targets need in order to assign unique backup numbers.
 """
 
 from __future__ import annotations
@@ -170,7 +170,7 @@ def write_manifest(target: Target, backup: Backup) -> tuple[int, int]:
         # A number that is taken belongs to another backup, which has ended meanwhile; or to this one, if an answer was lost.
         if is_written or _is_there(target, name, manifest):
             return number, len(manifest)
-    raise OSError(f"the numbers {first} to {number} of backups are all taken at this moment: try again")
+    raise OSError(f"the backup numbers {first} to {number} are all taken: try again")
 
 
 def _is_there(target: Target, name: str, data: bytes) -> bool:
@@ -209,7 +209,7 @@ def load_newest(target: Target, known: list[int]) -> Backup:
             except RemoteProtocolError:
                 continue
             raise RemoteProtocolError(
-                f"{error.message}. The newest backup with a whole manifest is {number}: ask for it by --backup {number}"
+                f"{error.message}. The newest backup with an intact manifest is {number}: select it with --backup {number}"
             ) from None
         raise
 

@@ -1,7 +1,7 @@
-"""A new cluster that is made of another one's data, by a restore or by a move.
+"""Creates a new cluster from another cluster's data, for a restore or a move.
 
-The new cluster has one copy of each partition, on one node. The cluster and the copies have new ids, and epochs go on above all epochs
-in the logs. Metrics and features keep their uids, as the logs refer to them.
+The new cluster has one node with one replica of each partition. The cluster and the replicas get new ids, and epochs
+continue above all epochs in the logs. Metrics and features keep their uids, because the logs refer to them.
 """
 
 from __future__ import annotations
@@ -48,16 +48,16 @@ _LIFE: Final = 1
 
 
 class NewCluster:
-    """Writes what stands around the partitions of a new cluster.
+    """Writes everything that a new cluster needs apart from the partitions' data.
 
     Args:
-        cluster: its constants, but for the id.
-        node_id: of its only node.
+        cluster: the cluster's constants; the id is replaced.
+        node_id: the id of the only node.
         rng: for ids.
 
     Attributes:
-        cluster: its constants.
-        copy_ids: by partition.
+        cluster: the new cluster's constants.
+        copy_ids: replica ids by partition.
         seen: the highest epoch in a log, or uid of a metric or a feature.
     """
 

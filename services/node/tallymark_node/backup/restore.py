@@ -1,11 +1,12 @@
-"""Making a data directory from a backup: for `tallymark dev`, or for the first store of a cluster.
+"""Creates a data directory from a backup, for `tallymark dev` or for the first store of a cluster.
 
-The restored cluster is another one than the cluster that was backed up (`new_cluster`). Each partition gets the log that the backup has,
-the checkpoint, and the archive under the new copy's id. A start does the rest, as after any other stop; the file RESTORED tells
-it to begin new histories.
+The restored cluster has a new identity (`new_cluster`). Each partition gets the backup's log, checkpoint and archive,
+the archive under the new replica id. Normal startup recovery does the rest, and the file RESTORED tells the server to
+begin a new history for each partition.
 
-All files are written to a folder beside the data directory, which is renamed last: a folder with the data directory's name is whole.
-The coordinator's keys are a file in it, or are written to a coordinator that runs already (`keys`).
+All files are written to a folder next to the data directory, and that folder is renamed last. A data directory is
+therefore complete if it exists. The coordinator's keys go into a file in the directory, or to a running coordinator
+(`keys`).
 """
 
 from __future__ import annotations
@@ -144,7 +145,7 @@ class Restorer:
         end = self._restore_log(wal, part)
         if end != part.end:
             raise RemoteProtocolError(
-                f"the backup of partition {number} has its log up to offset {end}, not {part.end}"
+                f"the backup's log of partition {number} ends at offset {end} instead of {part.end}"
             )
         if part.checkpoint:
             self._restore_checkpoint(disk.at("checkpoints").at(folder(number)), part)
@@ -176,7 +177,8 @@ class Restorer:
             for meta, payload in unpack_records(number, memoryview(data)):
                 if meta.base_offset != end:
                     raise RemoteProtocolError(
-                        f"the backup of partition {number} has a record at offset {meta.base_offset} behind the end at {end}"
+                        f"the backup of partition {number} has a record at offset {meta.base_offset}, but the previous record "
+                        f"ends at {end}"
                     )
                 wal.append(meta, [payload])
                 end += meta.count
@@ -202,7 +204,7 @@ class Restorer:
         try:
             return msgspec.msgpack.decode(part.checkpoint, type=checkpoint.Manifest)
         except msgspec.DecodeError as error:
-            raise RemoteProtocolError(f"the backup's checkpoint makes no sense: {error}") from None
+            raise RemoteProtocolError(f"the backup's checkpoint manifest can't be decoded: {error}") from None
 
     def _restore_checkpoint(self, disk: Disk, part: PartitionBackup) -> None:
         manifest = self._manifest(part)
@@ -229,7 +231,7 @@ class Restorer:
         try:
             manifest = msgspec.json.decode(part.archive, type=manifests.Manifest)
         except msgspec.DecodeError as error:
-            raise RemoteProtocolError(f"the backup's archive makes no sense: {error}") from None
+            raise RemoteProtocolError(f"the backup's archive manifest can't be decoded: {error}") from None
         if manifest.format_version > manifests.LACKS_VERSION:
             raise RemoteProtocolError(
                 f"the backup's archive has format version {manifest.format_version}, which this software can't read"
@@ -268,7 +270,7 @@ class Restorer:
         self.digests[part.partition] = partition.digest()
         if partition.digest() != part.digest:
             raise RemoteProtocolError(
-                f"the restored state of partition {part.partition} is not the state in the backup at offset {part.end}"
+                f"the restored state of partition {part.partition} differs from the state in the backup at offset {part.end}"
             )
 
     # ------------------------------------------------------------ what stands around the partitions

@@ -1,10 +1,11 @@
-"""Taking a backup while the cluster serves.
+"""Writes a backup of a running cluster.
 
-The keys and the partitions of a backup are those of one cut (`cuts`). The partitions are read one after the other, and
-their logs before anything else, as stores can't drop any of their logs meanwhile. Where a store is lost on the way, a new cut is made.
+A backup contains the keys and partitions of one cut (`cuts`). The partitions are read one at a time. All logs are read
+first, because a store can't drop any part of its log until then. If a store fails during the backup, the writer takes a
+new cut.
 
-Objects that the target has are not read again: a file's name tells its content, and the log is read from the end of the newest
-backup's log on, if the leader's log is the same there.
+Objects that already exist in the target aren't read again. A file's name identifies its content. The log is read from
+where the newest backup's log ends, provided that the leader's log matches at that offset.
 """
 
 from __future__ import annotations
@@ -167,7 +168,7 @@ class Taker:
     # ------------------------------------------------------------ one cut
 
     async def _read(self, partition_count: int) -> tuple[Cut, list[PartitionBackup]]:
-        """Read all partitions as of one cut; begin anew where a store is lost, or where the keys have changed."""
+        """Read all partitions as of one cut; start over if a store is lost or the keys changed."""
         for attempt in range(CUTS_MAX):
             try:
                 async with self._cutter.cut(partition_count) as cut:
@@ -177,7 +178,7 @@ class Taker:
                     if isinstance(error, UnsettledError):  # servers do answer
                         raise ServerError(error.message, code=error.code) from error
                     raise
-                self._progress(f"beginning again: {error.message}")
+                self._progress(f"starting over: {error.message}")
                 await asyncio.sleep(RETRY_S * (attempt + 1))
         raise AssertionError("the last attempt returns or raises")
 
@@ -222,7 +223,7 @@ class Taker:
         wanted = files_of(msgspec.msgpack.decode(plan.checkpoint, type=Manifest)) if plan.checkpoint else []
         if {file.name for file in checkpoint_files} != set(wanted):
             raise RemoteProtocolError(
-                f"partition {number}: the store lists other files than its checkpoint has"
+                f"partition {number}: the store's file list doesn't match its checkpoint"
             )
         for file in plan.files:
             if file.kind not in ("checkpoint", "archive"):
@@ -298,7 +299,8 @@ class Taker:
         state_end = msgspec.msgpack.decode(plan.checkpoint, type=Manifest).offset if plan.checkpoint else 0
         if state_end < plan.log_start:
             raise UnavailableError(
-                f"partition {number}: the store has no state from below its log", retriable=False
+                f"partition {number}: the store has no checkpoint that reaches the start of its log",
+                retriable=False,
             )
         kept = await self._kept(loan, earlier)
         offset = kept[-1].end if kept else plan.log_start

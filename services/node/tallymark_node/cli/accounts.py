@@ -1,4 +1,4 @@
-"""`tallymark accounts`: the names of accounts, and their billing days."""
+"""`tallymark accounts`: the command group, and the commands that list accounts and set billing days."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ LIMIT = 100  # accounts in a table
 
 @click.group(commands=[*joins.COMMANDS, *erasures.COMMANDS])
 def accounts() -> None:
-    """List, join and erase accounts; set billing days."""
+    """List, join and erase accounts, and set billing days."""
 
 
 @accounts.command("list")
-@click.option("--prefix", default="", metavar="TEXT", help="Only names that begin with it.")
+@click.option("--prefix", default="", metavar="TEXT", help="Only accounts whose name starts with TEXT.")
 @click.option(
     "--limit",
     type=click.IntRange(min=1),
-    help=f"The largest number of accounts. [default: {LIMIT}; all with --json]",
+    help=f"Maximum number of accounts. [default: {LIMIT}; all with --json]",
 )
 @client_command
 async def list_(options: Options, prefix: str, limit: int | None) -> None:
-    """List accounts with names, and their numbers."""
+    """List named accounts and their numbers."""
     from tallymark_node import output
 
     limit = limit if limit is not None or options.as_json else LIMIT
@@ -46,23 +46,30 @@ async def list_(options: Options, prefix: str, limit: int | None) -> None:
     elif rows:
         output.table(("account", "number"), rows)
     else:
-        output.line("no account has such a name")
+        output.line("no matching accounts")
     if more:
         output.say_more(f"there are more than {count:,} accounts: see --limit", as_json=options.as_json)
 
 
-@accounts.command(short_help="Show or set an account's billing day and zone.")
+@accounts.command(short_help="Show or set an account's billing day and time zone.")
 @click.argument("account", type=ACCOUNT)
 @click.option(
-    "--day", type=click.IntRange(1, 31), help="On which its months begin; in a shorter month the last day."
+    "--day",
+    type=click.IntRange(1, 31),
+    help="Day on which the account's billing month starts; shorter months use their last day.",
 )
-@click.option("--zone", help="Its IANA time zone.")
-@click.option("--since", metavar="DATE", help="From which on its first billing day holds. [default: now]")
+@click.option("--zone", help="IANA time zone of the account's billing months.")
+@click.option(
+    "--since", metavar="DATE", help="Date from which the account's first billing day applies. [default: now]"
+)
 @client_command
 async def billing(
     options: Options, account: int | str, day: int | None, zone: str | None, since: str | None
 ) -> None:
-    """Show ACCOUNT's own month, or give it one with --day and --zone. A change holds from the end of the running month on."""
+    """Show the billing month of ACCOUNT, or set it with --day and --zone.
+
+    A change takes effect at the end of the current billing month.
+    """
     import msgspec
 
     from tallymark_node import output
@@ -81,7 +88,7 @@ async def billing(
             | {"period": output.period_json(found.period.start_ns, found.period.end_ns)}
         )
     elif found is None:
-        output.line("the account has no billing day: its periods are those of each metric")
+        output.line("the account has no billing day: each metric's own billing period applies")
     else:
         present, later = f"{found.day}, {found.time_zone}", f"{found.next_day}, {found.next_time_zone}"
         month = output.span(found.period.start_ns, found.period.end_ns, transitions(found.time_zone))
@@ -89,6 +96,6 @@ async def billing(
             [
                 ("billing day", present),
                 ("this month", month),
-                *([("from then on", later)] if later != present else []),
+                *([("next month", later)] if later != present else []),
             ]
         )

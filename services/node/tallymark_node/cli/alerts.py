@@ -1,7 +1,7 @@
-"""`tallymark alerts`: the crossed thresholds, and with `--follow` the alerts that are raised from now on.
+"""`tallymark alerts`: lists raised alerts, or streams new alerts with `--follow`.
 
-With `--since FILE`, following keeps the subscription's offsets in that file. They are written after an alert is
-printed, so after a killed run the next one repeats at most the last alerts.
+With `--since FILE`, the command saves the subscription's offsets in that file. It writes the offsets after it prints an
+alert, so if the command is killed, the next run repeats at most the last few alerts.
 """
 
 from __future__ import annotations
@@ -37,33 +37,37 @@ LIMIT_MAX = 10_000_000
 POLL_SECONDS = 1.0  # how often, while no alerts come, offsets are written and interruptions noticed
 _PAGE = 1_000
 
-ALERT_COLUMNS = ("account", "metric", "threshold", "period", "total then", "raised (UTC)")
+ALERT_COLUMNS = ("account", "metric", "threshold", "period", "total when raised", "raised (UTC)")
 
 
 @click.command()
 @click.argument("account", type=ACCOUNT, required=False)
-@click.option("--metric", "code", metavar="METRIC", help="Only alerts of this metric.")
+@click.option("--metric", "code", metavar="METRIC", help="Only alerts for this metric.")
 @click.option(
     "--from",
     "start_ns",
     type=INSTANT,
     metavar="WHEN",
-    help=f"Only alerts raised from then on: {parse.INSTANT_HELP}.",
+    help=f"Only alerts raised at or after WHEN: {parse.INSTANT_HELP}.",
 )
-@click.option("--to", "end_ns", type=INSTANT, metavar="WHEN", help="Raised before.")
-@click.option("--follow", is_flag=True, help="Print alerts as they are raised, a line each, until Ctrl-C.")
+@click.option("--to", "end_ns", type=INSTANT, metavar="WHEN", help="Only alerts raised before WHEN.")
+@click.option(
+    "--follow", is_flag=True, help="Print new alerts as they are raised, one per line, until Ctrl-C."
+)
 @click.option(
     "--since",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="With --follow: go on after the last alert that an earlier run with this file printed.",
+    help="With --follow: save the position in FILE, and resume after the last alert that an earlier run printed.",
 )
 @click.option(
     "--limit",
     type=click.IntRange(1, LIMIT_MAX),
-    help=f"The largest number of alerts. [default: {LIMIT:,}; all with --json or --follow]",
+    help=f"Maximum number of alerts. [default: {LIMIT:,}; all with --json or --follow]",
 )
-@click.option("--scaled", is_flag=True, help="Show values with six decimals. [default: as the metric says]")
+@click.option(
+    "--scaled", is_flag=True, help="Show values with six decimals. [default: the metric's decimals]"
+)
 @client_command
 async def alerts(
     options: Options,
@@ -76,12 +80,13 @@ async def alerts(
     limit: int | None,
     scaled: bool,
 ) -> int | None:
-    """List the alerts raised, of ACCOUNT or of all accounts.
+    """List raised alerts, or follow new ones.
 
-    With --follow, print the alerts that are raised from now on; with --json as one document a line. Each is printed
-    at least once: after a run with --since FILE was killed, the next run may repeat the last alerts.
+    Shows the alerts for ACCOUNT, or for all accounts. With --json, prints all alerts as one list. If --limit cuts the
+    list short, a note goes to standard error.
 
-    Without --follow, --json prints all alerts as one list. If --limit leaves some out, standard error says so.
+    With --follow, prints new alerts as they are raised; with --json, one document per line. Each alert is printed at
+    least once: if a run with --since FILE is killed, the next run may repeat the last few alerts.
     """
     from tallymark_protocol.errors import InvalidRequestError
 
@@ -90,7 +95,7 @@ async def alerts(
             raise InvalidRequestError("--follow prints new alerts only: it takes no --from or --to")
         return await _follow(options, account, code, since, limit, scaled=scaled)
     if since is not None:
-        raise InvalidRequestError("--since goes with --follow; to choose alerts by time there is --from")
+        raise InvalidRequestError("--since requires --follow; to select alerts by time, use --from")
     return await _list(options, account, code, start_ns, end_ns, limit, scaled=scaled)
 
 
@@ -141,7 +146,7 @@ async def _list(
             output.table(ALERT_COLUMNS, rows, numbers={0, 4})
     if more:
         output.say_more(
-            f"these are the first {limit:,}, and there are more: see --from and --limit",
+            f"showing only the first {limit:,} alerts: see --from and --limit",
             as_json=options.as_json,
         )
     return None
@@ -247,7 +252,7 @@ async def _print(
             error = subscription.error
             if (error.message if error else "") != problem:
                 problem = error.message if error else ""
-                click.echo(f"waiting: {problem}" if problem else "going on", err=True)
+                click.echo(f"waiting: {problem}" if problem else "resumed", err=True)
             if alert is None:
                 continue
             count += 1
@@ -292,9 +297,9 @@ class _Offsets:
         except FileNotFoundError:
             return None
         except (OSError, ValueError, InvalidRequestError) as error:
-            raise InvalidRequestError(f"{self._file} has no offsets: {error}") from error
+            raise InvalidRequestError(f"{self._file} contains no valid offsets: {error}") from error
         if not isinstance(offsets, dict):
-            raise InvalidRequestError(f"{self._file} has no offsets")
+            raise InvalidRequestError(f"{self._file} contains no valid offsets")
         return offsets
 
     def write(self, subscription: AlertSubscription) -> None:

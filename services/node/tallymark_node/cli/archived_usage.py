@@ -1,4 +1,4 @@
-"""Counts a statement's events again in the files of an archive, without a server."""
+"""Recounts a statement's events from the files of an archive, without a server."""
 
 from __future__ import annotations
 
@@ -75,7 +75,8 @@ def differences_from_archive(
     """
     if "closed_at" in statement:
         raise InvalidRequestError(
-            "the statement is of a closed bill, and the archive doesn't say which events and loads came later: verify it with a server"
+            "the statement belongs to a closed bill, and the archive doesn't record which events and loads "
+            "arrived after the closing: verify it with a server"
         )
     out = set() if corrected is None else _taken_out(corrected)
     for _ in range(_ATTEMPTS - 1):
@@ -87,7 +88,7 @@ def differences_from_archive(
         return _differences(statement, folder, out)
     except FileNotFoundError as error:
         raise InvalidRequestError(
-            f"the archive lacks the file {error.filename}: copy it there from the archive's home"
+            f"the archive lacks the file {error.filename}: copy it there from the archive's remote storage"
         ) from None
 
 
@@ -98,7 +99,7 @@ def _taken_out(listed: Path) -> set[tuple[int, int]]:
             events = (json.loads(line) for line in lines if line.strip())
             return {(event["partition"], event["offset"]) for event in events if event.get("correction")}
     except (ValueError, KeyError, AttributeError, TypeError):
-        raise InvalidRequestError(f"{listed} is no output of `tallymark events --json`") from None
+        raise InvalidRequestError(f"{listed} is not the output of `tallymark events --json`") from None
 
 
 def _differences(statement: dict[str, Any], folder: Path, out: set[tuple[int, int]]) -> list[str]:
@@ -241,7 +242,7 @@ def _files(folder: Path) -> list[Path]:
             found[manifest["partition"]] = manifest["end_offset"], path, manifest
     if not found:
         raise InvalidRequestError(
-            f"{folder} has no archive: name the folder with the partitions' {_MANIFEST}"
+            f"{folder} has no archive: give the folder that contains the partitions' {_MANIFEST}"
         )
     files = []
     for _, path, manifest in found.values():

@@ -1,4 +1,4 @@
-"""`tallymark cluster backup` and `tallymark cluster restore`: a cluster's data in a folder or an object store, and back."""
+"""`tallymark cluster backup` and `restore`: back up a cluster to a folder or an object store, and restore it."""
 
 from __future__ import annotations
 
@@ -37,44 +37,47 @@ def coordinator_options(command: Callable[..., None]) -> Callable[..., None]:
     url = click.option(
         "--coordinator",
         metavar="URL",
-        help="The cluster's coordinator, as in the setting `coordinator`. [default: the one embedded in a store of --server]",
+        help="The cluster's coordinator, in the format of the setting `coordinator`. [default: the coordinator "
+        "embedded in a store of --server]",
     )
     prefix = click.option(
         "--coordinator-prefix",
         metavar="TEXT",
-        help="The prefix of the cluster's keys in etcd. [default: as the setting]",
+        help="Prefix of the cluster's keys in etcd. [default: the setting `coordinator_prefix`]",
     )
     return url(prefix(command))
 
 
-@click.command(short_help="Back the cluster up to a folder or a bucket while it serves.")
+@click.command(short_help="Back up a running cluster to a folder or a bucket.")
 @click.argument("target")
 @coordinator_options
 @click.option(
     "--digests",
     is_flag=True,
-    help="Add digests, by which a restore checks the state. This stops each store for a moment.",
+    help="Include state digests, which a restore verifies. This pauses each store briefly.",
 )
 @client_command
 async def backup(
     options: Options, target: str, coordinator: str | None, coordinator_prefix: str | None, digests: bool
 ) -> int | None:
-    """Back the cluster up to TARGET, a folder or a URL such as s3://bucket/folder, while it serves.
+    """Back up a running cluster to TARGET, a folder or a URL such as s3://bucket/folder.
 
-    Metrics, loads and features of a backup fit its usage, whatever changes meanwhile. The secrets of webhooks, senders and customer tokens are
-    encrypted in it with the cluster's secret, the setting cluster_secret_file. Without one, anybody who reads the backup has
-    them.
+    The metrics, loads and features in a backup are consistent with its usage, even if they change during the backup.
 
-    Objects of earlier backups are not copied again, so later backups are small. Each backup is complete by itself.
-    Several backups, also of several clusters, may be taken into one target at a time.
+    The secrets of webhooks, senders and customer tokens are encrypted with the cluster secret (the setting
+    `cluster_secret_file`). Without a cluster secret, anyone who can read the backup can read those secrets.
 
-    Exit status: 0 the backup is complete; 4 the backup can be restored, but lacks the raw events of a partition whose
-    archive is damaged, as standard error says; 1 there is no new backup, because a server refused, data is damaged,
-    a partition has no leader, or metrics never stopped changing; 3 no server answers; 130 the command was stopped. An
-    interrupted backup leaves objects that the next one uses.
+    Each backup is complete, but shares unchanged objects with earlier backups, so later backups are small. Several
+    backups, even of different clusters, can write to one target at the same time. The next backup reuses the objects of
+    an interrupted backup.
 
-    Old backups stay. To remove one, remove its manifest TARGET/backups/NUMBER.json. Remove other objects only if no
-    manifest lists them, and while no backup is being taken.
+    Old backups are never deleted automatically. To delete a backup, delete its manifest, TARGET/backups/NUMBER.json.
+    Delete other objects only if no manifest lists them and no backup is running.
+
+    Exit status: 0 if the backup is complete. 4 if the backup can be restored but lacks the raw events of a partition
+    with a damaged archive, as reported on standard error. 1 if no backup was made, because a server refused, data is
+    damaged, a partition has no leader, or metrics kept changing. 3 if no server responds. 130 if the command was
+    interrupted.
     """
     from tallymark_node import output
     from tallymark_node.backup.writer import Taker, document
@@ -122,8 +125,9 @@ async def backup(
         )
     if summary.plain_secrets:
         tell(
-            f"note: the backup has the secrets of {summary.plain_secrets:,} webhooks, senders and others in plain text: give the cluster a "
-            "secret, and this command TALLYMARK_CLUSTER_SECRET_FILE"
+            f"note: the backup contains {summary.plain_secrets:,} secrets of webhooks, senders or customer tokens "
+            "in plain text: to encrypt them, give the cluster a secret and set TALLYMARK_CLUSTER_SECRET_FILE for "
+            "this command"
         )
     for lacking in summary.incomplete:
         click.echo(
@@ -134,8 +138,8 @@ async def backup(
 
 def _incomplete(partition: int, reason: str, raw_events_from: int) -> str:
     return (
-        f"incomplete: partition {partition} without its archive: {reason}; its totals are whole, its raw events are there "
-        f"from offset {raw_events_from} on"
+        f"incomplete: partition {partition} without its archive: {reason}; its totals are complete, and its "
+        f"raw events start at offset {raw_events_from}"
     )
 
 
@@ -185,14 +189,15 @@ async def _embedded(options: Options) -> Coordinator:
         return coordinator
     if isinstance(error, NotAllowedError):
         raise NotAllowedError(
-            "this command needs the cluster's secret, whatever key it has: name the same file in TALLYMARK_CLUSTER_SECRET_FILE for the "
-            f"server, at its start, and for the command (the server says: {error})"
+            "this command needs the cluster's secret, and a key is not enough: set TALLYMARK_CLUSTER_SECRET_FILE "
+            f"to the same file for the server, when it starts, and for this command (the server says: {error})"
         )
     await probe(options)  # the server may have ended meanwhile
     if not stores:
-        raise UnavailableError(f"the server names no store: {error}", retriable=False)
+        raise UnavailableError(f"the server reports no store: {error}", retriable=False)
     raise UnavailableError(
-        f"no store of this server embeds the coordinator: name it by --coordinator ({error})", retriable=False
+        f"no store of this server embeds the coordinator: specify it with --coordinator ({error})",
+        retriable=False,
     )
 
 
@@ -202,36 +207,38 @@ async def _embedded(options: Options) -> Coordinator:
     "--data-dir",
     metavar="DIR",
     type=click.Path(path_type=Path),
-    help="The data directory to make; it must be new or empty.",
+    help="Data directory to create; it must be new or empty.",
 )
 @click.option(
     "--backup",
     "number",
     type=click.IntRange(min=1),
     metavar="N",
-    help="The backup's number. [default: the newest]",
+    help="Number of the backup to restore. [default: the newest]",
 )
-@click.option("--node-id", help="The id of the node that gets the data. [default: as the setting]")
+@click.option("--node-id", help="Id of the node that receives the data. [default: the setting `node_id`]")
 @click.option(
-    "--coordinator", metavar="URL", help="etcd://… of a new cluster, whose first store gets the data."
+    "--coordinator",
+    metavar="URL",
+    help="The etcd://… URL of a new cluster, whose first store receives the data.",
 )
 @click.option(
     "--coordinator-prefix",
     metavar="TEXT",
-    help="The prefix of that cluster's keys in etcd. [default: as the setting]",
+    help="Prefix of the new cluster's keys in etcd. [default: the setting `coordinator_prefix`]",
 )
 @click.option(
     "--without-secrets",
     "drops_secrets",
     is_flag=True,
-    help="Leave out webhooks and senders, as where the secret of the old cluster is lost.",
+    help="Skip webhooks, senders and customer token secrets, for example if the old cluster's secret is lost.",
 )
 @click.option(
     "--erasure-list",
     metavar="PLACE",
-    help="The list of erased accounts, which are erased again. [default: as the setting]",
+    help="Folder or URL of the list of erased accounts, which are erased again. [default: the setting `erasure_list`]",
 )
-@click.option("--list", "only_list", is_flag=True, help="List the backups, and restore none.")
+@click.option("--list", "only_list", is_flag=True, help="List the backups instead of restoring.")
 @global_options(at_group=False)
 def restore(
     target: str,
@@ -247,23 +254,27 @@ def restore(
     as_json: bool,
     timeout: float | None,
 ) -> None:
-    """Restore a backup in TARGET into a new data directory.
+    """Restore a backup into a new data directory.
 
-    The directory is for `tallymark dev`, or for a single store with an embedded coordinator, whatever the old cluster
-    was: it has a new cluster with one copy of each partition. Start the server on it afterwards.
+    TARGET is the folder or URL that holds the backups. Whatever the old cluster's shape, the directory contains a new
+    cluster with one replica of each partition. Start `tallymark dev`, or a single store with an embedded coordinator,
+    on the directory afterwards.
 
-    With --coordinator the directory is for the first store of a new cluster on etcd. No key in etcd may begin with
-    the setting coordinator_prefix yet. Start that store, then others with empty data directories, and then run
-    `tallymark cluster rebalance --copies 3`.
+    With --coordinator, the directory is for the first store of a new cluster on etcd. No key in etcd may start with the
+    setting `coordinator_prefix` yet. Start that store, then start the other stores with empty data directories, and
+    then run `tallymark cluster rebalance --copies 3`.
 
-    Secrets in a backup are encrypted with the secret of the old cluster: name its file in TALLYMARK_CLUSTER_SECRET_FILE.
+    Secrets in a backup are encrypted with the old cluster's secret: set TALLYMARK_CLUSTER_SECRET_FILE to that secret's
+    file.
 
-    If TARGET has backups of several clusters, --list names the cluster of each. Without --backup the newest backup of
-    all clusters is restored. Stop all roles before the new directory takes the old one's place: running roles would
-    rely on their memory of the newer state.
+    If TARGET holds backups of several clusters, --list shows the cluster of each backup. Without --backup, the command
+    restores the newest backup of any cluster.
 
-    After a failure in the middle, a restore into etcd can be repeated with the same backup and node id. If the
-    command then says that a cluster exists already, choose another --coordinator-prefix.
+    Stop all roles before you replace the old directory with the new one, because running roles keep the newer state in
+    memory.
+
+    If a restore into etcd fails partway, retry it with the same backup and node id. If the command then reports that a
+    cluster already exists, choose another --coordinator-prefix.
     """
     options = current_options(server, as_json, timeout)
     from tallymark_node import output
@@ -282,7 +293,7 @@ def restore(
     from tallymark_store.checkpoints.checkpoint import CheckpointError
 
     if data_dir is None and not only_list:
-        raise click.UsageError("give the new data directory: --data-dir DIR; or --list, to see the backups")
+        raise click.UsageError("give --data-dir DIR for the new data directory, or --list to see the backups")
     progress = Progress()
     try:
         place = open_target(target)
@@ -335,7 +346,7 @@ def restore(
             start = f"the store {settings.node_id} on it first"
         output.line(f"{_told(backup)} is in {data_dir}: start {start}")
         output.line(
-            "when applications have sent again the events that came after the backup, run `tallymark cluster end-restore`"
+            "once applications have resent the events that came after the backup, run `tallymark cluster end-restore`"
         )
     for part in backup.incomplete:
         click.echo(printable(_incomplete(part.partition, part.archive_problem, part.raw_start)), err=True)
@@ -351,8 +362,8 @@ def _erased_accounts(place: str) -> list[int]:
     found = read_list(open_target(place)) if place else []
     if place and not found:
         raise NotFoundError(
-            f"{without_secrets(place)} lists no erased account: name the right place, or give --erasure-list '' if no "
-            "account was erased"
+            f"{without_secrets(place)} lists no erased account: give the correct location, or --erasure-list '' "
+            "if no account was erased"
         )
     return found
 

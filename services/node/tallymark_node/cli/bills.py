@@ -1,4 +1,4 @@
-"""`tallymark bills show` and `tallymark bills`: what accounts are billed for, and closing a month."""
+"""`tallymark bills`: the command group, and the commands that show, list and close bills."""
 
 from __future__ import annotations
 
@@ -15,15 +15,18 @@ if TYPE_CHECKING:
     from tallymark_protocol.periods.zones import ZoneTable
 
 
-@click.command(short_help="Show ACCOUNT's bill: usage, overage and adjustments.")
+@click.command(short_help="Show an account's bill: usage, overage and adjustments.")
 @click.argument("account", type=ACCOUNT)
 @click.argument("period", default="current")
-@click.option("--by", multiple=True, metavar="KEY", help="A row for each value of a dimension; repeatable.")
+@click.option(
+    "--by", multiple=True, metavar="KEY", help="Group by this dimension, with one row per value; repeatable."
+)
 @client_command
 async def bill(options: Options, account: int | str, period: str, by: tuple[str, ...]) -> None:
-    """Show ACCOUNT's bill of PERIOD: current (the default), last, or a month such as 2026-11.
+    """Show the bill of ACCOUNT for PERIOD: current (the default), last, or a month such as 2026-11.
 
-    A month stands for the account's periods that end in it: one, or after a change of its billing day none or two.
+    A month selects the account's billing periods that end in that month. That is usually one period, but can be none or
+    two after a change of the billing day.
     """
     from tallymark import InvalidRequestError
     from tallymark_node import output
@@ -33,7 +36,7 @@ async def bill(options: Options, account: int | str, period: str, by: tuple[str,
         found = [one async for one in client.bills(period, account=account, group_by=by)]
         billing = None if options.as_json else await client.accounts.billing(account)
     if not found:
-        raise InvalidRequestError("no month of the account ends in this period")
+        raise InvalidRequestError("no billing month of the account ends in this period")
     for number, one in enumerate(found):
         if options.as_json:
             output.document(_json(one))
@@ -48,11 +51,14 @@ def bills() -> None:
     """Show, close and export bills, and settle the adjustments of closed bills."""
 
 
-@bills.command("list", short_help="List the bills of PERIOD.")
+@bills.command("list", short_help="List the bills of a period.")
 @click.argument("period")
 @client_command
 async def list_bills(options: Options, period: str) -> None:
-    """List the bills of PERIOD that have a line or an adjustment: 2026-11, last-month, last or current."""
+    """List the bills of PERIOD that have a line or an adjustment.
+
+    PERIOD is a month such as 2026-11, last-month, last or current.
+    """
     from tallymark_node import output
 
     rows = []
@@ -66,18 +72,20 @@ async def list_bills(options: Options, period: str) -> None:
     if rows:
         output.table(("account", "period", "state", "lines", "adjustments"), sorted(rows), numbers={3, 4})
     elif not options.as_json:
-        output.line("no bill of this period has a line")
+        output.line("no bills with lines in this period")
 
 
-@bills.command(short_help="Close the bills of MONTH.")
+@bills.command(short_help="Close the bills of a month.")
 @click.argument("month")
-@click.option("--account", type=ACCOUNT, help="Only the bill of this account.")
-@click.option("--yes", is_flag=True, help="Don't ask at a terminal.")
+@click.option("--account", type=ACCOUNT, help="Close only this account's bill.")
+@click.option("--yes", is_flag=True, help="Don't ask for confirmation.")
 @client_command
 async def close(options: Options, month: str, account: int | str | None, yes: bool) -> int | None:
-    """Close the bills of MONTH that have ended: 2026-11, or last-month.
+    """Close the bills of MONTH whose billing periods have ended. MONTH is a month such as 2026-11, or last-month.
 
-    A closed bill never changes: whatever comes later is an adjustment on a later bill. Exit status 1: some bills can't be made.
+    A closed bill never changes: a later change becomes an adjustment on a later bill.
+
+    Exit status: 1 if some bills can't be computed.
     """
     import msgspec
 
@@ -96,7 +104,7 @@ async def close(options: Options, month: str, account: int | str | None, yes: bo
     output.line(f"closed {many(found.closed, 'bill')}{before}")
     if found.running:
         output.line(
-            f"still running, and left open: {many(found.running, 'bill')}; run this command again after their end"
+            f"still running, and left open: {many(found.running, 'bill')}; run this command again after they end"
         )
     for name, reason in found.unanswered.items():
         output.line(output.printable(f"the bill of {name} stays open{': ' * bool(reason)}{reason}"))
@@ -137,13 +145,13 @@ def _show(found: Bill, zone: ZoneTable | None) -> None:
         if line.over_hard_limit:
             amount = output.number(line.over_hard_limit, line.decimals)
             output.line(
-                output.printable(f"{amount} of the overage of {line.feature} came under a hard limit")
+                output.printable(f"{amount} of the overage of {line.feature} occurred under a hard limit")
             )
     if found.adjustments:
         rows = [row for one in found.adjustments for row in _adjustment_rows(one, zone)]
         output.table(("adjustment of", "period", "difference", "cause"), rows, numbers={2})
     if not (found.usage or found.features or found.adjustments):
-        output.line("the bill has no line")
+        output.line("the bill has no lines")
 
 
 def _label(group: dict[str, object]) -> str:

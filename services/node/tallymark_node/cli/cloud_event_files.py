@@ -1,4 +1,4 @@
-"""`tallymark ingest` of files of CloudEvents."""
+"""Loads files of CloudEvents for `tallymark ingest`."""
 
 from __future__ import annotations
 
@@ -95,13 +95,13 @@ def _show(name: str, look: CloudPreview, counting: Counting) -> None:
     output.line(f"{output.printable(name)}: {look.lines:,} CloudEvents, by type")
     rows = [
         (
-            kind or "(no CloudEvent)",
+            kind or "(not a CloudEvent)",
             f"{count:,}",
             ", ".join(schema.code for schema in counting.get(kind, ())) or "no metric: left out",
         )
         for kind, count in look.types.most_common(_TYPES_SHOWN)
     ]
-    output.table(("type", "events", "counts for"), rows, numbers={1})
+    output.table(("type", "events", "metrics"), rows, numbers={1})
 
 
 class _Load:
@@ -206,10 +206,10 @@ class _Load:
             return
         facts = [
             ("events in the file", f"{self.rows:,}"),
-            ("stored", f"{self.stored:,}, each once for every metric that counts it"),
+            ("stored", f"{self.stored:,}, counting each event once per matching metric"),
             ("stored before", f"{self.duplicates:,}{differing_note(self.differing)}"),
             ("rejected", f"{rejects.count:,}" + (f", see {rejects.path}" if rejects.count else "")),
-            ("left out", f"{self.left_out:,}, whose types no metric counts"),
+            ("left out", f"{self.left_out:,}, because no metric counts their types"),
         ]
         output.facts(facts)
         for line, reason in rejects.first:

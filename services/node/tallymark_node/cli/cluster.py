@@ -1,7 +1,7 @@
-"""`tallymark cluster`: the cluster's stores and copies, and moving copies.
+"""`tallymark cluster`: the command group, and the commands that show stores and move replicas between them.
 
-A change is a call to any gateway, which plans it and writes it as a wish. Then the command asks for the cluster's
-status until the wish is fulfilled. An interruption ends the command only, not the change.
+A command sends a change to any gateway, which plans the change and records the desired placement. The command then
+polls the cluster's status until the placement is reached. Interrupting the command doesn't cancel the change.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ SAY_SECONDS = 1.0  # after so long a wait, the command says what it waits for
 STUCK_POLLS = 4  # the command gives up if so many polls in a row show only waits for stores that are down
 
 
-@click.group(short_help="Back up, restore and grow; place replicas on stores.")
+@click.group(short_help="Back up, restore and grow a cluster, and place replicas.")
 def cluster() -> None:
     """Back up, restore and grow a server or a cluster, and place replicas on its stores."""
 
@@ -44,23 +44,23 @@ def _waiting(function: Callable[..., Any]) -> Callable[..., Any]:
         "--within",
         type=click.FloatRange(min=0.0),
         metavar="SECONDS",
-        help="Stop waiting after this time, with exit status 1.",
+        help="Stop waiting after this many seconds, and exit with status 1.",
     )(function)
     return click.option(
         "--wait/--no-wait",
         default=True,
         show_default=True,
-        help="Wait until all copies and leaders are in their places.",
+        help="Wait until all replicas and leaders are in place.",
     )(function)
 
 
-@cluster.command(short_help="Show stores and partitions: leaders and copies.")
+@cluster.command(short_help="Show stores, partitions, leaders and replicas.")
 @click.option(
-    "--check", is_flag=True, help="Exit with status 1 unless all copies and leaders are in their places."
+    "--check", is_flag=True, help="Exit with status 1 unless all replicas and leaders are in place."
 )
 @client_command
 async def status(options: Options, check: bool) -> int | None:
-    """Show stores and partitions: leaders, copies, and copies that are moving."""
+    """Show the stores and partitions, with their leaders, their replicas, and replica moves in progress."""
     from tallymark_node import output
 
     async with open_gateway(options) as gateway:
@@ -77,39 +77,40 @@ async def status(options: Options, check: bool) -> int | None:
 @_waiting
 @client_command
 async def drain(options: Options, node: str, wait: bool, within: float | None) -> int | None:
-    """Move every copy off the store NODE, and place no more on it.
+    """Move all replicas off a store.
 
-    When the command is done, the store is empty and can be stopped. `undrain` allows new copies on it again.
+    When the command finishes, the store NODE is empty and you can stop it. The store gets no new replicas until you run
+    `tallymark cluster undrain`.
     """
     from tallymark_protocol.messages import ClusterDrain
 
     return await _change(options, ClusterDrain(node), wait=wait, within=within, done=f"{node} is empty")
 
 
-@cluster.command(short_help="Allow new copies on the store NODE again.")
+@cluster.command(short_help="Allow new replicas on a drained store.")
 @click.argument("node")
 @client_command
 async def undrain(options: Options, node: str) -> int | None:
-    """Allow new copies on the store NODE again; `rebalance` gives it its share."""
+    """Allow new replicas on the store NODE again. Run `tallymark cluster rebalance` to give the store its share."""
     from tallymark_protocol.messages import ClusterDrain
 
-    done = f"{node} may get copies; `tallymark cluster rebalance` gives it its share"
+    done = f"{node} can receive replicas again; `tallymark cluster rebalance` gives it its share"
     return await _change(options, ClusterDrain(node, undo=True), wait=False, within=None, done=done)
 
 
-@cluster.command(short_help="Spread copies and leaderships evenly over the stores.")
+@cluster.command(short_help="Spread replicas and leaders evenly over the stores.")
 @click.option(
     "--copies",
     type=click.IntRange(min=1),
-    help="Change the number of copies of each partition. [default: unchanged]",
+    help="New number of replicas per partition. [default: unchanged]",
 )
 @_waiting
 @client_command
 async def rebalance(options: Options, copies: int | None, wait: bool, within: float | None) -> int | None:
-    """Spread copies and leaderships evenly over the stores, with as few moves as possible.
+    """Spread replicas and leaders evenly over the stores, with as few moves as possible.
 
-    This also gives a new store its share. Copies on a store that is down stay there (see `replace`), unless the
-    number of copies is reduced: then they go first.
+    A new store gets its share this way. Replicas on a store that is down stay there (see `tallymark cluster replace`),
+    unless you reduce the number of replicas: those replicas are then removed first.
     """
     from tallymark_protocol.messages import ClusterRebalance
 
@@ -117,17 +118,23 @@ async def rebalance(options: Options, copies: int | None, wait: bool, within: fl
     return await _change(options, call, wait=wait, within=within, done="the cluster is balanced")
 
 
-@cluster.command(short_help="Move the copies of the store NODE to others.")
+@cluster.command(short_help="Move a store's replicas to other stores.")
 @click.argument("node")
-@click.option("--with", "successor", default="", metavar="NODE", help="The store that takes the copies.")
+@click.option(
+    "--with",
+    "successor",
+    default="",
+    metavar="NODE",
+    help="Store that receives the replicas. [default: the stores with the fewest replicas]",
+)
 @_waiting
 @client_command
 async def replace(
     options: Options, node: str, successor: str, wait: bool, within: float | None
 ) -> int | None:
-    """Move the copies of the store NODE, which may be gone for good, to one store or to those with the fewest copies.
+    """Move the replicas of the store NODE to other stores. NODE may be permanently lost.
 
-    If the store comes back, it gets no new copies until `undrain`.
+    If NODE comes back, it gets no new replicas until you run `tallymark cluster undrain`.
     """
     from tallymark_protocol.messages import ClusterReplace
 
@@ -135,14 +142,15 @@ async def replace(
     return await _change(options, call, wait=wait, within=within, done=f"{node} is replaced")
 
 
-@cluster.command(short_help="Go on after etcd was restored from a backup.")
-@click.option("--yes", "-y", is_flag=True, help="Don't ask.")
+@cluster.command(short_help="Recover after etcd was restored from a backup.")
+@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
 @client_command
 async def recover(options: Options, yes: bool) -> int | None:
-    """Raise the epoch base, after etcd was restored from a backup and before the stores are started.
+    """Raise the epoch base. Run this after you restore etcd from a backup, and before you start the stores.
 
-    What etcd forgot must not be given out a second time: with the base raised, epochs and the numbers of metrics go
-    on above everything that was ever given. Metrics that were made after the backup must be created again.
+    A restored etcd has forgotten the latest epochs and metric uids, and must not issue them again. Raising the base
+    makes new epochs and uids higher than all earlier ones. Metrics that were created after the backup must be created
+    again.
     """
     from tallymark_node import output
     from tallymark_protocol.messages import ClusterChange, ClusterRecover
@@ -228,13 +236,14 @@ async def open_gateway(options: Options) -> AsyncIterator[_Gateway]:
             await peer.close()
 
 
-@cluster.command("end-restore", short_help="Have periods sealed again, after a restore.")
+@cluster.command("end-restore", short_help="Resume sealing periods after a restore.")
 @client_command
 async def end_restore(options: Options) -> int | None:
-    """End a restore, after applications have sent again the events that came after the backup.
+    """End a restore. Run this once applications have resent the events that came after the backup.
 
-    Until then, periods that were open at the backup are not sealed. The command can be repeated: it names partitions
-    that couldn't be asked, and exits with status 1.
+    Until then, periods that were open at the time of the backup are not sealed. The command is safe to retry.
+
+    Exit status: 1 if some partitions couldn't be reached; the command lists them.
     """
     from tallymark_node import output
     from tallymark_protocol.messages import ClusterEndRestore, ClusterInfo
@@ -247,7 +256,7 @@ async def end_restore(options: Options) -> int | None:
             {"is_ended": not left, "open": [{"partition": p.partition, "error": p.error} for p in left]}
         )
     elif not left:
-        output.line("periods are sealed by log time again")
+        output.line("sealing of periods has resumed")
     for item in left:
         tell(f"partition {item.partition} is still open: {item.error}")
     return STATUS_REFUSED if left else None
@@ -274,7 +283,7 @@ async def _change(options: Options, call: Call, *, wait: bool, within: float | N
     elif wait or not change.moves:
         output.line(done)
     else:
-        output.line("`tallymark cluster status` shows how far it is")
+        output.line("`tallymark cluster status` shows the progress")
     return STATUS_REFUSED if unfinished else None
 
 

@@ -1,4 +1,4 @@
-"""A cluster's status in words, tables and JSON."""
+"""Formats a cluster's status as sentences, tables and JSON."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class Progress:
     def update(self, left: tuple[int, int]) -> None:
         """Show the remaining moves."""
         self._total = max(self._total, sum(left))
-        text = f"{left[0]:,} copies and {left[1]:,} leaderships to move"
+        text = f"{left[0]:,} replicas and {left[1]:,} leaders to move"
         if self._bar is not None:
             moved = self._total - sum(left)
             self._bar.update(self._task, total=self._total or 1, completed=moved, description=text)
@@ -113,12 +113,12 @@ def plan_text(change: ClusterChange) -> str:
         return "nothing needs to move"
     sources = {source for _, source, _ in change.moves if source}
     targets = {target for _, _, target in change.moves if target}
-    text = f"{len(change.moves):,} copies move"
+    text = f"{len(change.moves):,} replicas move"
     if sources:
         text += f" from {', '.join(sorted(sources))}"
     if targets:
         text += f" to {', '.join(sorted(targets))}"
-    return f"{text}; {len(change.leaders):,} partitions get another preferred leader"
+    return f"{text}; {len(change.leaders):,} partitions get a new preferred leader"
 
 
 def store_state(store: StoreInfo) -> str:
@@ -149,7 +149,7 @@ def partition_state(item: PartitionInfo, away: Collection[str] = ()) -> str:
         words.append("no leader")
     # Without a majority there is no leader, and the gateway's error says why.
     if down and up > len(copies) // 2:
-        words.append(f"{up} of {len(copies)} copies; down: {', '.join(down)}")
+        words.append(f"{up} of {len(copies)} replicas; down: {', '.join(down)}")
     if item.members:
         words += [f"+{name}" for name in item.wished if name not in item.members]
         words += [f"-{name}" for name in item.members if name not in item.wished]
@@ -167,7 +167,7 @@ def show_status(info: ClusterInfo) -> None:
     from tallymark_node import output
 
     output.table(
-        ("store", "zone", "state", "address", "copies", "wished", "leads", "log MB", "error"),
+        ("store", "zone", "state", "address", "replicas", "assigned", "leads", "log MB", "error"),
         [
             (
                 store.node_id,
@@ -182,7 +182,7 @@ def show_status(info: ClusterInfo) -> None:
             )
             for store in info.stores
         ],
-        title=f"Stores ({info.replication_factor} {'copy' if info.replication_factor == 1 else 'copies'} of each partition)",
+        title=f"Stores ({info.replication_factor} {'replica' if info.replication_factor == 1 else 'replicas'} of each partition)",
         numbers={4, 5, 6, 7},
     )
     output.line()

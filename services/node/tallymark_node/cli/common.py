@@ -1,9 +1,9 @@
-"""The common parts of all commands: global options, the connection, and reports of failures.
+"""Code that all commands share: global options, the server connection, and error reporting.
 
-A command that talks to a server is an async function decorated with `client_command`. It gets the `Options` of its
-invocation and returns its exit status (None for 0). An error of the project's tree ends it, and becomes one line on
-standard error. Exit statuses: 0 done, 1 done in part or refused by the server, 2 wrong command line, 3 no server
-answered, 4 a backup was made but is incomplete.
+A client command is an async function decorated with `client_command`. It receives the invocation's `Options` and
+returns its exit status (None for 0). A `TallymarkError` ends the command and is printed as one line on standard error.
+Exit statuses: 0 success, 1 partial success or refused by the server, 2 invalid command line, 3 no server responded, 4 a
+backup was made but is incomplete.
 """
 
 from __future__ import annotations
@@ -87,10 +87,15 @@ def global_options(*, at_group: bool) -> Callable[[F], F]:
                 default=DEFAULT_SERVER if at_group else None,
                 hidden=not at_group,
                 show_default=at_group,
-                help="A gateway, or several separated by commas. [env: TALLYMARK_SERVER]",
+                help="Gateway address, or several separated by commas. [env: TALLYMARK_SERVER]",
             ),
             click.option(
-                "--json", "as_json", is_flag=True, default=False, hidden=not at_group, help="Print JSON."
+                "--json",
+                "as_json",
+                is_flag=True,
+                default=False,
+                hidden=not at_group,
+                help="Print JSON instead of text.",
             ),
             click.option(
                 "--timeout",
@@ -99,7 +104,7 @@ def global_options(*, at_group: bool) -> Callable[[F], F]:
                 hidden=not at_group,
                 metavar="SECONDS",
                 show_default=at_group,
-                help="For each request, retries included.",
+                help="Timeout for each request, including retries.",
             ),
         ]
         for decorator in reversed(decorators):
@@ -213,7 +218,7 @@ def ignore_unread() -> Iterator[None]:
 def confirm(question: str) -> None:
     """Ask at a terminal before a step that can't be undone. Scripts use --yes."""
     if not sys.stdin.isatty():
-        raise click.UsageError("there is no terminal for the question: give --yes")
+        raise click.UsageError("there is no terminal to ask for confirmation: give --yes")
     ask(question)
 
 

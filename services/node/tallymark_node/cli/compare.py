@@ -1,4 +1,4 @@
-"""`tallymark check file`: another system's totals beside a metric's."""
+"""`tallymark check file`: compares another system's totals with a metric's totals."""
 
 from __future__ import annotations
 
@@ -52,23 +52,25 @@ class _Difference(NamedTuple):
     here: Decimal
 
 
-@click.command(short_help="Compare another system's totals with those of a metric.")
+@click.command(short_help="Compare another system's totals with a metric's.")
 @click.argument("file")
 @click.option(
-    "--metric", "-m", "code", required=True, metavar="METRIC", help="The metric that has the same usage."
+    "--metric", "-m", "code", required=True, metavar="METRIC", help="Metric to compare the file with."
 )
 @click.option(
     "--listed-only",
     is_flag=True,
-    help="Leave out usage that the file has no row for, as if it were of one account.",
+    help="Ignore usage that has no row in the file, for example if the file covers only one account.",
 )
 @client_command
 async def compare(options: Options, file: str, code: str, listed_only: bool) -> int | None:
-    """Compare the totals in FILE, which another system has exported, with those of METRIC.
+    """Compare the totals in FILE, exported from another system, with the totals of METRIC.
 
-    FILE is a table of totals by account and time, such as a meter's query that OpenMeter saves as CSV: it needs a column of
-    accounts, one of values, and one of times at which each window begins, and better one of their ends. Usage between the first
-    and the last window that FILE has no row for is a difference, too. Exit status 1: there are differences.
+    FILE is a table of totals by account and time window, such as an OpenMeter query saved as CSV. It needs columns for
+    the account, the value and the start of the window. A column for the end of the window is recommended. Usage between
+    the first and the last window that has no row in FILE also counts as a difference.
+
+    Exit status: 1 if there are differences.
     """
     from tallymark_node import output
 
@@ -174,7 +176,7 @@ def _read(name: str) -> _Totals:
     for role in ("account", "value", "start"):
         if columns[role] is None:
             raise InvalidRequestError(
-                f"the file has no column for the {role}: it has {', '.join(table.names):.300}"
+                f"the file has no column for the {role}: its columns are {', '.join(table.names):.300}"
             )
     cells: dict[str, list[str | None]] = {role: [] for role in columns}
     for rows in table.rows([column for column in columns.values() if column is not None]):
@@ -188,14 +190,14 @@ def _read(name: str) -> _Totals:
             continue
         if not account:
             raise InvalidRequestError(
-                f"a row of {start:.40} has no {columns['account']}: the totals must be by account, as OpenMeter's query has them "
-                "when it is grouped by subject"
+                f"a row for {start:.40} has no {columns['account']}: the totals must be by account; in OpenMeter, "
+                "group the query by subject"
             )
         try:
             totals = found.setdefault(_window(start, end), {})
             totals[account] = totals.get(account, Decimal()) + Decimal(value or "0")
         except InvalidOperation:
-            raise InvalidRequestError(f"{value!r:.60} is no total") from None
+            raise InvalidRequestError(f"{value!r:.60} is not a valid total") from None
     return found
 
 

@@ -1,4 +1,4 @@
-"""`tallymark bills explain`, `voided` and `corrections`: what a total is made of, and what was taken out of it."""
+"""`tallymark corrections list`, `revert` and `voided`, and `tallymark bills explain`, which breaks a total down."""
 
 from __future__ import annotations
 
@@ -30,16 +30,23 @@ def period_options(function: Any, default: str = "current") -> Any:
     """Add the options for a period."""
     for decorator in (
         click.option(
-            "--to", "end_ns", type=LOCAL_INSTANT, metavar="WHEN", help="End of a range (exclusive)."
+            "--to", "end_ns", type=LOCAL_INSTANT, metavar="WHEN", help="End of the time range (exclusive)."
         ),
-        click.option("--from", "start_ns", type=LOCAL_INSTANT, metavar="WHEN", help="Start of a range."),
-        click.option("--period", type=PeriodName(), metavar=PERIODS_SHOWN, help=f"[default: {default}]"),
+        click.option(
+            "--from", "start_ns", type=LOCAL_INSTANT, metavar="WHEN", help="Start of the time range."
+        ),
+        click.option(
+            "--period",
+            type=PeriodName(),
+            metavar=PERIODS_SHOWN,
+            help=f"Billing period, calendar month, or all time. [default: {default}]",
+        ),
     ):
         function = decorator(function)
     return function
 
 
-@click.command(short_help="Show what ACCOUNT's total of METRIC is made of.")
+@click.command(short_help="Show what an account's total is made of.")
 @click.argument("account", type=ACCOUNT)
 @click.argument("code", metavar="METRIC")
 @period_options
@@ -52,7 +59,7 @@ async def explain(
     start_ns: int | None,
     end_ns: int | None,
 ) -> None:
-    """Show what ACCOUNT's total of METRIC is made of: events, loads and voided events, and what was refused."""
+    """Break ACCOUNT's total of METRIC down into events, loads and voided events, and show what was refused."""
     from tallymark_node import output
 
     async with connected(options) as client:
@@ -100,11 +107,11 @@ async def explain(
     ]
     output.table(
         ("part", "total", "events"),
-        [*rows, ("in all", f"{found.value.total or 0:,}", f"{found.value.count:,}")],
+        [*rows, ("(total)", f"{found.value.total or 0:,}", f"{found.value.count:,}")],
         numbers={1, 2},
     )
     if found.closed is not None:
-        output.line(f"the closed bill has {found.closed.total or 0:,}: later changes are adjustments")
+        output.line(f"the closed bill shows {found.closed.total or 0:,}: later changes are adjustments")
     for one in made:
         why = f": {one.reason}" if one.reason else ""
         output.line(
@@ -117,18 +124,18 @@ async def explain(
             "sealed totals keep the corrected events: `tallymark bills adjustments --all` lists their adjustments"
         )
     if refused.duplicates:
-        output.line(f"{refused.duplicates:,} events came again, and count once")
+        output.line(f"{refused.duplicates:,} duplicate events were ignored")
     for name, count in rejected.items():
         output.line(f"{count:,} events were refused: {name.replace('_', ' ')}")
     show_refusals(found.refusals, schema.places or 0)
 
 
-@click.command(short_help="List ACCOUNT's voided events of METRIC.")
+@click.command(short_help="List an account's voided events.")
 @click.argument("account", type=ACCOUNT)
 @click.argument("code", metavar="METRIC")
 @client_command
 async def voided(options: Options, account: int | str, code: str) -> None:
-    """List ACCOUNT's voided events of METRIC, with the reasons. Amended events are among them."""
+    """List ACCOUNT's voided events of METRIC, with the reasons. The list includes amended events."""
     from tallymark_node import output
     from tallymark_node.cli.events import event_json, event_row
 
@@ -147,9 +154,9 @@ async def voided(options: Options, account: int | str, code: str) -> None:
         output.line(f"no event of {account} was voided in {code}")
 
 
-@click.group(short_help="Void or amend events, and undo that.")
+@click.group(short_help="Void or amend events, and revert corrections.")
 def corrections() -> None:
-    """Void or amend stored events. A correction of many events has a name, and can be reverted."""
+    """Void or amend stored events. A correction of many events has a name and can be reverted."""
 
 
 @corrections.command("list")
@@ -157,7 +164,7 @@ def corrections() -> None:
 @click.option("--account", type=ACCOUNT, help="Only corrections of this account's events.")
 @client_command
 async def list_(options: Options, code: str, account: int | str | None) -> None:
-    """List the corrections of METRIC, the oldest first."""
+    """List the corrections of METRIC, oldest first."""
     from tallymark_node import output
     from tallymark_protocol.periods.instants import to_ns
 
@@ -180,21 +187,28 @@ async def list_(options: Options, code: str, account: int | str | None) -> None:
             for one in found
         ]
         output.table(
-            ("correction", "state", "events", "timed in", "made (UTC)", "by", "reason"), rows, numbers={2}
+            ("correction", "state", "events", "event times", "created (UTC)", "by", "reason"),
+            rows,
+            numbers={2},
         )
     else:
-        output.line(f"{code} has no such correction")
+        output.line(f"{code} has no matching corrections")
 
 
 @corrections.command()
 @click.argument("code", metavar="METRIC")
 @click.argument("name")
 @click.option(
-    "--account", type=ACCOUNT, help="The correction's account; needed with a key that is bound to accounts."
+    "--account",
+    type=ACCOUNT,
+    help="The correction's account; required if your key is restricted to accounts.",
 )
 @client_command
 async def revert(options: Options, code: str, name: str, account: int | str | None) -> None:
-    """End the correction NAME of METRIC for good. Its events count again, unless other corrections cover them."""
+    """Revert a correction permanently.
+
+    The events of the correction NAME count for METRIC again, unless other corrections cover them.
+    """
     from tallymark_node import output
 
     async with connected(options) as client:
@@ -205,14 +219,16 @@ async def revert(options: Options, code: str, name: str, account: int | str | No
     if options.as_json:
         output.document(shown.json(effect))
     elif effect.is_new:
-        output.line(f"reverted {output.printable(name)}, which had covered {many(effect.events, 'event')}")
+        output.line(f"reverted {output.printable(name)}, which covered {many(effect.events, 'event')}")
         shown.changes(effect)
         if effect.terms.with_load:
-            output.line(f"the load {effect.terms.with_load} was reverted first: both totals are without it")
+            output.line(
+                f"the load {effect.terms.with_load} was reverted first: the totals before and after both exclude it"
+            )
         if erased:
             output.line(f"the totals of {many(erased, 'erased account')} stay as they are")
     else:
-        output.line(f"{output.printable(name)} is reverted already")
+        output.line(f"{output.printable(name)} is already reverted")
 
 
 async def _corrections_in(

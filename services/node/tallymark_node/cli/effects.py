@@ -1,4 +1,4 @@
-"""Showing what a correction changes, and adjustments."""
+"""Formats the effect of a correction, and adjustments, as tables and JSON."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ def many(count: int, noun: str) -> str:
 
 def cause_of(one: Adjustment) -> str:
     """Return what has made an adjustment."""
-    return f"end of {one.correction}" if one.is_revert else one.correction or "late, voided or loaded usage"
+    return (
+        f"revert of {one.correction}" if one.is_revert else one.correction or "late, voided or loaded usage"
+    )
 
 
 class EffectShown(NamedTuple):
@@ -46,9 +48,7 @@ class EffectShown(NamedTuple):
 
         done = "voided" if effect.terms.amendment is None else "amended"
         again = (
-            f"; other corrections have taken {effect.out_already:,} of them out already"
-            if effect.out_already
-            else ""
+            f"; other corrections already cover {effect.out_already:,} of them" if effect.out_already else ""
         )
         output.line(f"{many(effect.events, 'event')} would be {done}{again}. For example:")
         rows = []
@@ -64,7 +64,7 @@ class EffectShown(NamedTuple):
             "properties",
             "id",
             "place",
-            *(("repeats",) if effect.firsts else ()),
+            *(("duplicate of",) if effect.firsts else ()),
         )
         output.table(columns, rows, numbers={2})
         output.line()
@@ -72,7 +72,8 @@ class EffectShown(NamedTuple):
         if effect.joined:
             output.line(
                 output.printable(
-                    f"the bill also has the events of joined accounts, which this doesn't cover: {', '.join(effect.joined)}. Correct each of them, too"
+                    "the bill also includes events of joined accounts, which this correction doesn't cover: "
+                    f"{', '.join(effect.joined)}. Correct each of those accounts too"
                 )
             )
 
@@ -93,10 +94,10 @@ class EffectShown(NamedTuple):
         if effect.change_count > len(rows):
             output.line(f"and {many(effect.change_count - len(rows), 'more total')}")
         if any(change.is_sealed for change in effect.changes):
-            output.line("a closed line stays as it is: `tallymark bills adjustments` lists the adjustments")
+            output.line("closed bills don't change: `tallymark bills adjustments` lists the adjustments")
         for code in effect.uncorrected:
             output.line(
-                f"{code} was backfilled without these events: the server backfills it again, as `tallymark operations` shows"
+                f"{code} was backfilled without these events: the server backfills it again; see `tallymark operations`"
             )
 
     def adjustments(self, found: Sequence[Adjustment]) -> None:

@@ -1,4 +1,4 @@
-"""`tallymark entitlement`: how much of a feature an account has left."""
+"""`tallymark entitlement`: shows how much of a feature an account has left."""
 
 from __future__ import annotations
 
@@ -15,11 +15,16 @@ from tallymark_node.cli.features import UNLIMITED, feature_decimals
 @click.option(
     "--period",
     metavar="[current|last|2026-11]",
-    help="Show what was used, included and over in the account's months.",
+    help="Show the used, included and overage amounts for this billing month instead.",
 )
 @client_command
 async def entitlement(options: Options, account: int | str, feature: str, period: str | None) -> int:
-    """Show what ACCOUNT may use of FEATURE, and its last refusals. Exit with 1 if it may use nothing."""
+    """Show how much of a feature an account has left.
+
+    Also lists ACCOUNT's grants of FEATURE and its latest refusals.
+
+    Exit status: 1 if the account may not use the feature.
+    """
     from tallymark_node import output
     from tallymark_protocol.periods.instants import to_ns
 
@@ -59,7 +64,7 @@ async def entitlement(options: Options, account: int | str, feature: str, period
             ("used", shown(found.used)),
             *([("reserved", shown(found.held))] if found.held else []),
             *([("overage", shown(found.overage))] if found.overage else []),
-            *([("highest overage", shown(found.max_overage))] if found.limit == "soft" else []),
+            *([("maximum overage", shown(found.max_overage))] if found.limit == "soft" else []),
             ("resets", "never" if resets_ns is None else output.moment(resets_ns)),
         ]
     )
@@ -67,7 +72,7 @@ async def entitlement(options: Options, account: int | str, feature: str, period
         rows = [
             (
                 str(one.id),
-                shown(one.amount) + (f" each {one.every}" if one.every else ""),
+                shown(one.amount) + (f" per {one.every}" if one.every else ""),
                 shown(one.left),
                 output.moment(to_ns(one.starts_at)),
                 "" if one.expires_at is None else output.moment(to_ns(one.expires_at)),

@@ -1,4 +1,4 @@
-"""`tallymark accounts erase` and `erasures`: erasing a customer, and seeing that nothing is left."""
+"""`tallymark accounts erase` and `erasures`: erase a customer's personal data, and check that none remains."""
 
 from __future__ import annotations
 
@@ -12,19 +12,21 @@ from tallymark_node.cli.common import ACCOUNT, STATUS_INCOMPLETE, Options, clien
 if TYPE_CHECKING:
     from tallymark.cluster.erasures import Erasure
 
-_FINISHED: Final = "nothing is left in the cluster but its totals; backups keep what they have"
+_FINISHED: Final = (
+    "nothing is left in the cluster except the account's totals; existing backups are unchanged"
+)
 
 
-@click.command(short_help="Erase an account's name, and its events' ids and properties.")
+@click.command(short_help="Erase an account's name, event ids and properties.")
 @click.argument("account", type=ACCOUNT)
 @click.option(
     "--wait",
     default="10m",
     show_default=True,
     metavar="DURATION",
-    help="How long to wait until nothing is left; 0s: not at all.",
+    help="How long to wait for the erasure to finish; 0s returns immediately.",
 )
-@click.option("--yes", "-y", is_flag=True, help="Don't ask.")
+@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
 @click.option(
     "--name-only",
     is_flag=True,
@@ -32,10 +34,12 @@ _FINISHED: Final = "nothing is left in the cluster but its totals; backups keep 
 )
 @client_command
 async def erase(options: Options, account: int | str, wait: str, yes: bool, name_only: bool) -> int | None:
-    """Erase ACCOUNT for good: its name, and the ids and properties of its events. Its totals stay under its number.
+    """Permanently erase the name of ACCOUNT, and the ids and properties of its events.
 
-    The account takes no events from then on. The cluster goes on with the erasure when this command has ended. Status 4
-    means that something is still left: run the command again to see where.
+    The totals remain under the account's number, and the account accepts no more events. The cluster continues the
+    erasure after this command exits.
+
+    Exit status: 4 if some data remains; run the command again to see where.
     """
     from tallymark_node import output
 
@@ -45,10 +49,14 @@ async def erase(options: Options, account: int | str, wait: str, yes: bool, name
     seconds = parse.duration_seconds(wait)
     async with connected(options) as client:
         if not yes:
-            confirm(f"Erase {output.printable(str(account))} for good? It takes no events after that.")
+            confirm(
+                f"Erase {output.printable(str(account))} permanently? The account will accept no more events."
+            )
         found = await client.accounts.erase(account)
         if not options.as_json:
-            output.line(f"the account takes no more events; its totals lie under {found.account_id}")
+            output.line(
+                f"the account accepts no more events; its totals remain under the number {found.account_id}"
+            )
         if seconds and not found.is_finished:
             found = await client.accounts.erasure(found.account_id, wait=seconds)
     if options.as_json:
@@ -56,7 +64,7 @@ async def erase(options: Options, account: int | str, wait: str, yes: bool, name
     elif found.is_finished:
         output.line(_FINISHED)
     else:
-        output.line("the erasure goes on; something is left:")
+        output.line("the erasure is still in progress; remaining data:")
         for sentence in found.left:
             output.line(f"    {output.printable(sentence)}")
     return None if found.is_finished else STATUS_INCOMPLETE
@@ -65,7 +73,7 @@ async def erase(options: Options, account: int | str, wait: str, yes: bool, name
 @click.command()
 @client_command
 async def erasures(options: Options) -> None:
-    """List the erased accounts by number, and what is left of them."""
+    """List erased accounts and any data that remains."""
     from tallymark_node import output
 
     async with connected(options) as client:
@@ -105,7 +113,7 @@ def _document(erasure: Erasure) -> dict[str, Any]:
 @click.argument("name")
 @client_command
 async def forget(options: Options, name: str) -> None:
-    """The same as `tallymark accounts erase NAME --name-only`."""
+    """Alias for `tallymark accounts erase NAME --name-only`."""
     await _forget(options, name)
 
 
@@ -117,7 +125,9 @@ async def _forget(options: Options, name: str) -> None:
     if options.as_json:
         output.document({"account": found.account, **output.exact(account_id=found.account_id)})
     else:
-        output.line(f"forgot {output.printable(name)}; its usage lies under {found.account_id}")
+        output.line(
+            f"removed the name {output.printable(name)}; its usage remains under the number {found.account_id}"
+        )
 
 
 COMMANDS: Final = [erase, erasures, forget]

@@ -1,4 +1,4 @@
-"""`tallymark events`: the stored events of an account."""
+"""`tallymark events`: lists an account's stored events."""
 
 from __future__ import annotations
 
@@ -15,17 +15,21 @@ LIMIT_MAX = 10_000_000
 _PAGE = 1_000
 
 
-@click.command(short_help="List the stored events of ACCOUNT.")
+@click.command(short_help="List an account's stored events.")
 @click.argument("account", type=ACCOUNT)
-@click.option("--from", "start_ns", type=INSTANT, metavar="WHEN", help=f"Start: {parse.INSTANT_HELP}.")
-@click.option("--to", "end_ns", type=INSTANT, metavar="WHEN", help="End (exclusive).")
+@click.option(
+    "--from", "start_ns", type=INSTANT, metavar="WHEN", help=f"Start of the time range: {parse.INSTANT_HELP}."
+)
+@click.option("--to", "end_ns", type=INSTANT, metavar="WHEN", help="End of the time range (exclusive).")
 @click.option("--metric", "code", metavar="METRIC", help="Only events of this metric.")
 @click.option(
     "--limit",
     type=click.IntRange(1, LIMIT_MAX),
-    help=f"The largest number of events. [default: {LIMIT}; all with --json]",
+    help=f"Maximum number of events. [default: {LIMIT}; all with --json]",
 )
-@click.option("--scaled", is_flag=True, help="Show values with six decimals. [default: as the metric says]")
+@click.option(
+    "--scaled", is_flag=True, help="Show values with six decimals. [default: the metric's decimals]"
+)
 @client_command
 async def events(
     options: Options,
@@ -36,9 +40,10 @@ async def events(
     limit: int | None,
     scaled: bool,
 ) -> int | None:
-    """List the stored events of ACCOUNT, in the order in which they were stored.
+    """List the events of ACCOUNT in the order in which they were stored.
 
-    With --json, print all events, one document a line. If --limit leaves some out, standard error says so.
+    With --json, prints all events, one document per line. If --limit cuts the list short, a note goes to standard
+    error.
     """
     from tallymark.history.corrections import voided_among
     from tallymark_documents.copied_events import copies_among

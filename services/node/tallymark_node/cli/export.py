@@ -1,4 +1,4 @@
-"""`tallymark bills export`: the lines of a period's bills, for invoices."""
+"""`tallymark bills export`: writes the lines of a period's bills as CSV or Parquet, for invoicing."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tallymark_protocol.limits import DECIMALS_MAX
 _ADJUSTMENT: Final = "adjustment"  # the column with an adjustment's id
 
 
-@click.command(short_help="Write the lines of PERIOD's bills, for invoices.")
+@click.command(short_help="Export a period's bill lines as CSV or Parquet.")
 @click.argument("period")
 @click.option(
     "--metric",
@@ -35,27 +35,29 @@ _ADJUSTMENT: Final = "adjustment"  # the column with an adjustment's id
     "features",
     multiple=True,
     metavar="FEATURE",
-    help="In place of metrics, what was used, included and over of a feature; repeatable.",
+    help="Export this feature's used, included and overage amounts instead of metrics; repeatable.",
 )
 @click.option(
     "--hard-limit",
     "has_hard",
     is_flag=True,
-    help="With --feature: a column for the overage that came under a hard limit.",
+    help="With --feature: add a column for the overage that occurred under a hard limit.",
 )
-@click.option("--by", multiple=True, metavar="KEY", help="A row for each value of a dimension; repeatable.")
+@click.option(
+    "--by", multiple=True, metavar="KEY", help="Group by this dimension, with one row per value; repeatable."
+)
 @click.option(
     "--adjustments",
     "invoice",
     metavar="RUN",
-    help="Add a row for each open adjustment, and settle it by the invoices of this run, such as 2026-12.",
+    help="Add a row for each open adjustment, and mark it as settled by the invoice run RUN, such as 2026-12.",
 )
 @click.option(
     "--output",
     "-o",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="A CSV file, or Parquet if its name ends with .parquet. [default: CSV on standard output]",
+    help="File to write: Parquet if the name ends with .parquet, otherwise CSV. [default: CSV on standard output]",
 )
 @client_command
 async def export(
@@ -68,13 +70,16 @@ async def export(
     invoice: str | None,
     output: Path | None,
 ) -> None:
-    """Write the lines of the bills of PERIOD: 2026-11, last-month, last, month, current.
+    """Export the lines of all bills of PERIOD, for invoicing.
 
-    The columns are account, account_id, metric, from, to, total, events, and one for each KEY. Totals are in the metric's units. With
-    --feature the columns are account, account_id, feature, from, to, used, included and over.
+    PERIOD is a month such as 2026-11, or one of last-month, last, month and current.
 
-    An adjustment on a closed bill is a row with the earlier period, and the differences. With --adjustments its id is in the column
-    adjustment; an export with the same RUN has the rows that the run has settled again, and no bill has them.
+    The columns are account, account_id, metric, from, to, total, events, and one column per --by KEY. Totals are in the
+    metric's units. With --feature, the columns are account, account_id, feature, from, to, used, included and over.
+
+    An adjustment on a closed bill is a row with the earlier period and the differences. With --adjustments, the column
+    `adjustment` holds its id. Exporting again with the same RUN repeats the adjustments that the run settled, and they
+    appear on no bill.
     """
     from tallymark_documents.exports import (
         FEATURE_COLUMNS,
@@ -89,9 +94,9 @@ async def export(
 
     wanted = period_of(RangeParams(period=period))
     if features and (codes or by):
-        raise click.UsageError("--feature has other columns than --metric and --by: write two files")
+        raise click.UsageError("--feature exports different columns from --metric and --by: write two files")
     if has_hard and not features:
-        raise click.UsageError("--hard-limit goes with --feature")
+        raise click.UsageError("--hard-limit requires --feature")
     if invoice is not None and _ADJUSTMENT in by:
         raise click.BadParameter(f"--adjustments needs the column {_ADJUSTMENT!r}", param_hint="--by")
     async with connected(options) as client:
@@ -116,15 +121,18 @@ async def export(
         written = await write_lines(client, codes, lines, partial(_writer, output, columns, decimals))
     if rows.hard_lines and not has_hard:
         tell(
-            f"{rows.hard_lines:,} of the lines have overage that came under a hard limit: --hard-limit says how much"
+            f"{rows.hard_lines:,} of the lines have overage that occurred under a hard limit: --hard-limit shows how much"
         )
     if "closed" in rows.states and len(rows.states) > 1:
-        tell("only some of the bills are closed: the others may still change, and have no adjustments here")
+        tell(
+            "only some of the bills are closed: the others may still change, and this export has no adjustments for them"
+        )
     if output is not None:
         tell(f"{output} has {written.lines:,} line{'s' * (written.lines != 1)}")
     if written.running and len(written.ends) > 1:
         tell(
-            f"{written.running:,} of the lines are of months that haven't ended: the last one ends at {max(written.ends)}"
+            f"{written.running:,} of the lines are for billing months that haven't ended: the last one ends at "
+            f"{max(written.ends)}"
         )
 
 

@@ -1,4 +1,4 @@
-"""Showing an account's months of a feature, and its refusals."""
+"""Formats an account's monthly usage of a feature, and its refusals."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def show_months(months: Sequence[FeatureUsage], decimals: int, *, as_json: bool)
         ]
         output.table(("from (UTC)", "to", "used", "included", "over"), rows, numbers={2, 3, 4})
     else:
-        output.line("no month of the account ends in that period")
+        output.line("no billing month of the account ends in that period")
 
 
 async def known_refusals(client: AsyncClient, account: int | str, feature: str) -> Refusals | None:

@@ -1,4 +1,4 @@
-"""`tallymark features`: define what customers may use."""
+"""`tallymark features`: create, list, update and delete features."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ EVERY = ("day", "month", "year")
 UNLIMITED = "unlimited"
 
 
-@click.group(short_help="Define what customers may use.")
+@click.group(short_help="Define the features that accounts may use.")
 def features() -> None:
-    """Define what customers may use, and which metrics use it up."""
+    """Define the features that accounts may use, and the metrics that draw on them."""
 
 
 _DEFINITION = (
@@ -31,34 +31,39 @@ _DEFINITION = (
         "draws",
         multiple=True,
         metavar="METRIC[=RATE]",
-        help="A metric whose events use it up; repeatable.",
+        help="Metric whose events draw on the feature, at RATE (1 if omitted); repeatable.",
     ),
     click.option(
         "--rate",
         "prices",
         multiple=True,
         metavar="METRIC/DIMENSION/VALUE=RATE",
-        help="The rate of a --draw's events with this value of a dimension, such as tokens/model/large=12; repeatable.",
+        help="Rate for the events of a --draw metric that have this dimension value, such as "
+        "tokens/model/large=12; repeatable.",
     ),
     click.option(
         "--default",
         metavar="AMOUNT[/EVERY]",
-        help="For accounts without a grant: 1000/month, 5/day, unlimited; or 100, once.",
+        help="Default allowance for accounts without a recurring grant: 1000/month, 5/day, unlimited, or a "
+        "one-time amount such as 100.",
     ),
     click.option(
         "--overage",
         metavar="AMOUNT",
-        help="Make the --default a soft limit, with so much overage at most; or unlimited.",
+        help="Make the default allowance a soft limit with at most this much overage, or `unlimited`.",
     ),
     click.option(
         "--alert",
         "alerts",
         multiple=True,
         metavar="PERCENT%|AMOUNT",
-        help="Raise an alert when an account has used so much of its recurring grants (80%), or has less left (500); repeatable.",
+        help="Raise an alert when an account has used this share of its recurring grants (80%), or has less than "
+        "this amount left (500); repeatable.",
     ),
-    click.option("--zone", default="UTC", show_default=True, help="The IANA time zone of days and months."),
-    click.option("--description", default="", help="For people."),
+    click.option(
+        "--zone", default="UTC", show_default=True, help="IANA time zone in which days and months start."
+    ),
+    click.option("--description", default="", help="Free-text description."),
 )
 
 
@@ -91,10 +96,10 @@ async def _defined(
     if default is not None:
         amount, _, every = default.partition("/")
         if every and every not in EVERY:
-            raise click.UsageError(f"--default: {every!r} is none of {', '.join(EVERY)}")
+            raise click.UsageError(f"--default: {every!r} is not one of {', '.join(EVERY)}")
         allowance = Allowance(parse_amount(amount, decimals), every or None, **limit_terms(overage, decimals))  # type: ignore[arg-type]
     elif overage is not None:
-        raise click.UsageError("--overage is that of the --default: a grant has its own")
+        raise click.UsageError("--overage requires --default: grants set their own overage")
     return Feature(
         code=code,
         draws=drawn,
@@ -126,7 +131,10 @@ def _report(options: Options, feature: Feature, text: str) -> None:
 @_with_definition
 @client_command
 async def create(options: Options, **definition: Any) -> None:
-    """Create the feature CODE. Without --draw it is plain access, such as single sign-on."""
+    """Create the feature CODE.
+
+    Without --draw, the feature is a plain on/off entitlement, such as single sign-on.
+    """
     from tallymark import AlreadyExistsError
 
     async with connected(options) as client:
@@ -137,7 +145,7 @@ async def create(options: Options, **definition: Any) -> None:
         except AlreadyExistsError as error:
             if not error.identical:
                 raise
-            text = f"feature {feature.code} exists already as this very one"
+            text = f"feature {feature.code} already exists with the same definition"
     _report(options, feature, text)
 
 
@@ -145,7 +153,7 @@ async def create(options: Options, **definition: Any) -> None:
 @_with_definition
 @client_command
 async def update(options: Options, **definition: Any) -> None:
-    """Replace the whole definition of the feature CODE, for events from now on. Its grants stay."""
+    """Replace the whole definition of the feature CODE. The change applies to new events, and existing grants stay."""
     async with connected(options) as client:
         feature = await client.features.update(await _defined(client, **definition))
     _report(options, feature, f"updated feature {feature.code}")
@@ -166,13 +174,13 @@ async def list_(options: Options) -> None:
         output.line("there are no features yet; create one with `tallymark features create CODE`")
     else:
         output.table(
-            ("feature", "used up by", "without a grant", "alerts", "zone", "description"),
+            ("feature", "drawn on by", "default allowance", "alerts", "zone", "description"),
             [
                 (
                     feature.code,
                     "; ".join(map(_draw_text, feature.draws)),
                     _default(feature, decimals.get(feature.code)),
-                    _marks(feature, decimals.get(feature.code)),
+                    _alert_thresholds(feature, decimals.get(feature.code)),
                     feature.time_zone,
                     feature.description,
                 )
@@ -183,17 +191,17 @@ async def list_(options: Options) -> None:
 
 @features.command()
 @click.argument("code")
-@click.option("--yes", "-y", is_flag=True, help="Don't ask.")
+@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
 @client_command
 async def delete(options: Options, code: str, yes: bool) -> None:
-    """Delete the feature CODE, and all its grants."""
+    """Delete the feature CODE and all its grants."""
     from tallymark_node import output
 
     async with connected(options) as client:
         await client.features.get(code)
         if not yes:
             confirm(
-                f"Delete feature {code}? Its grants, its overage and what accounts have used of it go with it."
+                f"Delete feature {code}? This also deletes its grants, its overage and its recorded usage."
             )
         await client.features.delete(code)
     if options.as_json:
@@ -215,11 +223,13 @@ def _draws(draws: tuple[str, ...], prices: tuple[str, ...]) -> list[Draw]:
         metric, dimension, value = where.split("/", 2)
         if metric not in [code for code, _, text in named if text]:
             raise click.UsageError(
-                f"--rate {price}: name the metric with --draw {metric}=RATE, the rate of other values"
+                f"--rate {price}: also give --draw {metric}=RATE, the rate for all other values"
             )
         by, rates = priced.setdefault(metric, (dimension, {}))
         if by != dimension or value in rates:
-            raise click.UsageError(f"--rate {price}: a metric has one rate for each value of one dimension")
+            raise click.UsageError(
+                f"--rate {price}: a metric's rates must all use one dimension, with one rate per value"
+            )
         rates[value] = _rate(rate, f"--rate {price}")
     found = []
     for metric, _, text in named:
@@ -259,7 +269,7 @@ def parse_amount(text: str, decimals: int | None) -> int | None:
         return None
     if not decimals and "." in text:
         raise click.UsageError(
-            f"{text}: amounts of this feature are whole numbers, as its metrics have no decimals"
+            f"{text}: amounts of this feature are whole numbers, because its metrics have no decimals"
         )
     return parse.amount(text, decimals or 0)
 
@@ -271,7 +281,7 @@ def _default(feature: Feature, decimals: int | None) -> str:
     if default is None:
         return "nothing"
     amount = UNLIMITED if default.amount is None else output.number(default.amount, decimals or 0)
-    text = f"{amount} each {default.every}" if default.every else amount
+    text = f"{amount} per {default.every}" if default.every else amount
     if default.limit == "hard":
         return text
     return f"{text}, and overage" + (
@@ -279,7 +289,7 @@ def _default(feature: Feature, decimals: int | None) -> str:
     )
 
 
-def _marks(feature: Feature, decimals: int | None) -> str:
+def _alert_thresholds(feature: Feature, decimals: int | None) -> str:
     from tallymark_node import output
 
     below = [f"below {output.number(mark, decimals or 0)}" for mark in feature.alert_below]

@@ -14,20 +14,25 @@ if TYPE_CHECKING:
 from tallymark_node.cli.features import EVERY, UNLIMITED, feature_decimals, limit_terms, parse_amount
 
 
-@click.command(short_help="Let an account use an amount of a feature.")
+@click.command(short_help="Grant an account an amount of a feature.")
 @click.argument("account", type=ACCOUNT)
 @click.argument("feature")
 @click.argument("amount")
 @click.option(
-    "--id", "grant_id", metavar="ID", help="Make the grant with this ID once, however often it is repeated."
+    "--id",
+    "grant_id",
+    metavar="ID",
+    help="Idempotency key: retries with the same ID create the grant only once.",
 )
 @click.option(
-    "--every", type=click.Choice(EVERY), help="Renew the amount every day, month or year. [default: once]"
+    "--every",
+    type=click.Choice(EVERY),
+    help="Make the grant recurring: it resets every day, month or year. [default: one-time]",
 )
-@click.option("--starts", type=INSTANT, metavar="WHEN", help="[default: now]")
-@click.option("--expires", type=INSTANT, metavar="WHEN", help="[default: never]")
+@click.option("--starts", type=INSTANT, metavar="WHEN", help="When the grant starts. [default: now]")
+@click.option("--expires", type=INSTANT, metavar="WHEN", help="When the grant expires. [default: never]")
 @click.option(
-    "--overage", metavar="AMOUNT", help="Make the limit soft, with so much overage at most; or unlimited."
+    "--overage", metavar="AMOUNT", help="Make the limit soft, with at most this much overage, or `unlimited`."
 )
 @client_command
 async def grant(
@@ -41,7 +46,7 @@ async def grant(
     expires: int | None,
     overage: str | None,
 ) -> None:
-    """Let ACCOUNT use AMOUNT of FEATURE; `unlimited` for as much as it likes."""
+    """Grant ACCOUNT an AMOUNT of FEATURE. AMOUNT is a number, or `unlimited`."""
     from tallymark_node import output
 
     async with connected(options) as client:
@@ -59,7 +64,7 @@ async def grant(
     if options.as_json:
         output.document({"granted": made})
     else:
-        output.line(f"granted {amount} of {feature}" if made else "the account has this very grant already")
+        output.line(f"granted {amount} of {feature}" if made else "the account already has this grant")
 
 
 @click.command("list", short_help="List an account's grants.")
@@ -67,7 +72,7 @@ async def grant(
 @click.argument("feature", required=False)
 @client_command
 async def list_grants(options: Options, account: int | str, feature: str | None) -> None:
-    """List the grants of ACCOUNT, for FEATURE or for all features, with what is left of each."""
+    """List the grants of ACCOUNT with their remaining amounts, for FEATURE or for all features."""
     from tallymark_documents.grants import grant_document
     from tallymark_node import output
 
@@ -107,13 +112,13 @@ async def list_grants(options: Options, account: int | str, feature: str | None)
 @click.argument("account", type=ACCOUNT)
 @click.argument("feature")
 @click.argument("grant_id", metavar="ID")
-@click.option("--amount", metavar="AMOUNT", help="The new amount, or unlimited.")
+@click.option("--amount", metavar="AMOUNT", help="New amount, or `unlimited`.")
 @click.option(
-    "--overage", metavar="AMOUNT", help="Make the limit soft, with this much overage at most; or unlimited."
+    "--overage", metavar="AMOUNT", help="Make the limit soft, with at most this much overage, or `unlimited`."
 )
-@click.option("--hard", is_flag=True, help="Make the limit hard: no overage.")
-@click.option("--expires", type=INSTANT, metavar="WHEN", help="The new expiry.")
-@click.option("--never-expires", is_flag=True, help="Remove the expiry.")
+@click.option("--hard", is_flag=True, help="Make the limit hard, which allows no overage.")
+@click.option("--expires", type=INSTANT, metavar="WHEN", help="New expiry time.")
+@click.option("--never-expires", is_flag=True, help="Remove the expiry time.")
 @client_command
 async def change(
     options: Options,
@@ -126,7 +131,7 @@ async def change(
     expires: int | None,
     never_expires: bool,
 ) -> None:
-    """Change the grant ID from now on. Terms without an option stay as they are, and so does the usage so far."""
+    """Change the grant ID, effective immediately. Terms that you don't specify, and the usage so far, stay unchanged."""
     if (hard and overage is not None) or (never_expires and expires is not None):
         raise click.UsageError("--hard excludes --overage, and --never-expires excludes --expires")
     async with connected(options) as client:
@@ -145,13 +150,13 @@ async def change(
     _report(options, "changed", grant_id)
 
 
-@click.command(short_help="End a grant now.")
+@click.command(short_help="End a grant immediately.")
 @click.argument("account", type=ACCOUNT)
 @click.argument("feature")
 @click.argument("grant_id", metavar="ID")
 @client_command
 async def end(options: Options, account: int | str, feature: str, grant_id: str) -> None:
-    """End the grant ID now. What is left of it is gone, and the usage that it has covered stays covered."""
+    """End the grant ID immediately. Its remaining amount is forfeited, and the usage that it covered stays covered."""
     from tallymark_protocol.periods.instants import to_ns
 
     async with connected(options) as client:

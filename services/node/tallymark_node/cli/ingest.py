@@ -1,4 +1,4 @@
-"""`tallymark ingest`: recognise a file of usage, show what loading it would do, ask, and load it."""
+"""`tallymark ingest`: the command's options, and opening the input file. `ingest_run` does the loading."""
 
 from __future__ import annotations
 
@@ -22,101 +22,136 @@ def _only_value(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -
     """Return the option's value. A load has one column of values, or the columns that a known export has."""
     if len(given) > 1:
         loads = ", then ".join(f"--metric {name} --value {name}" for name in given)
-        raise click.BadParameter(f"a load takes one column of values: load the file once for each ({loads})")
+        raise click.BadParameter(
+            f"only one value column can be loaded at a time: load the file once per column ({loads})"
+        )
     return given[0] if given else None
 
 
-@click.command(short_help="Load a file of usage: CSV, JSON, Excel, Parquet.")
+@click.command(short_help="Load a usage file: CSV, JSON, Excel or Parquet.")
 @click.argument("file")
-@click.option("--yes", "-y", is_flag=True, help="Load without a question.")
-@click.option("--dry-run", is_flag=True, help="Show what loading would do, and store nothing.")
-@click.option("--metric", "code", metavar="METRIC", help="The metric of all rows.")
-@click.option("--metric-column", metavar="COLUMN", help="The column that names each row's metric.")
+@click.option(
+    "--yes", "-y", is_flag=True, help="Load without asking for confirmation, and create missing metrics."
+)
+@click.option("--dry-run", is_flag=True, help="Show what would be loaded, and store nothing.")
+@click.option("--metric", "code", metavar="METRIC", help="Metric for all rows.")
+@click.option("--metric-column", metavar="COLUMN", help="Column that holds each row's metric.")
 @click.option(
     "--account",
     metavar="COLUMN",
-    help="Accounts: names or numbers; '*' if each column, or each key of an object, is an account.",
+    help="Column that holds account names or numbers; '*' if each column, or each key of an object, is an account.",
 )
 @click.option(
-    "--one-account", metavar="ACCOUNT", help="The account of all events, for a file without accounts."
+    "--one-account", metavar="ACCOUNT", help="Account for all events, if the file has no account column."
 )
 @click.option(
     "--value",
     metavar="COLUMN",
     multiple=True,
     callback=_only_value,
-    help="Values; '' if each row counts 1.",
+    help="Column that holds the values; '' to count each row as 1.",
 )
-@click.option("--time", metavar="COLUMN", help="Event times.")
-@click.option("--at", type=INSTANT, metavar="WHEN", help="The time of all events, for a file without times.")
-@click.option("--id", "id_column", metavar="COLUMN", help="Event ids, unique per account and metric.")
-@click.option("--operation", metavar="COLUMN", help="Operations (add or remove), for count_unique metrics.")
+@click.option("--time", metavar="COLUMN", help="Column that holds the event times.")
+@click.option(
+    "--at", type=INSTANT, metavar="WHEN", help="Time for all events, if the file has no time column."
+)
+@click.option(
+    "--id",
+    "id_column",
+    metavar="COLUMN",
+    help="Column that holds event ids, which are unique per account and metric.",
+)
+@click.option(
+    "--operation",
+    metavar="COLUMN",
+    help="Column that holds the operation (add or remove), for count_unique metrics.",
+)
 @click.option(
     "--property",
     "-p",
     "properties",
     multiple=True,
     metavar="[KEY=]COLUMN",
-    help="A property; may be repeated. [default: the metric's dimensions]",
+    help="Column to store as a property; repeatable. [default: the metric's dimensions]",
 )
-@click.option("--zone", metavar="ZONE", help="The zone of times without one. [default: the metric's]")
 @click.option(
-    "--date-order", type=click.Choice(("dmy", "mdy")), help="Whether 12/01/2026 is in January or December."
+    "--zone", metavar="ZONE", help="Time zone for times that have none. [default: the metric's time zone]"
+)
+@click.option(
+    "--date-order",
+    type=click.Choice(("dmy", "mdy")),
+    help="Order of day and month in dates: 12/01/2026 is in January with dmy, and in December with mdy.",
 )
 @click.option(
     "--time-unit",
     type=click.Choice(("s", "ms", "us", "ns", "days", "iso")),
-    help="The unit of numeric times; days: a spreadsheet's; iso: there are none. [default: by their size]",
+    help="Unit of numeric times. Use days for spreadsheet serial dates, and iso if no time is numeric. "
+    "[default: detected from the magnitude]",
 )
 @click.option(
-    "--decimal-sign", type=click.Choice((".", ",")), help="Whether 1.234 is 1234 or a little over 1."
+    "--decimal-sign",
+    type=click.Choice((".", ",")),
+    help="Decimal separator, which decides whether 1.234 is 1234 or a little over 1.",
 )
-@click.option("--round", "rounds", is_flag=True, help="Round values with more decimals than the metric has.")
+@click.option("--round", "rounds", is_flag=True, help="Round values that have more decimals than the metric.")
 @click.option(
     "--scaled",
     "--scale",
     "scaled",
     is_flag=True,
-    help="Store values times 1,000,000, for a metric without decimals.",
+    help="Store values multiplied by 1,000,000, for a metric without decimals.",
 )
 @click.option(
     "--sums",
     type=click.Choice(("leave-out", "count")),
-    help="What rows are whose account is called Total: sums of others, or usage. [default: by their values]",
+    help="How to treat rows whose account is called Total: leave them out as sums of other rows, or count "
+    "them as usage. [default: detected from their values]",
 )
 @click.option(
     "--source",
     default="",
-    help="A name for this file, so that its events differ from equal ones of other files.",
+    help="Name for this file, so that its events aren't treated as duplicates of identical events in other files.",
 )
 @click.option(
     "--cloud-source",
     default="",
     metavar="SOURCE",
-    help="With --id: programs have sent these events as CloudEvents of this source, too, and they count once; lago: by Lago's client.",
+    help="With --id: the CloudEvents source under which applications also sent these events, so that each "
+    "event counts once. Use `lago` for events sent by Lago's client.",
 )
 @click.option(
-    "--load", "load_name", metavar="NAME", help="Keep the events apart as a load, which can be taken back."
+    "--load",
+    "load_name",
+    metavar="NAME",
+    help="Stage the events as the load NAME, which you can apply and revert as a whole.",
 )
-@click.option("--replace", "replaces", is_flag=True, help="With --load: in place of what the load had.")
-@click.option("--apply", "applies", is_flag=True, help="With --load: have it count once all rows are stored.")
-@click.option("--load-mark", "load_mark", hidden=True, default="", help="Of the version that has the events.")
+@click.option("--replace", "replaces", is_flag=True, help="With --load: replace the load's previous events.")
+@click.option(
+    "--apply", "applies", is_flag=True, help="With --load: apply the load once all rows are stored."
+)
+@click.option(
+    "--load-mark",
+    "load_mark",
+    hidden=True,
+    default="",
+    help="Marker of the load version that receives the events.",
+)
 @click.option(
     "--format",
     "form",
     type=click.Choice(KINDS),
-    help="The format of text. [default: by its first bytes]",
+    help="Format of a text file. [default: detected from the first bytes]",
 )
-@click.option("--encoding", help="The encoding of text, such as cp1252.")
-@click.option("--delimiter", help="The separator of columns.")
-@click.option("--sheet", help="The sheet of a workbook.")
-@click.option("--member", metavar="NAME", help="The file in a zip archive.")
+@click.option("--encoding", help="Encoding of a text file, such as cp1252.")
+@click.option("--delimiter", help="Column separator.")
+@click.option("--sheet", help="Sheet to read from a workbook.")
+@click.option("--member", metavar="NAME", help="File to read from a zip archive.")
 @click.option(
     "--rejects",
     "rejects_path",
     metavar="FILE",
-    help="The file for rejected rows; it is replaced. [default: a new file beside it: usage.rejects.csv for usage.csv, "
-    "or usage.rejects-2.csv and so on]",
+    help="File to write rejected rows to; an existing file is overwritten. [default: a new file next to the "
+    "input, such as usage.rejects.csv or usage.rejects-2.csv for usage.csv]",
 )
 @click.option(
     "--batch",
@@ -130,29 +165,31 @@ def _only_value(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -
     "--in-flight",
     type=click.IntRange(1, 256),
     metavar="N",
-    help=f"Simultaneous requests. [default: {IN_FLIGHT}; 1 for latest and count_unique, where the order of rows counts]",
+    help=f"Concurrent requests. [default: {IN_FLIGHT}; 1 for latest and count_unique metrics, where row order matters]",
 )
 @client_command
 async def ingest(options: Options, file: str, **given: Any) -> int | None:
-    """Load FILE: CSV, JSON, an Excel workbook or Parquet, packed or not; - for standard input.
+    """Load usage from FILE: CSV, JSON, an Excel workbook or Parquet, optionally compressed. Use - for standard input.
 
-    Without further options the command recognises the columns, shows what it would load, and asks. With --metric or
-    --metric-column it loads at once; columns that no option names are recognised.
+    Without options, the command detects the columns, shows a preview, and asks for confirmation. With --metric or
+    --metric-column, it loads immediately, and detects the columns that you don't specify.
 
-    It is safe to load a file again, after an interruption or after the file has grown: events that are stored already
-    are recognised and not counted twice. An event is known by --id, or else by what it says: account, metric, time,
-    value, properties, and its number among equal events of the file. So an equal event in two files counts once,
-    unless --source tells the files apart. The server remembers an id for 35 days after it last came.
+    It is safe to load a file again, after an interruption or after the file has grown: stored events aren't counted
+    twice. An event is identified by its --id column. Without --id, it is identified by its account, metric, time,
+    value, properties, and position among identical events in the file. An identical event in two files therefore counts
+    once, unless --source distinguishes the files. The server remembers an id for 35 days after it last received the id.
 
-    Standard input may stay open for any time: rows are sent within a second of their arrival. If a CSV file may be
-    cut off (from a pipe, or still being written), its last line needs a line end.
+    Standard input can stay open indefinitely: rows are sent within a second of their arrival. If a CSV file might be
+    truncated, because it comes from a pipe or is still being written, its last line must end with a newline.
 
-    Rows that can't be stored are written to a CSV file with their line and the reason (rejected_line,
-    rejected_reason); the others are stored. Correct the rows in that file and load it: it keeps the options, and the load
-    that its rows belong to. Exit status 0: all events are stored; 1: some rows were rejected.
+    Rows that can't be stored are written to a CSV file, with the extra columns rejected_line and rejected_reason. All
+    other rows are stored. Fix the rows in that file and load it: the file remembers the options and the load that its
+    rows belong to.
 
-    With --load the events don't count until `tallymark loads apply METRIC NAME`, and `tallymark loads revert` takes
-    them back.
+    With --load, the events don't count until you run `tallymark loads apply METRIC NAME`. `tallymark loads revert`
+    removes them from the totals again.
+
+    Exit status: 0 if all events are stored; 1 if some rows were rejected.
     """
     request = request_of(file, given)
     with _opened(file, request) as source:

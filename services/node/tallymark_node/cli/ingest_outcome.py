@@ -1,4 +1,4 @@
-"""What became of a file's rows, for the person who has loaded it."""
+"""Prints the result of `tallymark ingest`: row counts by outcome, and warnings about possible duplicates."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def differing_note(differing: int) -> str:
     """Return how many of the events that are stored already differ from the file's."""
     if not differing:
         return ""
-    return f", {differing:,} of them with another value, time or property: they count as they are stored"
+    return f", {differing:,} of them with a different value, time or property: the stored version counts"
 
 
 def warn_of_names(accounts: Collection[int | str]) -> None:
@@ -35,7 +35,7 @@ def warn_of_names(accounts: Collection[int | str]) -> None:
 def warn_of_source(plan: FilePlan, manner: Manner) -> None:
     """Say so where --source does nothing, because the rows have ids."""
     if manner.source and plan.mapping.id is not None:
-        tell(f"events are known by {plan.mapping.id} alone, so that --source tells no equal ids apart")
+        tell(f"--source has no effect, because events are identified by the column {plan.mapping.id} alone")
 
 
 def warn_of_repeats(plan: FilePlan, manner: Manner, metrics: Collection[str]) -> None:
@@ -45,8 +45,8 @@ def warn_of_repeats(plan: FilePlan, manner: Manner, metrics: Collection[str]) ->
         is_counting = schema is not None and schema.source is not None and schema.source.type
         if is_counting and not manner.cloud_source:
             tell(
-                f"{code} counts CloudEvents, too. If programs have sent some of these rows as such, they count twice, unless you "
-                "name the column of the events' ids (--id) and the `source` of the CloudEvents (--cloud-source)"
+                f"{code} also counts CloudEvents. Rows that applications already sent as CloudEvents count twice, "
+                "unless you give the column of event ids (--id) and the CloudEvents' `source` (--cloud-source)"
             )
             return
 
@@ -58,8 +58,9 @@ def _in_load(found: Repeated) -> str:
     time = "" if found.time_ns is None else f" at {output.moment(found.time_ns)} (UTC)"
     these = "these events are" if found.events > 1 else "this event is"
     return (
-        f"the load {found.load} of {found.metric} has {found.events:,} event{'s' * (found.events != 1)} of this file, such as the one of "
-        f"{found.account}{time}: so that {these} counted once, the command doesn't store them again. If this is further usage, give --source"
+        f"the load {found.load} of {found.metric} already has {found.events:,} "
+        f"event{'s' * (found.events != 1)} of this file, such as one for {found.account}{time}: {these} not "
+        "stored again, to avoid double counting. If this is additional usage, give --source"
     )
 
 
@@ -68,10 +69,13 @@ def _tell_of_properties(properties: EarlierProperties, columns: list[str]) -> No
     from tallymark_node import output
 
     for kind, advice in (
-        (properties.known, "So each counts once, as it is stored. If this is further usage, give --source"),
+        (
+            properties.known,
+            "Each counts once, in its stored version. If this is additional usage, give --source",
+        ),
         (
             properties.unsure,
-            "They may be the same usage, or further one, and count again. Load exports that change with --load and --replace",
+            "They are counted again, although they may be the same usage. Use --load and --replace for exports that change",
         ),
     ):
         for keys in dict.fromkeys(found.keys for found in kind):
@@ -80,8 +84,8 @@ def _tell_of_properties(properties: EarlierProperties, columns: list[str]) -> No
             time = "" if some[0].time_ns is None else f" at {output.moment(some[0].time_ns)} (UTC)"
             how = "without" if set(keys) <= set(columns) else "with"
             tell(
-                f"{events:,} event{'s' * (events != 1)} of {some[0].metric}, such as the one of {some[0].account}{time}, "
-                f"{'are' if events != 1 else 'is'} stored already, {how} {' and '.join(keys)}. {advice}"
+                f"{events:,} event{'s' * (events != 1)} of {some[0].metric}, such as one for {some[0].account}{time}, "
+                f"{'are' if events != 1 else 'is'} already stored, {how} {' and '.join(keys)}. {advice}"
             )
 
 
@@ -90,9 +94,9 @@ def _sent_as_well(sent: Sent) -> str:
     from tallymark_node import output
 
     return (
-        f"{sent.rows:,} row{'s' * (sent.rows != 1)} of this file may be events of {sent.metric} that a program has sent, too, such as the "
-        f"one of {sent.account} at {output.moment(sent.time_ns)} (UTC), as they have the same time and value. Both count: void the event "
-        "that is one too many (tallymark corrections void)"
+        f"{sent.rows:,} row{'s' * (sent.rows != 1)} of this file may duplicate events of {sent.metric} that "
+        f"an application sent, such as one for {sent.account} at {output.moment(sent.time_ns)} (UTC): time "
+        "and value are the same. Both count: void the extra event with `tallymark corrections void`"
     )
 
 
@@ -136,7 +140,7 @@ def report(
             }
         )
         return
-    hint = " (events that say the same; see --source)" if is_derived and tally.duplicates else ""
+    hint = " (events with identical content; see --source)" if is_derived and tally.duplicates else ""
     facts = [
         ("rows", f"{tally.rows:,} in {seconds:.1f} s ({rate:,.0f}/s)"),
         ("stored", f"{tally.stored:,}"),
@@ -144,21 +148,24 @@ def report(
         ("rejected", f"{tally.rejected:,}" + (f", see {rejects.path}" if tally.rejected else "")),
     ]
     if tally.equal:
-        repeats = f"; if they are repeats by {other_id}, give --id {other_id}" if other_id else ""
+        repeats = f"; if {other_id} identifies duplicates, give --id {other_id}" if other_id else ""
         facts.append(
             (
                 "equal",
-                f"{tally.equal:,}, which say the same as earlier rows, and count as further events{repeats}",
+                f"{tally.equal:,}, identical to earlier rows and counted as separate events{repeats}",
             )
         )
     if tally.left_out:
-        facts.append(("left out", f"{tally.left_out:,}, which are no usage"))
+        facts.append(("left out", f"{tally.left_out:,}, which are not usage"))
     if tally.unfit_sums:
         one = tally.unfit_sums == 1
         facts.append(
             (
                 "sums",
-                f"{tally.unfit_sums:,} of these {'states' if one else 'state'} another sum than the rows above have: the file may lack some",
+                (
+                    f"{tally.unfit_sums:,} total {'row differs' if one else 'rows differ'} from the sum of the rows "
+                    "above: the file may be missing rows"
+                ),
             )
         )
     output.facts(facts)

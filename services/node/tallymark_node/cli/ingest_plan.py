@@ -1,4 +1,4 @@
-"""What a load would do, for a person to read before it counts."""
+"""Prints the preview of `tallymark ingest`: the detected columns, and what would be loaded."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def show_plan(name: str, table: Table, plan: FilePlan, look: FilePreview, zone: 
     ]
     zone = zone or mapping.zone or next((schema.time_zone for schema in plan.schemas.values()), "UTC")
     if mapping.time is not None:
-        facts.append(("time", f"{mapping.time} (without a zone: {zone})"))
+        facts.append(("time", f"{mapping.time} (default time zone: {zone})"))
     for measure in mapping.measures:
         codes = [measure.metric] if measure.metric else sorted(look.metrics)[:_METRICS_MAX]
         for code in codes:
@@ -49,7 +49,7 @@ def show_plan(name: str, table: Table, plan: FilePlan, look: FilePreview, zone: 
                 ),
             )
         )
-    facts.append(("event ids", mapping.id or "from what each event says"))
+    facts.append(("event ids", mapping.id or "derived from each event's content"))
     unused = [column for column in table.names if column not in mapping.columns()]
     if unused:
         facts.append(("not used", ", ".join(unused[:12]) + (", …" if len(unused) > 12 else "")))
@@ -66,12 +66,12 @@ def show_plan(name: str, table: Table, plan: FilePlan, look: FilePreview, zone: 
         output.line(f"left out: {count:,} {reason}")
     if look.equal:
         output.line(
-            f"equal: {_counted(look.equal, 'event')} like an earlier one of the file, each counted as a further one; if they are "
-            "repeats, name the column of event ids (--id)"
+            f"equal: {_counted(look.equal, 'event')} identical to an earlier event in the file, each counted "
+            "separately; if they are duplicates, give the column of event ids (--id)"
         )
     if look.repeated:
         output.line(
-            f"repeated: {_counted(look.repeated, 'event')} whose id came before, and which counts once"
+            f"duplicates: {_counted(look.repeated, 'event')} with an id that occurs earlier in the file; each id counts once"
         )
     if look.rejected:
         output.line(f"refused: {_counted(look.rejected, 'row')}")
@@ -80,7 +80,8 @@ def show_plan(name: str, table: Table, plan: FilePlan, look: FilePreview, zone: 
     if look.sealed_rows:
         lines = ", ".join(map(str, look.sealed_lines))
         output.line(
-            f"sealed: {_counted(look.sealed_rows, 'row')} in sealed billing periods, refused unless stored already; first lines: {lines}"
+            f"sealed: {_counted(look.sealed_rows, 'row')} in sealed billing periods, refused unless already "
+            f"stored; first lines: {lines}"
         )
     output.line()
 
@@ -115,7 +116,7 @@ def _first(plan: FilePlan, event: FirstEvent) -> tuple[str, str, str, str, str]:
 
 def _counted_as(schema: MetricSchema | None, column: str) -> str:
     if schema is not None and schema.aggregation.is_over_time:
-        return f"each value of {column} is a change that adds to the amount, and no level"
+        return f"each value of {column} is a change that is added to the amount, not a level"
     return f"the {'sum' if schema is None else schema.aggregation.name.replace('_', ' ')} of {column}"
 
 

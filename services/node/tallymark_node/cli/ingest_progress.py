@@ -1,4 +1,4 @@
-"""The progress of a load: rows, rate, remaining time."""
+"""Shows the progress of `tallymark ingest`: rows, rate and remaining time."""
 
 from __future__ import annotations
 

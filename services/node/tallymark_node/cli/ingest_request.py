@@ -1,4 +1,4 @@
-"""What the command line of `tallymark ingest` says, and the options that a file of rejected rows keeps of it."""
+"""Validates the options of `tallymark ingest`, and saves and restores them for files of rejected rows."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KINDS = tuple(_KINDS)
 
 
 class Request:
-    """What the command line says."""
+    """The parsed options of `tallymark ingest`."""
 
     def __init__(self, file: str, given: dict[str, Any]) -> None:
         from tallymark_files.formats.detection import Form
@@ -100,21 +100,17 @@ def request_of(file: str, given: dict[str, Any]) -> Request:
     from tallymark_protocol.periods.zones import transitions
 
     if given["load_name"] is None and (given["replaces"] or given["applies"]):
-        raise click.UsageError("--replace and --apply are about a load: name it with --load")
+        raise click.UsageError("--replace and --apply require a load: name it with --load")
     if given["cloud_source"] and given["id_column"] is None:
-        raise click.UsageError("--cloud-source makes ids of a column's: name that with --id")
+        raise click.UsageError("--cloud-source requires a column of event ids: name it with --id")
     if given["code"] is not None and given["metric_column"] is not None:
-        raise click.UsageError(
-            "all rows have one metric (--metric), or each names its own (--metric-column): give one of them"
-        )
+        raise click.UsageError("give either --metric (one metric for all rows) or --metric-column, not both")
     if given["account"] is not None and given["one_account"] is not None:
         raise click.UsageError(
-            "events have the accounts of a column (--account), or all have one (--one-account): give one of them"
+            "give either --account (a column) or --one-account (one account for all rows), not both"
         )
     if given["time"] is not None and given["at"] is not None:
-        raise click.UsageError(
-            "events have the times of a column (--time), or all have one (--at): give one of them"
-        )
+        raise click.UsageError("give either --time (a column) or --at (one time for all rows), not both")
     if (
         given["delimiter"] is not None
         and len(given["delimiter"].replace("\\t", "\t").replace("tab", "\t")) != 1
@@ -150,8 +146,8 @@ def as_before(
     load = before["load_name"]
     if load is not None and given["replaces"]:
         raise click.UsageError(
-            f"{file} has rows that were rejected from the load {load}, and --replace would leave these alone in it: "
-            "without --replace they are added"
+            f"{file} contains rows that were rejected from the load {load}, and --replace would leave only these "
+            "rows in the load: omit --replace to add them"
         )
     if given["load_name"] not in (None, load):
         before["load_mark"] = ""

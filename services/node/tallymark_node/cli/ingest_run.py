@@ -1,4 +1,4 @@
-"""One run of `tallymark ingest`: the steps from an opened file to its report."""
+"""Runs `tallymark ingest` on an opened file: plan, preview, confirm, load and report."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class IngestRun:
         table, plan, forms = found
         asks = not request.says_metric or bool(plan.new)
         if request.is_look or asks:
-            look = await self._look(table, plan, forms)
+            look = await self._preview(table, plan, forms)
             if self._options.as_json and request.is_look:
                 document_of(plan, look)
             elif request.is_look or not self._options.as_json:
@@ -132,9 +132,7 @@ class IngestRun:
             )
         if schema is not None and self._request.manner.is_scaled and not schema.aggregation.has_units:
             name = schema.aggregation.name.replace("_", " ")
-            raise click.UsageError(
-                f"metric {code} is a {name}, whose values have no decimals: leave --scaled out"
-            )
+            raise click.UsageError(f"metric {code} is a {name}, whose values have no decimals: omit --scaled")
 
     async def _planned(self, existing: dict[str, MetricSchema]) -> tuple[Table, FilePlan, Forms] | None:
         """Return what to do; None if the file has no rows. Ask a person where the file doesn't show it."""
@@ -203,7 +201,7 @@ class IngestRun:
         choices = "".join(f"\n  {option} {_quoted(value)}: {meaning}" for value, meaning in error.choices)
         raise click.UsageError(f"{error.message}{more}{choices}")
 
-    async def _look(self, table: Table, plan: FilePlan, forms: Forms) -> Any:
+    async def _preview(self, table: Table, plan: FilePlan, forms: Forms) -> Any:
         """Read the whole file, as the load will."""
         import asyncio
 
@@ -224,7 +222,7 @@ class IngestRun:
     def _confirm(self, events: int) -> None:
         if not sys.stdin.isatty():
             raise click.UsageError(
-                "there is no terminal for the question: give --yes to load this, or --metric and the columns"
+                "there is no terminal to ask for confirmation: give --yes, or --metric and the columns"
             )
         ask(f"load {events:,} event{'s' * (events != 1)}?")
 
@@ -245,9 +243,7 @@ class IngestRun:
         try:
             if await self._client.top_accounts(schema.code, ALL_TIME, limit=1):
                 if schema.scaled == 0:
-                    raise click.UsageError(
-                        f"metric {schema.code} has usage in whole units: leave --scaled out"
-                    )
+                    raise click.UsageError(f"metric {schema.code} has usage in whole units: omit --scaled")
                 return plan
             changed = await self._client.metrics.edit(schema.code, scaled)
         except NotAllowedError:
@@ -269,7 +265,7 @@ class IngestRun:
         request, source = self._request, self._source
         path = request.rejects_path
         if path is not None and _is_same_file(request.file, path):
-            raise click.UsageError("--rejects is the file to load itself: give another")
+            raise click.UsageError("--rejects names the input file itself: choose another file")
         rejects = Rejects(
             path or _rejects_path(request.file),
             table.header,
@@ -292,7 +288,7 @@ class IngestRun:
         warn_of_repeats(plan, request.manner, {measure.metric for measure in plan.mapping.measures})
         tally, clock = Tally(), RealClock()
         started = clock.monotonic_ns()
-        again = "run the same command again to go on: what is stored isn't counted twice"
+        again = "run the same command again to continue: stored events aren't counted twice"
         try:
             with Progress(source, tally, clock) as progress:
                 try:
@@ -312,10 +308,10 @@ class IngestRun:
                     )
                 except UnclearError as error:
                     self._refuse(
-                        error, f"; {tally.settled:,} rows are settled; {again}" if tally.settled else ""
+                        error, f"; {tally.settled:,} rows were processed; {again}" if tally.settled else ""
                     )
                 except TallymarkError as error:
-                    notes = [f"{tally.settled:,} rows are settled"] if tally.settled else []
+                    notes = [f"{tally.settled:,} rows were processed"] if tally.settled else []
                     more = "; ".join([*notes, again] if error.retriable else notes)
                     raise failure(error, as_json=self._options.as_json, more=more) from error
                 except asyncio.CancelledError:

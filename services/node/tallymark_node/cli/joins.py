@@ -1,4 +1,4 @@
-"""`tallymark accounts join`, `separate` and `joins`."""
+"""`tallymark accounts join`, `separate` and `joins`: bill one account's usage to another account."""
 
 from __future__ import annotations
 
@@ -13,15 +13,17 @@ if TYPE_CHECKING:
     from tallymark import AsyncClient, Join
 
 
-@click.command(short_help="Have an account's usage count for another account.")
+@click.command(short_help="Bill an account's usage to another account.")
 @click.argument("account", type=ACCOUNT)
-@click.option("--into", type=ACCOUNT, required=True, metavar="ACCOUNT", help="The account that stays.")
-@click.option("--leave-credits", is_flag=True, help="Move no credits.")
+@click.option(
+    "--into", type=ACCOUNT, required=True, metavar="ACCOUNT", help="Account that is billed for the usage."
+)
+@click.option("--leave-credits", is_flag=True, help="Don't move the account's credits.")
 @client_command
 async def join(options: Options, account: int | str, into: int | str, leave_credits: bool) -> None:
-    """Have the usage of ACCOUNT count for another account, in all periods that aren't sealed, and move its credits there.
+    """Bill the usage of ACCOUNT to another account, in all unsealed periods, and move its credits to that account.
 
-    Events stay where they were sent. Limits and alerts stay with each account.
+    Events stay stored under the account that they were sent for. Each account keeps its own limits and alerts.
     """
     async with connected(options) as client:
         await _show(
@@ -31,10 +33,10 @@ async def join(options: Options, account: int | str, into: int | str, leave_cred
 
 @click.command(short_help="Undo the join of an account.")
 @click.argument("account", type=ACCOUNT)
-@click.option("--leave-credits", is_flag=True, help="Move no credits back.")
+@click.option("--leave-credits", is_flag=True, help="Don't move the remaining credits back.")
 @client_command
 async def separate(options: Options, account: int | str, leave_credits: bool) -> None:
-    """Undo the join of ACCOUNT, in all periods that aren't sealed, and move back what is left of its credits."""
+    """Undo the join of ACCOUNT in all unsealed periods, and move its remaining credits back."""
     async with connected(options) as client:
         await _show(options, client, await client.accounts.separate(account, move_credits=not leave_credits))
 

@@ -1,4 +1,4 @@
-"""`tallymark keys`: who may make which calls."""
+"""`tallymark keys`: manage API keys and customer tokens."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ _COLUMNS = ("name", "allows", "accounts", "metrics", "created", "expires")
 
 @click.group()
 def keys() -> None:
-    """Create and revoke keys, and require them.
+    """Manage API keys and customer tokens.
 
-    Callers show a key as TALLYMARK_KEY, or over HTTP as `Authorization: Bearer tm_…`. Until `keys require`, the
-    cluster serves everybody who can reach it.
+    Callers pass a key in TALLYMARK_KEY, or over HTTP as `Authorization: Bearer tm_…`. Until you run `tallymark keys
+    require`, the cluster serves everyone who can reach it.
     """
 
 
@@ -31,11 +31,15 @@ def keys() -> None:
     "--allow",
     required=True,
     metavar="RIGHTS",
-    help="What it allows, with commas: ingest, read, manage (metrics, webhooks), credit, admin (keys, cluster).",
+    help="Comma-separated rights: ingest, read, manage (metrics, webhooks), credit, admin (keys, cluster).",
 )
-@click.option("--account", "accounts", type=ACCOUNT, multiple=True, help="Only this account; repeatable.")
-@click.option("--metric", "codes", metavar="METRIC", multiple=True, help="Only this metric; repeatable.")
-@click.option("--expires", metavar="DURATION", help="After this time, such as 90d. [default: never]")
+@click.option(
+    "--account", "accounts", type=ACCOUNT, multiple=True, help="Restrict the key to this account; repeatable."
+)
+@click.option(
+    "--metric", "codes", metavar="METRIC", multiple=True, help="Restrict the key to this metric; repeatable."
+)
+@click.option("--expires", metavar="DURATION", help="Lifetime of the key, such as 90d. [default: no expiry]")
 @client_command
 async def create(
     options: Options,
@@ -45,7 +49,10 @@ async def create(
     codes: tuple[str, ...],
     expires: str | None,
 ) -> None:
-    """Create a key, and print it. Nobody can read it again."""
+    """Create a key and print its secret.
+
+    The secret can't be shown again later.
+    """
     from tallymark_node import output
 
     rights = [right.strip() for right in allow.split(",") if right.strip()]
@@ -85,7 +92,7 @@ async def list_(options: Options) -> None:
     if rows:
         output.table(_COLUMNS, rows)
     output.line(
-        "the cluster asks for a key" if found.required else "the cluster serves everybody who can reach it"
+        "the cluster requires a key" if found.required else "the cluster serves everybody who can reach it"
     )
 
 
@@ -93,7 +100,10 @@ async def list_(options: Options) -> None:
 @click.argument("name")
 @client_command
 async def revoke(options: Options, name: str) -> None:
-    """Revoke a key. It stops working within a second."""
+    """Revoke a key.
+
+    The key stops working within a second.
+    """
     from tallymark_node import output
 
     async with connected(options) as client:
@@ -105,12 +115,12 @@ async def revoke(options: Options, name: str) -> None:
 
 
 @keys.command()
-@click.option("--off", is_flag=True, help="Serve everybody again.")
+@click.option("--off", is_flag=True, help="Stop requiring keys.")
 @client_command
 async def require(options: Options, off: bool) -> None:
-    """Serve only callers with a key from now on.
+    """Require a key for all calls.
 
-    Somebody must be able to take that back: create a key with the right `admin` first.
+    First create a key with the right `admin`, so that you can undo this.
     """
     from tallymark_node import output
 
@@ -119,20 +129,20 @@ async def require(options: Options, off: bool) -> None:
     if options.as_json:
         output.document({"required": found.required})
     elif found.required:
-        output.line("the cluster asks for a key: set TALLYMARK_KEY for further commands")
+        output.line("the cluster requires a key: set TALLYMARK_KEY for further commands")
     else:
         output.line("the cluster serves everybody who can reach it")
 
 
-@keys.command(short_help="Print a token for one account's totals.")
+@keys.command(short_help="Create a customer token for one account.")
 @click.argument("account", type=ACCOUNT)
-@click.option("--expires", metavar="DURATION", default="1h", help="[default: 1h]")
+@click.option("--expires", metavar="DURATION", default="1h", help="Lifetime of the token. [default: 1h]")
 @client_command
 async def token(options: Options, account: int | str, expires: str) -> None:
-    """Print a token with which a customer sees one account.
+    """Create and print a customer token, which lets a customer read ACCOUNT.
 
-    The command needs a key with the right `read`, as TALLYMARK_KEY, and the token ends with that key. Customers send the
-    token over HTTP as `Authorization: Bearer tmc_…`.
+    The command needs a key with the right `read` in TALLYMARK_KEY, and the token stops working when that key does.
+    Customers send the token over HTTP as `Authorization: Bearer tmc_…`.
     """
     from tallymark_node import output
 
@@ -145,10 +155,10 @@ async def token(options: Options, account: int | str, expires: str) -> None:
 
 
 @keys.command()
-@click.option("--end-earlier", is_flag=True, help="End the tokens at once that there are now.")
+@click.option("--end-earlier", is_flag=True, help="Also invalidate all existing tokens immediately.")
 @client_command
 async def renew_tokens(options: Options, end_earlier: bool) -> None:
-    """Sign customer tokens with a new secret from now on."""
+    """Rotate the secret that signs customer tokens."""
     from tallymark_node import output
 
     async with connected(options) as client:
@@ -157,7 +167,7 @@ async def renew_tokens(options: Options, end_earlier: bool) -> None:
         output.document({"renewed": True, "ended_earlier": end_earlier})
     else:
         output.line(
-            "a new secret signs customer tokens" + (", and earlier tokens have ended" if end_earlier else "")
+            "a new secret signs customer tokens" + (", and earlier tokens are invalid" if end_earlier else "")
         )
 
 

@@ -1,4 +1,4 @@
-"""Runs a server in the foreground: signals, exit status, and one clear line when it fails to start."""
+"""Runs a server in the foreground: handles signals, sets the exit status, and reports a failed start in one line."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def run_server(
     except (DiskError, OSError) as error:
         raise Failure(_start_problem(error, settings, role), STATUS_REFUSED) from error
     except asyncio.CancelledError:
-        raise Failure("stopped at once, at the second signal", 130) from None
+        raise Failure("stopped immediately by a second signal", 130) from None
     sys.exit(status)
 
 
@@ -102,14 +102,14 @@ def _start_problem(error: Exception, settings: Settings | None, role: str | None
     path = getattr(error, "filename", None)
     where = f"{settings.host}:{settings.port}" if settings is not None else "that port"
     if number == errno.EADDRINUSE:
-        way = "with --port" if role is None else "by TALLYMARK_PORT, or `port` in the file of --config"
+        way = "with --port" if role is None else "with TALLYMARK_PORT, or `port` in the --config file"
         return f"{where} is in use: is another server running? choose another {way}, or stop that one"
     if isinstance(error, socket.gaierror) or (
         number in {errno.EADDRNOTAVAIL, errno.EACCES} and "bind" in str(error)
     ):
         return f"can't listen on {where}: {error}"
     if settings is not None and number is not None and path is not None:
-        way = "with --data-dir" if role is None else "by TALLYMARK_DATA_DIR"
+        way = "with --data-dir" if role is None else "with TALLYMARK_DATA_DIR"
         return f"can't keep data in {settings.data_dir}: {path}: {os.strerror(number)}; choose another folder {way}"
     return f"can't start: {error}"
 

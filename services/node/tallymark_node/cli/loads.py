@@ -1,4 +1,4 @@
-"""`tallymark loads`: loads of usage, staged, applied and reverted."""
+"""`tallymark loads`: list, apply, revert and discard loads."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ if TYPE_CHECKING:
     from tallymark import Load
 
 
-@click.group(short_help="Apply and revert loads of usage.")
+@click.group(short_help="List, apply, revert and discard loads of usage.")
 def loads() -> None:
-    """Apply, revert and discard loads. `tallymark ingest FILE --load NAME` makes one."""
+    """List, apply, revert and discard loads. Create a load with `tallymark ingest FILE --load NAME`."""
 
 
 @loads.command("list")
 @click.argument("metric")
 @client_command
 async def list_(options: Options, metric: str) -> None:
-    """List the loads of METRIC, with what each adds up to."""
+    """List the loads of METRIC with their totals."""
     from tallymark_node import output
     from tallymark_protocol.periods.boundaries import ALL_TIME
     from tallymark_protocol.periods.instants import to_ns
@@ -46,7 +46,9 @@ async def list_(options: Options, metric: str) -> None:
             ]
         )
     elif not found:
-        output.line(f"{metric} has no loads; `tallymark ingest FILE --metric {metric} --load NAME` makes one")
+        output.line(
+            f"{metric} has no loads; create one with `tallymark ingest FILE --metric {metric} --load NAME`"
+        )
     else:
         output.table(
             ("load", "state", "total", "events", "accounts", "changed"),
@@ -64,15 +66,16 @@ async def list_(options: Options, metric: str) -> None:
         )
 
 
-@loads.command(short_help="Have a load count, in place of its earlier version.")
+@loads.command(short_help="Apply a load, replacing its earlier version.")
 @click.argument("metric")
 @click.argument("name")
-@click.option("--yes", "-y", is_flag=True, help="Don't look for events that will count twice.")
+@click.option("--yes", "-y", is_flag=True, help="Skip the check for events that would count twice.")
 @client_command
 async def apply(options: Options, metric: str, name: str, yes: bool) -> None:
-    """Have the load NAME of METRIC count, in place of its earlier version.
+    """Apply the load NAME, so that its events count for METRIC. It replaces any earlier version of the load.
 
-    If the metric has events of the load from elsewhere, too, the command names them and asks.
+    If the metric already has some of the load's events from another source, the command reports them and asks for
+    confirmation.
     """
     async with connected(options) as client:
         version = await client.loads.get(metric, name)
@@ -86,20 +89,23 @@ async def apply(options: Options, metric: str, name: str, yes: bool) -> None:
 @click.argument("name")
 @client_command
 async def revert(options: Options, metric: str, name: str) -> None:
-    """Have the load NAME of METRIC count no more."""
+    """Revert a load, so that its events stop counting.
+
+    The load NAME is removed from the totals of METRIC, except in sealed periods.
+    """
     async with connected(options) as client:
         found = await client.loads.revert(metric, name)
         is_sealed = (await client.metrics.get(metric)).grace_seconds is not None
-    _tell(options, found, f"doesn't count any more{', but in sealed periods' * is_sealed}")
+    _tell(options, found, f"doesn't count any more{', except in sealed periods' * is_sealed}")
 
 
-@loads.command(short_help="Forget a load that doesn't count.")
+@loads.command(short_help="Discard a load that isn't applied.")
 @click.argument("metric")
 @click.argument("name")
-@click.option("--yes", "-y", is_flag=True, help="Don't ask.")
+@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
 @client_command
 async def discard(options: Options, metric: str, name: str, yes: bool) -> None:
-    """Forget the load NAME of METRIC, which doesn't count, or the staged versions of one that does."""
+    """Discard the load NAME of METRIC. If the load is applied, only its staged versions are discarded."""
     from tallymark_node import output
 
     if not yes:

@@ -1,4 +1,4 @@
-"""`tallymark metrics`: create, list, update and delete metrics."""
+"""`tallymark metrics`: create, list, update, backfill and delete metrics."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ UNIQUE_TYPES = ("uint64", "int64", "string")
 
 
 class _Retention(click.ParamType[int]):
-    """Days, or 0 for ever."""
+    """A retention in days, or `forever`, which converts to 0."""
 
     name = "retention"
 
@@ -49,15 +49,15 @@ RETENTION = _Retention()
 
 @click.group(short_help="Create, list, update and delete metrics.")
 def metrics() -> None:
-    """Create, list, update and delete metrics: the definitions of what to count."""
+    """Create, list, update and delete metrics, which define what to count."""
 
 
 _dimension_help = (
-    "A property to filter and group by: KEY takes any value, KEY=A,B only these values. May be repeated."
+    "Property to filter and group by: KEY accepts any value, and KEY=A,B only the listed values; repeatable."
 )
 _threshold_help = (
-    "Raise an alert when a billing period's total reaches VALUE; with :recurring at every further multiple, too. "
-    "May be repeated."
+    "Raise an alert when a billing period's total reaches VALUE; with :recurring, also at every multiple "
+    "of VALUE; repeatable."
 )
 
 
@@ -68,56 +68,73 @@ _threshold_help = (
     type=click.Choice(AGGREGATION_NAMES, case_sensitive=False),
     default="count",
     show_default=True,
-    help="How a period's events become one number. For time_sum and time_average, events are changes of an amount that holds.",
+    help="How a period's events are aggregated into a total. For time_sum and time_average, each event is a "
+    "change to a level.",
 )
 @click.option(
     "--time-unit",
     type=click.Choice(TIME_UNITS),
-    help="With --agg time_sum: hour makes gigabyte-hours of gigabytes. A day has 24 hours; calendar days and months are those of --zone.",
+    help="With --agg time_sum: the unit of time; for example, hour turns gigabytes into gigabyte-hours. A day "
+    "is 24 hours; calendar days and months follow --zone.",
 )
 @click.option(
     "--ends-with-period",
     is_flag=True,
-    help="With --agg time_sum or time_average: amounts end with their billing period. [default: they go on]",
+    help="With --agg time_sum or time_average: reset levels to zero at the end of each billing period. "
+    "[default: levels carry over]",
 )
 @click.option(
     "--period",
     type=click.Choice(list(PERIODS), case_sensitive=False),
     default="30-days",
     show_default=True,
-    help="The billing period: calendar means months from --cycle-day on; 30-days means windows of 30 days, independent of months.",
+    help="Billing period: calendar means months that start on --cycle-day; 30-days means fixed 30-day "
+    "windows, independent of months.",
 )
 @click.option(
     "--cycle-day", type=click.IntRange(1, 28), help="With --period calendar: the day on which months start."
 )
-@click.option("--zone", default="UTC", show_default=True, help="The IANA time zone of periods and days.")
+@click.option(
+    "--zone", default="UTC", show_default=True, help="IANA time zone in which periods and days start."
+)
 @click.option("--dimension", "-d", "dimension", multiple=True, metavar="KEY[=A,B]", help=_dimension_help)
 @click.option("--threshold", multiple=True, metavar="CODE=VALUE[:recurring]", help=_threshold_help)
 @click.option(
-    "--grace", metavar="DURATION", help="How long after a period's end late events still count: 3d."
+    "--grace",
+    metavar="DURATION",
+    help="Grace period: how long after its end a period accepts late events, such as 3d.",
 )
 @click.option(
     "--unique",
     type=click.Choice(UNIQUE_TYPES, case_sensitive=False),
-    help="With --agg count_unique: the type of its values. [default: uint64]",
+    help="With --agg count_unique: the type of the values. [default: uint64]",
 )
 @click.option(
     "--retain-raw-days",
     type=click.IntRange(1),
     metavar="DAYS",
-    help="Drop older raw events, but never totals. [default: keep raw events for ever]",
+    help="Delete raw events older than DAYS; totals are kept. [default: keep raw events forever]",
 )
 @click.option(
     "--decimals",
     type=click.IntRange(0, DECIMALS_MAX),
-    help="Values are units with up to so many decimals, such as 45.5. [default: whole numbers]",
+    help="Number of decimal places that values may have, such as 1 for 45.5. [default: whole numbers]",
 )
-@click.option("--also", metavar="METRIC", help="Count the events of this metric as well.")
 @click.option(
-    "--backfill-from", "counted", metavar="METRIC", help="As --also, and count its earlier events, too."
+    "--also", metavar="METRIC", help="Create a derived metric, which also counts the new events of METRIC."
 )
-@click.option("--description", default="", help="For people.")
-@click.option("--scaled", is_flag=True, help="Thresholds have up to six decimals. [default: as --decimals]")
+@click.option(
+    "--backfill-from",
+    "counted",
+    metavar="METRIC",
+    help="Like --also, and backfill the earlier events of METRIC too.",
+)
+@click.option("--description", default="", help="Free-text description.")
+@click.option(
+    "--scaled",
+    is_flag=True,
+    help="Read thresholds with up to six decimals. [default: the value of --decimals]",
+)
 @client_command
 async def create(
     options: Options,
@@ -141,14 +158,15 @@ async def create(
 ) -> int | None:
     """Create the metric CODE.
 
-    If the metric exists with the very same schema, do nothing; with another schema it is an error.
+    If the metric already exists with the same schema, the command does nothing. If it exists with a different schema,
+    the command fails.
     """
     import msgspec
 
     from tallymark import AggType, AlreadyExistsError, EventSource, MetricSchema, PeriodType, UniqueType
 
     if also is not None and counted is not None:
-        raise click.UsageError("--backfill-from counts the metric's later events, too: leave --also out")
+        raise click.UsageError("--backfill-from also counts the metric's later events: omit --also")
     places = 0 if agg.upper() == AggType.COUNT.name else decimals or 0
     source = also if counted is None else counted
     schema = MetricSchema(
@@ -177,7 +195,7 @@ async def create(
             if not error.identical:
                 raise
             made = first
-            text = f"metric {code} exists already with the same schema"
+            text = f"metric {code} already exists with the same schema"
         else:
             text = f"created metric {code}"
         if counted is not None:
@@ -188,11 +206,11 @@ async def create(
     return None
 
 
-@metrics.command(short_help="Count the earlier events of another metric again.")
+@metrics.command(short_help="Backfill a derived metric from its source metric.")
 @click.argument("code")
 @client_command
 async def backfill(options: Options, code: str) -> None:
-    """Count the earlier events again of the metric whose events CODE counts, without those that were voided since."""
+    """Backfill the derived metric CODE: recount the earlier events of its source metric, excluding voided events."""
     async with connected(options) as client:
         schema = await metric(client, code)
         found = await client.backfill(code)
@@ -201,12 +219,12 @@ async def backfill(options: Options, code: str) -> None:
 
 
 def _backfilled(found: Backfilled, source: str) -> str:
-    return f"it has {found.events:,} earlier events of {source}, as the load {found.load!r}"
+    return f"backfilled {found.events:,} earlier events of {source}, as the load {found.load!r}"
 
 
 @metrics.command(name="list")
 @click.option(
-    "--scaled", is_flag=True, help="Show thresholds with six decimals. [default: as the metric says]"
+    "--scaled", is_flag=True, help="Show thresholds with six decimals. [default: the metric's decimals]"
 )
 @client_command
 async def list_metrics(options: Options, scaled: bool) -> int | None:
@@ -239,37 +257,45 @@ async def list_metrics(options: Options, scaled: bool) -> int | None:
     return None
 
 
-@metrics.command(short_help="Add thresholds or dimension values to the metric CODE.")
+@metrics.command(short_help="Change a metric's thresholds, dimensions or settings.")
 @click.argument("code")
 @click.option(
-    "--dimension", "-d", "dimension", multiple=True, metavar="KEY=+A,+B", help="Add values to a dimension."
+    "--dimension",
+    "-d",
+    "dimension",
+    multiple=True,
+    metavar="KEY=+A,+B",
+    help="Add values to a dimension; repeatable.",
 )
-@click.option("--threshold", multiple=True, metavar="CODE=VALUE[:recurring]", help="Add a threshold.")
+@click.option(
+    "--threshold", multiple=True, metavar="CODE=VALUE[:recurring]", help="Add a threshold; repeatable."
+)
 @click.option(
     "--retire",
     multiple=True,
     metavar="CODE",
-    help="Have a threshold raise no more alerts, for ever; repeatable.",
+    help="Permanently stop a threshold from raising alerts; repeatable.",
 )
 @click.option("--description", help="Set the description.")
 @click.option(
     "--retain-raw-days",
     type=RETENTION,
     metavar="DAYS|forever",
-    help="Drop older raw events, but never totals. Dropped events can't be restored.",
+    help="Delete raw events older than DAYS; totals are kept. Deleted events can't be restored.",
 )
 @click.option(
     "--decimals",
     type=click.IntRange(0, DECIMALS_MAX),
-    help="Say what stored values mean: units times 10^DECIMALS. It can be said once.",
+    help="Declare that stored values are units multiplied by 10^DECIMALS. Can be set only once.",
 )
 @click.option(
     "--grace",
     metavar="DURATION",
-    help="Seal periods so long after their end, when late events stop counting: 3d. It can be said once.",
+    help="Grace period: how long after its end a period accepts late events before it is sealed, such as 3d. "
+    "Can be set only once.",
 )
 @click.option(
-    "--scaled", is_flag=True, help="Thresholds have up to six decimals. [default: as the metric says]"
+    "--scaled", is_flag=True, help="Read thresholds with up to six decimals. [default: the metric's decimals]"
 )
 @client_command
 async def update(
@@ -284,9 +310,10 @@ async def update(
     grace: str | None,
     scaled: bool,
 ) -> int | None:
-    """Add thresholds or dimension values to the metric CODE, retire thresholds, or set its description, retention, decimals or grace time.
+    """Update the metric CODE.
 
-    Nothing else of a metric can change. Additions that exist already are ignored.
+    You can add thresholds and dimension values, retire thresholds, and set the description, retention, decimals and
+    grace period. Nothing else about a metric can change. Additions that already exist are ignored.
     """
     import msgspec
 
@@ -339,7 +366,7 @@ def _with_values(schema: MetricSchema, additions: dict[str, list[str]]) -> list[
     for item in schema.filters:
         if key_additions := additions.get(item.key):
             if not item.values:
-                raise InvalidRequestError(f"dimension {item.key!r:.80} takes any value already")
+                raise InvalidRequestError(f"dimension {item.key!r:.80} already accepts any value")
             new = [value for value in dict.fromkeys(key_additions) if value not in item.values]
             item = DimensionFilter(key=item.key, values=[*item.values, *new])
         filters.append(item)
@@ -348,12 +375,12 @@ def _with_values(schema: MetricSchema, additions: dict[str, list[str]]) -> list[
 
 @metrics.command()
 @click.argument("code")
-@click.option("--yes", "-y", is_flag=True, help="Don't ask.")
+@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
 @client_command
 async def delete(options: Options, code: str, yes: bool) -> int | None:
     """Delete the metric CODE.
 
-    Events for it are refused from then on, and its totals can't be queried any more.
+    New events for the metric are rejected, and its totals can't be queried any more.
     """
     from tallymark_node import output
 

@@ -1,4 +1,4 @@
-"""`tallymark cluster move`: a server's or a cluster's data in a new folder, with more partitions."""
+"""`tallymark cluster move`: moves a server's or a cluster's data to a new folder with more partitions."""
 
 from __future__ import annotations
 
@@ -32,29 +32,31 @@ _COORDINATOR_S: Final = 2.0  # for each call to an embedded coordinator
 _PORT_FREE_S: Final = 3.0  # for which the command waits for the old server's end
 
 
-@click.command(short_help="Move all data to a new folder with more partitions, while the server serves.")
+@click.command(short_help="Move a running server's data to more partitions.")
 @click.option(
     "--partitions",
     type=click.IntRange(2, PARTITIONS_MAX),
     required=True,
-    help="The new number of partitions: a multiple of the present one.",
+    help="New number of partitions; must be a multiple of the current number.",
 )
 @click.option(
     "--data-dir",
     metavar="DIR",
     type=click.Path(path_type=Path, resolve_path=True),
     required=True,
-    help="The data directory to make; it must be new or empty.",
+    help="Data directory to create; it must be new or empty.",
 )
 @coordinator_options
-@click.option("--node-id", help="The id of the node that gets the data. [default: as the setting]")
+@click.option("--node-id", help="Id of the node that receives the data. [default: the setting `node_id`]")
 @click.option(
-    "--new-coordinator", metavar="URL", help="etcd://… of a new cluster, whose first store gets the data."
+    "--new-coordinator",
+    metavar="URL",
+    help="The etcd://… URL of a new cluster, whose first store receives the data.",
 )
 @click.option(
     "--new-coordinator-prefix",
     metavar="TEXT",
-    help="The prefix of that cluster's keys in etcd. [default: as the setting coordinator_prefix]",
+    help="Prefix of the new cluster's keys in etcd. [default: the setting `coordinator_prefix`]",
 )
 @client_command
 async def move(
@@ -69,16 +71,19 @@ async def move(
 ) -> None:
     """Move all data to a new data directory with more partitions.
 
-    The command copies and follows the old server while that serves. Then the old server refuses calls, the rest is copied,
-    and the old server's processes end. Start the new server at once, at the old address; SDKs wait for it and go on:
+    The command copies the data and follows new writes while the old server keeps running. Then the old server refuses
+    calls, the remaining data is copied, and the old server's processes exit. Start the new server immediately at the
+    old address; SDKs wait for it and then continue:
 
     `tallymark cluster move --partitions 16 --data-dir NEW && tallymark dev --data-dir NEW`
 
-    With --new-coordinator the directory is for the first store of a new cluster on etcd, as after `tallymark cluster restore`.
+    With --new-coordinator, the directory is for the first store of a new cluster on etcd, as after `tallymark cluster
+    restore`.
 
-    If the command is cut off, run it again with the same arguments: it begins anew, or finishes the switch.
+    If the command is interrupted, run it again with the same arguments: it either starts over or finishes the switch.
 
-    Exit status: 0 the new directory is whole; 1, 2 or 3 it isn't, and the message says why; 130 the command was stopped.
+    Exit status: 0 if the new directory is complete; 1, 2 or 3 if it isn't, with a message that says why; 130 if the
+    command was interrupted.
     """
     from tallymark_node.cli.verify import Progress
     from tallymark_node.config import load, open_coordinator_of
@@ -95,7 +100,7 @@ async def move(
     from tallymark_store.partition.dedup import IdFileError
 
     if new_coordinator is None and new_coordinator_prefix is not None:
-        raise click.UsageError("--new-coordinator-prefix goes with --new-coordinator")
+        raise click.UsageError("--new-coordinator-prefix requires --new-coordinator")
     if new_coordinator is not None and not is_etcd(new_coordinator):
         raise InvalidRequestError(f"--new-coordinator must be etcd://…, not {new_coordinator!r}")
     given = {"node_id": node_id, "coordinator": new_coordinator, "coordinator_prefix": new_coordinator_prefix}
@@ -170,4 +175,4 @@ def _report(outcome: Outcome, data_dir: Path, start: str, *, as_json: bool) -> N
             f"moved from {note.old_partition_count} to {note.partition_count} partitions in {data_dir}{took}: start {start}"
         )
     if not outcome.has_ended:
-        tell("note: the old server doesn't answer. If it runs again, it refuses all calls: stop it")
+        tell("note: the old server doesn't respond. If it starts again, it will refuse all calls: stop it")

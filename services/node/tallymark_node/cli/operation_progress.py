@@ -1,4 +1,4 @@
-"""The progress of the operation for which a command waits."""
+"""Shows the progress of a server-side operation while a command waits for it."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ class OperationProgress:
         if entry.finished_ns:
             self.stop()
             return
-        text = printable(f"waits: {entry.waits_for}" if entry.waits_for else "")
+        text = printable(f"waiting: {entry.waits_for}" if entry.waits_for else "")
         if not self._told:
             click.echo(
-                f"the server runs the operation {entry.name}, and finishes it also without this command",
+                f"the server runs the operation {entry.name}, and finishes it even if this command exits",
                 err=True,
             )
             self._told.add("")

@@ -1,4 +1,4 @@
-"""`tallymark operations`: running operations, and the audit log."""
+"""`tallymark operations`: lists running operations and the audit log."""
 
 from __future__ import annotations
 
@@ -12,18 +12,20 @@ if TYPE_CHECKING:
     from tallymark import Operation
 
 
-@click.command(short_help="List running operations, and who has changed what.")
-@click.option("--running", is_flag=True, help="Only operations that haven't ended.")
-@click.option("--account", type=ACCOUNT, help="Only changes that name this account.")
-@click.option("--key", metavar="NAME", help="Only changes by the key with this name.")
-@click.option("--limit", type=click.IntRange(min=1), default=50, show_default=True, help="The most entries.")
+@click.command(short_help="List running operations and the audit log.")
+@click.option("--running", is_flag=True, help="Only operations that are still running.")
+@click.option("--account", type=ACCOUNT, help="Only entries that involve this account.")
+@click.option("--key", metavar="NAME", help="Only changes made with the key NAME.")
+@click.option(
+    "--limit", type=click.IntRange(min=1), default=50, show_default=True, help="Maximum number of entries."
+)
 @client_command
 async def operations(
     options: Options, running: bool, account: int | str | None, key: str | None, limit: int
 ) -> None:
-    """List the audit log, the newest entry first: operations, and changes of definitions, grants and keys.
+    """List the audit log, newest first: operations, and changes to definitions, grants and keys.
 
-    The server finishes an operation by itself, also after the command that has submitted it has ended.
+    The server finishes an operation by itself, even after the command that submitted the operation exits.
     """
     import msgspec
 
@@ -54,7 +56,7 @@ def _row(one: Operation) -> tuple[str, ...]:
     state = f"failed: {one.error}" if one.error else one.state
     if one.state == "running":
         state = f"{one.name} is running" + (f", {one.done:,} of {one.total:,}" if one.total else "")
-        state += f"; waits: {one.waits_for}" if one.waits_for else ""
+        state += f"; waiting: {one.waits_for}" if one.waits_for else ""
     subject = ": ".join(filter(None, (", ".join(one.metrics), one.subject)))
     accounts = {"join": " into ", "separate": " from "}.get(one.kind, ", ").join(one.accounts)
     when = one.requested_at.strftime("%Y-%m-%d %H:%M:%S")

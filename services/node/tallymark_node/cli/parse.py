@@ -1,7 +1,7 @@
-"""Parsing of command-line arguments: instants, durations, dimensions, thresholds, filters.
+"""Parses command-line arguments: times, durations, dimensions, thresholds and filters.
 
-The functions are pure, from text to values. An unreadable text raises `InvalidRequestError` with the text and an
-example of a valid one.
+The functions are pure and convert text to values. Invalid text raises `InvalidRequestError`, whose message quotes the
+text and gives a valid example.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ if TYPE_CHECKING:
     from tallymark_protocol.errors import InvalidRequestError
     from tallymark_protocol.model import AlertThreshold, DimensionFilter
 
-INSTANT_HELP = "a date or time of ISO 8601: 2026-01-31, 2026-01-31T10:00+01:00; without a zone it is UTC"
-LOCAL_HELP = INSTANT_HELP.replace("it is UTC", "it is the metric's")
+INSTANT_HELP = (
+    "an ISO 8601 date or time, such as 2026-01-31 or 2026-01-31T10:00+01:00; without a zone it is UTC"
+)
+LOCAL_HELP = INSTANT_HELP.replace("it is UTC", "it is in the metric's time zone")
 
 _INSTANT = re.compile(
     r"(?P<date>\d{4}-\d\d-\d\d)"
@@ -71,7 +73,7 @@ def instant_ns(text: str, advice: str = INSTANT_HELP) -> int:
     except InvalidRequestError as error:
         if error.message.endswith("is outside 1970-01-01 to 2262-04-11"):
             side = "before 1970 (UTC)" if match["date"] < "1971" else "after 2262-04-11"
-            raise _invalid(f"{text!r:.60} is {side}: times go from 1970-01-01 to 2262-04-11") from None
+            raise _invalid(f"{text!r:.60} is {side}: times range from 1970-01-01 to 2262-04-11") from None
         reason = error.message.rpartition(": ")[2] if ": " in error.message else error.message
         raise _invalid(f"{text!r:.60} is not a date: {reason}; write {advice}") from None
     return found if match["zone"] else Zoneless(found)
@@ -91,9 +93,7 @@ def check_range(start_ns: int, end_ns: int, clocks: str = "both UTC") -> None:
     if end_ns < start_ns:
         from tallymark_node import output
 
-        raise _invalid(
-            f"--to {output.moment(end_ns)} lies before --from {output.moment(start_ns)} ({clocks})"
-        )
+        raise _invalid(f"--to {output.moment(end_ns)} is before --from {output.moment(start_ns)} ({clocks})")
 
 
 def whole(text: str) -> int:
@@ -121,7 +121,7 @@ def account(text: str) -> int | str:
         return text
     number = whole(text)
     if not 0 <= number < 2**64:
-        raise _invalid(f"{text!r:.60} is not an account's number, which is 0 to 2^64-1")
+        raise _invalid(f"{text!r:.60} is not an account number: the range is 0 to 2^64-1")
     return number
 
 
@@ -240,10 +240,10 @@ def thresholds(items: Iterable[str], decimals: int = 0) -> list[AlertThreshold]:
     for code, text in pairs(items, example="free_tier=10000 or every_1000=1000:recurring"):
         number, colon, word = text.partition(":")
         if colon and word != "recurring":
-            raise _invalid(f"{code}={text!r:.80}: after the colon comes recurring, or nothing")
+            raise _invalid(f"{code}={text!r:.80}: only `recurring` may follow the colon")
         value = amount(number, decimals)
         if value <= 0:
-            raise _invalid(f"{code}={text!r:.80}: a threshold's value is positive")
+            raise _invalid(f"{code}={text!r:.80}: a threshold's value must be positive")
         found.append(AlertThreshold(code=code, value=value, recurring=bool(colon)))
     return found
 

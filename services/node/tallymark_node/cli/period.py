@@ -1,7 +1,7 @@
-"""The period of a question: a named one, or one with a start and an end.
+"""Turns --period, --from and --to into the period of a query: a named period, or a time range.
 
-Dates are read as the metric's clocks show them. If those aren't in UTC, the server works out the instants by the
-clock changes that it keeps the metric's totals by, because this machine's time zone data may differ.
+Dates without a zone are in the metric's time zone. If that zone isn't UTC, the server converts the dates with the same
+zone transitions that it uses for the metric's totals, because this machine's time zone data may differ.
 """
 
 from __future__ import annotations
@@ -37,7 +37,9 @@ class PeriodName(click.Choice[str]):
             return super().convert(value, param, ctx)
         except click.BadParameter:
             self.fail(
-                f"{value!r:.60} is none of {', '.join(PERIODS)}, and no month such as 2026-11.", param, ctx
+                f"{value!r:.60} is neither one of {', '.join(PERIODS)} nor a month such as 2026-11.",
+                param,
+                ctx,
             )
 
 

@@ -1,4 +1,4 @@
-"""`tallymark check total`: count one total again from the server's raw events."""
+"""`tallymark check total`: recounts one total from the server's raw events."""
 
 from __future__ import annotations
 
@@ -181,16 +181,27 @@ async def _with_cut_loads(
 _COUNTS = frozenset({"count", "unique"})  # fields without a unit
 
 
-@click.command(short_help="Count one total again from raw events, and compare.")
+@click.command(short_help="Recount one total from raw events and compare.")
 @click.argument("account", type=ACCOUNT)
 @click.argument("code", metavar="METRIC")
-@click.option("--period", type=PeriodName(), metavar=PERIODS_SHOWN, help="As for `usage`. [default: current]")
 @click.option(
-    "--from", "start_ns", type=LOCAL_INSTANT, metavar="WHEN", help=f"Start of a range: {parse.LOCAL_HELP}."
+    "--period",
+    type=PeriodName(),
+    metavar=PERIODS_SHOWN,
+    help="Billing period, calendar month or all time, as in `tallymark usage`. [default: current]",
 )
-@click.option("--to", "end_ns", type=LOCAL_INSTANT, metavar="WHEN", help="End of the range (exclusive).")
+@click.option(
+    "--from",
+    "start_ns",
+    type=LOCAL_INSTANT,
+    metavar="WHEN",
+    help=f"Start of the time range: {parse.LOCAL_HELP}.",
+)
+@click.option("--to", "end_ns", type=LOCAL_INSTANT, metavar="WHEN", help="End of the time range (exclusive).")
 @click.option("--events", "with_events", is_flag=True, help="List the events that were counted.")
-@click.option("--scaled", is_flag=True, help="Show values with six decimals. [default: as the metric says]")
+@click.option(
+    "--scaled", is_flag=True, help="Show values with six decimals. [default: the metric's decimals]"
+)
 @client_command
 async def recount(
     options: Options,
@@ -202,11 +213,13 @@ async def recount(
     with_events: bool,
     scaled: bool,
 ) -> int | None:
-    """Count one total again from raw events, and compare it with the running total.
+    """Recount ACCOUNT's total of METRIC from raw events, and compare the result with the running total.
 
-    Both are as of the same offset of the log. The output also has the number of the range's events that were refused
-    as duplicates or rejected, as far back as the log reaches, because the archive has only accepted events. Events
-    that the SDK or a gateway refused never reached the log. Exit status: 0 the totals are the same; 1 they differ.
+    Both totals are taken at the same log offset. The output also shows how many events in the range were duplicates or
+    rejected. Those counts go back only as far as the log does, because the archive holds only accepted events. They
+    exclude events that the SDK or a gateway rejected, which never reached the log.
+
+    Exit status: 0 if the totals match; 1 if they differ.
     """
     from tallymark_node import output
     from tallymark_node.cli.events import event_json, event_row
@@ -287,7 +300,7 @@ async def recount(
         output.line("they differ" if differs else "they are the same")
         for name in sorted(cut):
             output.line(
-                f"the load {output.printable(name)} counts in some periods only: its stored total was taken"
+                f"the load {output.printable(name)} counts only in some periods: its stored total was used without a recount"
             )
         output.line(_told(refused))
     return STATUS_REFUSED if differs else None

@@ -1,4 +1,4 @@
-"""`tallymark send`: record one event, or set a level."""
+"""`tallymark send`: records one event, or sets a level."""
 
 from __future__ import annotations
 
@@ -22,11 +22,13 @@ if TYPE_CHECKING:
     from tallymark import AsyncClient, Receipt, Taken
 
 
-@click.command(short_help="Set the amount that ACCOUNT has of METRIC.")
+@click.command(short_help="Set an account's level of a metric.")
 @click.argument("account", type=ACCOUNT)
 @click.argument("code", metavar="METRIC")
 @click.argument("value")
-@click.option("--time", "time_ns", type=INSTANT, metavar="WHEN", help="From when on. [default: now]")
+@click.option(
+    "--time", "time_ns", type=INSTANT, metavar="WHEN", help="When the level takes effect. [default: now]"
+)
 @click.option(
     "--property",
     "-p",
@@ -39,7 +41,7 @@ if TYPE_CHECKING:
 async def level(
     options: Options, account: int | str, code: str, value: str, time_ns: int | None, pairs: tuple[str, ...]
 ) -> None:
-    """Set the amount that ACCOUNT has of METRIC, a time_sum or time_average. VALUE holds until the next level."""
+    """Set ACCOUNT's level of METRIC, a time_sum or time_average metric. VALUE applies until the next level is set."""
     await _set_level(options, account, code, value, time_ns, _properties(pairs))
 
 
@@ -51,24 +53,26 @@ async def level(
     "--id",
     "event_id",
     metavar="ID",
-    help="An idempotency key: the event counts once, however often it is sent.",
+    help="Idempotency key: the event counts once, however often it is sent.",
 )
-@click.option("--time", "time_ns", type=INSTANT, metavar="WHEN", help="When it happened. [default: now]")
+@click.option(
+    "--time", "time_ns", type=INSTANT, metavar="WHEN", help="When the event happened. [default: now]"
+)
 @click.option(
     "--property",
     "-p",
     "pairs",
     multiple=True,
     metavar="KEY=VALUE",
-    help="A property of the event; repeatable.",
+    help="Property of the event; repeatable.",
 )
-@click.option("--remove", is_flag=True, help="Take VALUE out of a count_unique metric's set.")
+@click.option("--remove", is_flag=True, help="Remove VALUE from the set of a count_unique metric.")
 @click.option("--take", is_flag=True, help="Record the event only if the account has enough left.")
 @click.option(
     "--level",
     "is_level",
     is_flag=True,
-    help="VALUE is the present amount of a time_sum or time_average metric, not a change.",
+    help="Treat VALUE as the current level of a time_sum or time_average metric, not as a change.",
 )
 @client_command
 async def send(
@@ -83,9 +87,11 @@ async def send(
     take: bool,
     is_level: bool,
 ) -> int | None:
-    """Record one event of METRIC for ACCOUNT. VALUE is in the metric's units; a count metric takes none.
+    """Record one event of METRIC for ACCOUNT.
 
-    Put -- before a negative value. Exit status 1: the event was refused.
+    VALUE is in the metric's units; omit it for a count metric. Put -- before a negative value.
+
+    Exit status: 1 if the event was refused.
     """
     from tallymark import AggType, Event, OperationType
     from tallymark_documents.values import value_of

@@ -1,4 +1,4 @@
-"""`tallymark senders`: usage reported to Stripe's billing meters, or to any HTTPS address."""
+"""`tallymark senders`: manage senders, which report usage to Stripe's billing meters or to an HTTPS URL."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ _CUSTOMER_COLUMNS = ("customer", "stripe_customer_id")
 _PRICE_DECIMALS = 12  # of Stripe's `unit_amount_decimal`, in cents
 
 
-@click.group(short_help="Report usage to Stripe, or to a URL.")
+@click.group(short_help="Report usage to Stripe or to a URL.")
 def senders() -> None:
-    """Report usage to Stripe's billing meters, or to any HTTPS address, hour by hour."""
+    """Manage senders, which report hourly usage to Stripe's billing meters or to any HTTPS URL."""
 
 
-@senders.command(short_help="Report the usage of METRIC.")
+@senders.command(short_help="Create a sender that reports a metric's usage.")
 @click.argument("metric")
 @click.option(
     "--secret",
@@ -39,26 +39,30 @@ def senders() -> None:
     "--event-name",
     default="",
     metavar="NAME",
-    help="That of Stripe's meter, or the type of CloudEvents. [default: METRIC]",
+    help="Event name of the Stripe meter, or the CloudEvents type. [default: METRIC]",
 )
-@click.option("--url", default="", help="Report CloudEvents to this address. [default: Stripe's meters]")
-@click.option("--kind", type=click.Choice(KINDS), help="With --url: what the address takes.")
 @click.option(
-    "--account", "accounts", type=ACCOUNT, multiple=True, help="Only usage of this account; may be repeated."
+    "--url", default="", help="Send reports as CloudEvents to this URL. [default: Stripe's billing meters]"
+)
+@click.option("--kind", type=click.Choice(KINDS), help="With --url: the kind of API that the URL accepts.")
+@click.option(
+    "--account", "accounts", type=ACCOUNT, multiple=True, help="Report only this account's usage; repeatable."
 )
 @click.option(
     "--start",
     type=LOCAL_INSTANT,
     metavar="WHEN",
-    help="Report usage from then on, up to 34 days back. [default: now]",
+    help="Report usage from this time on, at most 34 days ago. [default: now]",
 )
 @click.option(
     "--report-time",
     type=click.Choice(REPORT_TIMES),
-    help="Which second of an hour its reports carry: the last one, or the first. [default: end]",
+    help="Whether a report is timestamped with the last or the first second of its hour. [default: end]",
 )
 @click.option(
-    "--name", default="", help="Makes a further sender of the same kind, as for a second account at Stripe."
+    "--name",
+    default="",
+    help="Name that distinguishes this sender from an otherwise identical one, such as for a second Stripe account.",
 )
 @client_command
 async def create(
@@ -73,7 +77,7 @@ async def create(
     report_time: str | None,
     name: str,
 ) -> int | None:
-    """Report the usage of METRIC, a COUNT or a SUM, hour by hour, each unit once."""
+    """Create a sender that reports the usage of METRIC per hour, each unit exactly once. METRIC must be a count or a sum."""
     from tallymark_node import output
 
     async with connected(options) as client:
@@ -98,8 +102,9 @@ async def create(
     )
     if made.kind == "stripe" and schema.places:
         output.line(
-            f"Stripe takes whole numbers: one unit of {metric} is reported as {10**schema.places:,}, so set the price for that; in cents, "
-            f"a unit's price may have {_PRICE_DECIMALS - schema.places} decimals"
+            f"Stripe accepts only whole numbers: one unit of {metric} is reported as {10**schema.places:,}, so "
+            "set the price accordingly; the price of a unit, in cents, may have "
+            f"{_PRICE_DECIMALS - schema.places} decimals"
         )
     return None
 
@@ -107,7 +112,7 @@ async def create(
 @senders.command(name="list")
 @client_command
 async def list_senders(options: Options) -> int | None:
-    """List all senders, and how far they are behind."""
+    """List all senders and their backlogs."""
     from tallymark_node import output
 
     async with connected(options) as client:
@@ -136,11 +141,11 @@ async def list_senders(options: Options) -> int | None:
     return None
 
 
-@senders.command(short_help="Show what SENDER hasn't reported, and what to do.")
+@senders.command(short_help="Show a sender's unreported usage and how to resolve it.")
 @click.argument("sender_id", metavar="SENDER")
 @client_command
 async def show(options: Options, sender_id: str) -> int | None:
-    """Show what SENDER hasn't reported, and what to do about it."""
+    """Show the state of SENDER, the usage that it hasn't reported, and how to resolve any problems."""
     from tallymark_node import output
 
     async with connected(options) as client:
@@ -156,17 +161,20 @@ async def show(options: Options, sender_id: str) -> int | None:
             ("event name", sender.event_name),
             ("from", f"{sender.start:%Y-%m-%d %H:%M} UTC"),
             ("time of reports", f"the {sender.report_time} of their hour"),
-            ("reported", f"metric {sender.ledger_code}"),
+            ("report log", f"metric {sender.ledger_code}"),
             ("checked", checked),
             ("state", _state(sender)),
             ("behind", _backlog(sender.behind)),
         ]
     )
     for backlog, text in (
-        (sender.unknown, "of accounts without a customer: name them with `tallymark senders customers FILE`"),
+        (
+            sender.unknown,
+            "from accounts without a customer: map them with `tallymark senders customers FILE`",
+        ),
         (
             sender.refused,
-            "of accounts that are refused: correct their customers; `tallymark senders resume` tries them again",
+            "from refused accounts: fix their customers, then retry with `tallymark senders resume`",
         ),
         (sender.expired, "too old to be reported: invoice it by hand"),
     ):
@@ -180,7 +188,8 @@ async def show(options: Options, sender_id: str) -> int | None:
     if sender.unclear:
         output.line()
         output.line(
-            f"{sender.unclear_count:,} reports had no answer for a day. Look whether the address has them, and say"
+            f"{sender.unclear_count:,} reports got no response for a day. Check whether the destination received "
+            "them, then run"
         )
         output.line(f"`tallymark senders settle {sender.id} IDENTIFIER --taken`, or --missing:")
         output.table(
@@ -197,24 +206,24 @@ async def show(options: Options, sender_id: str) -> int | None:
     return None
 
 
-@senders.command(short_help="Send nothing of SENDER until it is resumed.")
+@senders.command(short_help="Pause a sender.")
 @click.argument("sender_id", metavar="SENDER")
 @client_command
 async def pause(options: Options, sender_id: str) -> int | None:
-    """Send nothing of SENDER until it is resumed. Its usage waits."""
+    """Pause SENDER. Its usage accumulates, and is reported when you resume the sender."""
     async with connected(options) as client:
         _say(options, await client.senders.pause(sender_id))
     return None
 
 
-@senders.command(short_help="Let SENDER go on.")
+@senders.command(short_help="Resume a paused sender.")
 @click.argument("sender_id", metavar="SENDER")
 @click.option(
-    "--start", type=LOCAL_INSTANT, metavar="WHEN", help="Leave out usage before then. [default: as before]"
+    "--start", type=LOCAL_INSTANT, metavar="WHEN", help="Skip usage before this time. [default: unchanged]"
 )
 @client_command
 async def resume(options: Options, sender_id: str, start: int | None) -> int | None:
-    """Let SENDER go on after a pause, and try refused accounts again at once."""
+    """Resume SENDER, and retry its refused accounts immediately."""
     async with connected(options) as client:
         code = (await client.senders.get(sender_id)).metric_code
         start = await instant_by_clocks(client, reported_metric(code), start)
@@ -222,15 +231,16 @@ async def resume(options: Options, sender_id: str, start: int | None) -> int | N
     return None
 
 
-@senders.command(short_help="Say whether a report of SENDER has arrived.")
+@senders.command(short_help="Record whether a report reached its destination.")
 @click.argument("sender_id", metavar="SENDER")
 @click.argument("identifier")
-@click.option("--taken/--missing", default=None, help="Whether the address has it.")
+@click.option("--taken/--missing", default=None, help="Whether the destination has the report.")
 @client_command
 async def settle(options: Options, sender_id: str, identifier: str, taken: bool | None) -> int | None:
-    """Say whether the report IDENTIFIER of SENDER has arrived. A missing one is reported anew.
+    """Record whether the report IDENTIFIER of SENDER reached its destination. A missing report is sent again.
 
-    Look first: a report that has arrived all the same counts twice then. Stripe may lack a report that it had taken.
+    Check the destination first: if you mark a report as missing although it arrived, its usage counts twice. A report
+    can be missing at Stripe even though Stripe accepted it.
     """
     if taken is None:
         raise click.UsageError("give --taken or --missing")
@@ -239,12 +249,12 @@ async def settle(options: Options, sender_id: str, identifier: str, taken: bool 
     return None
 
 
-@senders.command(short_help="Delete SENDER.")
+@senders.command(short_help="Delete a sender.")
 @click.argument("sender_id", metavar="SENDER")
-@click.option("--yes", "-y", is_flag=True, help="Don't ask.")
+@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
 @client_command
 async def delete(options: Options, sender_id: str, yes: bool) -> int | None:
-    """Delete SENDER. Its reports stay on record, and the same sender created again goes on from there."""
+    """Delete SENDER. Its report log is kept, so if you create the same sender again, it continues where it stopped."""
     from tallymark_node import output
 
     async with connected(options) as client:
@@ -260,13 +270,13 @@ async def delete(options: Options, sender_id: str, yes: bool) -> int | None:
     return None
 
 
-@senders.command(short_help="Load which Stripe customers accounts are.")
+@senders.command(short_help="Map accounts to Stripe customers from a CSV file.")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @client_command
 async def customers(options: Options, file: Path) -> int | None:
-    """Load which Stripe customer each account is, from a CSV FILE with the columns account and customer.
+    """Map accounts to Stripe customers. FILE is a CSV file with the columns account and customer.
 
-    An empty customer removes one. Accounts whose names begin with cus_ need no line.
+    An empty customer removes the account's mapping. Accounts whose names start with cus_ need no mapping.
     """
     from tallymark_node import output
 
@@ -367,7 +377,7 @@ def _say(options: Options, sender: Sender) -> None:
 
 
 def _backlog(backlog: Backlog) -> str:
-    return f"{backlog.amount:,} of {backlog.accounts:,} accounts" if backlog.accounts else "nothing"
+    return f"{backlog.amount:,} from {backlog.accounts:,} accounts" if backlog.accounts else "nothing"
 
 
 def _state(sender: Sender) -> str:
@@ -375,7 +385,7 @@ def _state(sender: Sender) -> str:
     if sender.paused:
         return f"paused: {sender.paused}"
     if sender.unclear_count:
-        return f"{sender.unclear_count:,} unclear reports: see `tallymark senders show`"
+        return f"{sender.unclear_count:,} unconfirmed reports: see `tallymark senders show`"
     if sender.refused.accounts:
         return f"{sender.refused.accounts:,} accounts are refused: see `tallymark senders show`"
     if sender.unknown.accounts:
@@ -383,5 +393,5 @@ def _state(sender: Sender) -> str:
     if sender.last_error:
         return f"failing: {sender.last_error}"
     if sender.notes:
-        return "well, as far as is known: see `tallymark senders show`"
-    return "well" if sender.checked_at is not None else "starting"
+        return "healthy, with notes: see `tallymark senders show`"
+    return "healthy" if sender.checked_at is not None else "starting"

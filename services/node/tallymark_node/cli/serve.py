@@ -1,8 +1,8 @@
 """`tallymark dev`, `run`, `demo` and `bench`: the commands that start servers.
 
-Settings come from defaults, a file, the environment and the command line, in this order (`tallymark_node.config`). A
-server reports its progress on standard error. When it serves, it prints one line on standard output: `ready`, and its
-addresses as `name=host:port`.
+Settings come from defaults, a file, the environment and the command line; later sources win (`tallymark_node.config`).
+A server reports its startup progress on standard error. Once it accepts requests, it prints one line on standard
+output: `ready`, followed by its addresses as `name=host:port`.
 """
 
 from __future__ import annotations
@@ -31,33 +31,39 @@ _LAST_NEWS_S = (
 
 
 @click.command()
-@click.option("--port", type=click.IntRange(0, 65_535), help="The port; 0 takes a free one. [default: 7001]")
+@click.option(
+    "--port", type=click.IntRange(0, 65_535), help="Gateway port; 0 picks a free port. [default: 7001]"
+)
 @click.option(
     "--api-port",
     type=click.IntRange(0, 65_535),
-    help="The port of the HTTP API and the screens. [default: 7080, or a free one where that is taken]",
+    help="Port of the HTTP API and the web UI. [default: 7080, or a free port if 7080 is in use]",
 )
-@click.option("--host", help="The address to listen on. [default: 127.0.0.1]")
-@click.option("--data-dir", metavar="DIR", help="The folder of the data. [default: tallymark-data]")
+@click.option("--host", help="Address to listen on. [default: 127.0.0.1]")
+@click.option("--data-dir", metavar="DIR", help="Data directory. [default: tallymark-data]")
 @click.option(
     "--partitions",
     "partition_count",
     type=click.IntRange(1, PARTITIONS_MAX),
-    help="The number of partitions, set at the first start; `tallymark cluster move` raises it. [default: 4, rounded up to a multiple of the processes]",
+    help="Number of partitions, fixed at the first start; raise it with `tallymark cluster move`. [default: "
+    "4, rounded up to a multiple of the number of processes]",
 )
 @click.option(
     "--processes",
     metavar="N|auto",
-    help="Use so many processes, or one for each core. [default: 1, or as many as the data has had]",
+    help="Number of processes, or auto for one per core. [default: 1, or the number that last served this data directory]",
 )
 @click.option(
-    "--config", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help="Settings, as TOML."
+    "--config",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="TOML file with settings.",
 )
 def dev(config: Path | None, **given: Any) -> None:
-    """Run a server with every role, on this machine.
+    """Run a server with all roles on this machine.
 
-    Prints a line starting with `ready` when it serves. SIGTERM and Ctrl-C stop it. The data stays in its folder, and
-    the next start goes on from there.
+    Prints a line that starts with `ready` once it accepts requests. SIGTERM or Ctrl-C stops the server. The data stays
+    in the data directory for the next start.
     """
     settings = _settings(config, given)
     data_dir = Path(settings.data_dir).resolve()
@@ -69,26 +75,29 @@ def dev(config: Path | None, **given: Any) -> None:
     "--role",
     type=click.Choice(("ingest", "store", "query", "alerts", "api")),
     required=True,
-    help="The role to run.",
+    help="Role to run; ingest is the gateway.",
 )
 @click.option(
-    "--config", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help="Settings, as TOML."
+    "--config",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="TOML file with settings.",
 )
 def run(role: str, config: Path | None) -> None:
-    """Run one role in a process of its own.
+    """Run one role of a cluster in its own process.
 
-    Every setting can be given as an environment variable, too: TALLYMARK_ and its name in capitals, such as
-    TALLYMARK_PORT. Prints a line starting with `ready` when it serves.
+    You can also give any setting as an environment variable: TALLYMARK_ followed by its name in capitals, such as
+    TALLYMARK_PORT. Prints a line that starts with `ready` once it accepts requests.
     """
     settings = _settings(config, {})
     if settings.processes not in {"", "1"}:
         raise click.UsageError(
-            "the setting processes is for `tallymark dev`: start a role once for each core"
+            "the setting processes applies only to `tallymark dev`: to use several cores, start the role once per core"
         )
     run_server(settings, lambda stop: _role(role, settings, stop), role=role)
 
 
-@click.command(short_help="Show a made-up service, or meter a git repository's history.")
+@click.command(short_help="Run a demo with example usage or a git history.")
 @click.option(
     "--git",
     "path",
@@ -96,15 +105,19 @@ def run(role: str, config: Path | None) -> None:
     is_flag=False,
     flag_value=".",
     metavar="[PATH]",
-    help="Meter the history of this git repository; without PATH, of the current one.",
+    help="Meter the history of the git repository at PATH, or in the current directory.",
 )
-@click.option("--port", type=click.IntRange(0, 65_535), default=0, help="The port. [default: a free port]")
-@click.option("--data-dir", metavar="DIR", help="Keep the data there. [default: a temporary folder]")
+@click.option(
+    "--port", type=click.IntRange(0, 65_535), default=0, help="Gateway port. [default: a free port]"
+)
+@click.option(
+    "--data-dir", metavar="DIR", help="Keep the data in this directory. [default: a temporary directory]"
+)
 @click.option(
     "--limit",
     type=click.IntRange(min=1),
     metavar="N",
-    help="Meter only the newest N changes of the repository; without --git, of Tallymark's own.",
+    help="Meter only the newest N file changes. Without --git, uses Tallymark's own repository.",
 )
 @global_options(at_group=False)
 def demo(
@@ -116,10 +129,10 @@ def demo(
     as_json: bool,
     timeout: float | None,
 ) -> None:
-    """Show four months of a made-up service, with plans, limits and alerts.
+    """Run a demo with four months of usage of a fictional service, including plans, limits and alerts.
 
-    With --git, meter a repository's history instead: every changed file of every commit is an event, and authors are
-    accounts. In a terminal the server stays up until Ctrl-C, for questions of your own.
+    With --git, the demo meters a repository's history instead: every changed file of every commit is an event, and
+    authors are accounts. In a terminal, the server keeps running until Ctrl-C, so that you can try your own queries.
     """
     options = current_options(server, as_json, timeout)
     if server is not None:

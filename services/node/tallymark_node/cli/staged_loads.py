@@ -1,4 +1,4 @@
-"""The loads that a file's events go into, one for each of its metrics."""
+"""Stages and applies the loads of `tallymark ingest --load`, one load for each metric in the file."""
 
 from __future__ import annotations
 
@@ -27,25 +27,27 @@ async def confirm_repeats(client: AsyncClient, metric: str, name: str, version: 
     found = await client.loads.repeats(metric, name, version)
     if found.in_loads:
         text = (
-            f"{found.in_loads:,} event{'s' * (found.in_loads != 1)} of the load {name} equal events of other loads of {metric}, and count "
-            "beside them. To correct a load, replace it under its own name (--replace)"
+            f"{found.in_loads:,} event{'s' * (found.in_loads != 1)} of the load {name} equal events of other "
+            f"loads of {metric}, and would count in addition to them. To correct a load, replace it under the "
+            "same name (--replace)"
         )
         if sys.stdin.isatty():
-            ask(f"{text}. Apply it all the same?")
+            ask(f"{text}. Apply it anyway?")
         else:
             tell(text)
     if not found.events:
         return
     first = found.first[0]
     text = (
-        f"{found.events:,} event{'s' * (found.events != 1)} of the load {name} {'are' if found.events != 1 else 'is'} in {metric} already, such as the one of {first.account} at "
+        f"{found.events:,} event{'s' * (found.events != 1)} of the load {name} "
+        f"{'are' if found.events != 1 else 'is'} already in {metric}, such as one for {first.account} at "
         f"{first.timestamp.isoformat()}, and would count twice"
     )
     if not sys.stdin.isatty():
         raise click.UsageError(
-            f"{text}: `tallymark loads apply {metric} {name} --yes` applies the load all the same"
+            f"{text}: `tallymark loads apply {metric} {name} --yes` applies the load anyway"
         )
-    ask(f"{text}. Apply it all the same?")
+    ask(f"{text}. Apply it anyway?")
 
 
 async def _gone(client: AsyncClient, metric: str, name: str, version: str) -> str:
@@ -64,9 +66,9 @@ async def _gone(client: AsyncClient, metric: str, name: str, version: str) -> st
     if not gone:
         return ""
     return (
-        f". {len(gone):,} of the {len(before):,} accounts that it had, such as {gone[0]:.60}, "
-        f"{'have' if len(gone) > 1 else 'has'} no usage in it any more. If the new file is another part of the usage, load each file "
-        "under a name of its own"
+        f". {len(gone):,} of the {len(before):,} accounts in its previous version, such as {gone[0]:.60}, "
+        f"{'have' if len(gone) > 1 else 'has'} no usage in it any more. If the new file holds a different "
+        "part of the usage, load each file under its own name"
     )
 
 
@@ -78,9 +80,9 @@ class StagedLoads(LoadCodes):
         await self.complete(metrics, rejected=rejected)
         if self.unsure:
             tell(
-                f"{' and '.join(self.unsure)} {'have loads' if len(self.unsure) > 1 else 'has a load'} {self._name}, too, and this file has no "
-                f"rows for {'them' if len(self.unsure) > 1 else 'it'}. If the former file had some, take them back: "
-                f"tallymark loads revert METRIC {self._name}"
+                f"{' and '.join(self.unsure)} also {'have loads' if len(self.unsure) > 1 else 'has a load'} named "
+                f"{self._name}, and this file has no rows for {'them' if len(self.unsure) > 1 else 'it'}. If the "
+                f"previous file had such rows, revert them: tallymark loads revert METRIC {self._name}"
             )
         versions = dict(self.codes)
         if self._adds and applies and not rejected:
@@ -93,9 +95,9 @@ class StagedLoads(LoadCodes):
         gone = await self._apply(due) if applies and not rejected and due else {}
         for metric in versions:
             if metric in self.applied:
-                text = f"the load {self._name} of {metric} counts, and these events with it"
+                text = f"the load {self._name} of {metric} counts, including these events"
             elif metric in self.reverted:
-                text = f"the load {self._name} of {metric} was reverted, and has these events once it is applied again"
+                text = f"the load {self._name} of {metric} was reverted; these events count once it is applied again"
             elif applies and not rejected:
                 text = f"the load {self._name} of {metric} counts" + (
                     ", and is empty: the file has no rows for it" if metric in self.emptied else gone[metric]
@@ -106,7 +108,7 @@ class StagedLoads(LoadCodes):
                     "applied: correct the file of rejected rows, and load that file"
                 )
             else:
-                text = f"the load {self._name} of {metric} is complete, and counts after: tallymark loads apply {metric} {self._name}"
+                text = f"the load {self._name} of {metric} is staged; to apply it, run: tallymark loads apply {metric} {self._name}"
             if not as_json:
                 tell(text)
 

@@ -1,4 +1,7 @@
-"""`tallymark statement`: closed lines as documents, and their adjustments."""
+"""`tallymark bills statement`, `adjustments` and `settle`, and `tallymark check statement`.
+
+The commands are defined in the hidden group `tallymark statement`, and `tree` places them in their visible groups.
+"""
 
 from __future__ import annotations
 
@@ -33,21 +36,21 @@ class _Statements(click.Group):
         return super().parse_args(ctx, ["difference", *args[1:]] if args[:1] == ["--difference"] else args)
 
 
-@click.group(cls=_Statements, short_help="Statements of closed lines, and their adjustments.")
+@click.group(cls=_Statements, short_help="Write and verify statements, and settle adjustments.")
 def statement() -> None:
-    """Write statements, which say for ever what a closed line's total is, and compare them with the totals.
+    """Write and verify statements, which permanently record the total of one line of a closed bill.
 
-    `statement --difference` lists the adjustments: the changes of closed lines.
+    `tallymark bills adjustments` lists the changes to closed bills.
     """
 
 
-@statement.command(short_help="List the open adjustments.")
-@click.option("--account", type=ACCOUNT, help="Only those of this account.")
-@click.option("--metric", "-m", "code", metavar="METRIC", help="Only those of this metric.")
-@click.option("--all", "settled", is_flag=True, help="The settled ones as well.")
+@statement.command(short_help="List the open adjustments of closed bills.")
+@click.option("--account", type=ACCOUNT, help="Only adjustments for this account.")
+@click.option("--metric", "-m", "code", metavar="METRIC", help="Only adjustments for this metric.")
+@click.option("--all", "settled", is_flag=True, help="Include settled adjustments.")
 @client_command
 async def difference(options: Options, account: int | str | None, code: str | None, settled: bool) -> None:
-    """List the open adjustments: each stands on the next open bill, unless a credit note settles it."""
+    """List the open adjustments of closed bills. Each appears on the next open bill, unless a credit note settles it."""
     from tallymark_documents.exports import countable
     from tallymark_node import output
 
@@ -65,14 +68,18 @@ async def difference(options: Options, account: int | str | None, code: str | No
         output.line("there is no adjustment" if settled else "no adjustment is open")
 
 
-@statement.command(short_help="Note the credit note or the invoice that has adjustments.")
+@statement.command(short_help="Settle adjustments with a credit note or an invoice.")
 @click.argument("code", metavar="METRIC")
 @click.argument("ids", nargs=-1, metavar="[ADJUSTMENT]...")
 @click.option(
-    "--account", type=ACCOUNT, help="Whose adjustments these are; without any ADJUSTMENT, all its open ones."
+    "--account",
+    type=ACCOUNT,
+    help="The adjustments' account. Without ADJUSTMENT, settles all of the account's open adjustments.",
 )
-@click.option("--credit-note", metavar="NUMBER", help="The credit note that has them.")
-@click.option("--invoice", metavar="NUMBER", help="The invoice that has them.")
+@click.option(
+    "--credit-note", metavar="NUMBER", help="Number of the credit note that covers the adjustments."
+)
+@click.option("--invoice", metavar="NUMBER", help="Number of the invoice that covers the adjustments.")
 @client_command
 async def settle(
     options: Options,
@@ -82,11 +89,15 @@ async def settle(
     credit_note: str | None,
     invoice: str | None,
 ) -> None:
-    """Settle adjustments of METRIC, once: another document is refused, and no export has them any more."""
+    """Mark adjustments of METRIC as settled by a credit note or an invoice.
+
+    An adjustment can be settled only once: settling it with a different document is refused. Later exports omit settled
+    adjustments.
+    """
     from tallymark_node import output
 
     if not ids and account is None:
-        raise click.UsageError("name adjustments as `statement --difference` lists them, or an --account")
+        raise click.UsageError("give adjustment ids from `tallymark bills adjustments`, or --account")
     async with connected(options) as client:
         await metric(client, code)
         shown = await EffectShown.of(client)
@@ -100,7 +111,7 @@ async def settle(
                 for one in await client.adjustments.list(other, account=account)
             ):
                 tell(
-                    f"adjustments of {other} stay open, and go on the next bill: settle them too if the document has them"
+                    f"adjustments of {other} stay open and will appear on the next bill: settle them too if the document covers them"
                 )
     if options.as_json:
         output.document([shown.adjustment_json(one) for one in found])
@@ -108,11 +119,11 @@ async def settle(
         shown.adjustments(found)
 
 
-@statement.command(short_help="Write the statement of an account's usage.")
+@statement.command(short_help="Write a statement of an account's final total.")
 @click.argument("account", type=ACCOUNT)
 @click.argument("code", metavar="METRIC")
 @functools.partial(period_options, default="last")
-@click.option("--output", "path", metavar="FILE", help="The file to write. [default: standard output]")
+@click.option("--output", "path", metavar="FILE", help="File to write. [default: standard output]")
 @client_command
 async def create(
     options: Options,
@@ -123,7 +134,10 @@ async def create(
     end_ns: int | None,
     path: str | None,
 ) -> None:
-    """Write the statement of ACCOUNT's usage of METRIC on a closed bill, or in a period that a grace time has sealed."""
+    """Write a statement of ACCOUNT's usage of METRIC: a document that never changes.
+
+    The period must be on a closed bill, or sealed after the metric's grace period.
+    """
     async with connected(options) as client:
         schema = await metric(client, code)
         if period is None and start_ns is None and end_ns is None:
@@ -136,29 +150,33 @@ async def create(
         _write(path, found.text)
 
 
-@statement.command(short_help="Compare a statement with the totals.")
+@statement.command(short_help="Verify a statement against the totals.")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False))
 @click.option(
     "--archive",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     metavar="FOLDER",
-    help="Count the events again in an archive's files, and ask no server.",
+    help="Recount the events from the archive in FOLDER instead of querying a server.",
 )
 @click.option(
     "--corrected",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="With --archive: the output of `tallymark events --json`, which marks the events that corrections have taken out.",
+    help="With --archive: a file with the output of `tallymark events --json`, which identifies the events "
+    "that corrections removed.",
 )
 @client_command
 async def verify(options: Options, file: str, archive: Path | None, corrected: Path | None) -> int | None:
-    """Compare the statement in FILE with its own SHA-256 and with the totals. Exit status 1: they differ."""
+    """Verify the statement in FILE against its own SHA-256 and against the totals.
+
+    Exit status: 1 if they differ.
+    """
     from tallymark import InvalidRequestError
     from tallymark.history.statements import read
     from tallymark_node import output
 
     if corrected is not None and archive is None:
-        raise click.UsageError("--corrected is for --archive")
+        raise click.UsageError("--corrected requires --archive")
     differences = ["text"]
     try:
         found = read(_read(file))
@@ -174,18 +192,18 @@ async def verify(options: Options, file: str, archive: Path | None, corrected: P
             differences = await asyncio.to_thread(
                 differences_from_archive, found.document, archive, corrected
             )
-        source = "the totals say" if archive is None else "the archive says"
-        text = f"{source} something else than the statement: {', '.join(differences)}"
+        source = "the totals" if archive is None else "the archive"
+        text = f"the statement differs from {source} in: {', '.join(differences)}"
         if archive is not None and corrected is None:
-            text += ". The archive has the events that corrections have taken out, too: see --corrected"
+            text += ". The archive also contains the events that corrections removed: see --corrected"
         if archive is None and differences == ["lines"]:
-            text += ". The total agrees; an erasure of the account replaces dimension values in lines"
+            text += ". The total matches; erasing the account replaces dimension values in lines"
         if differences == ["metric"] or "metric_uid" in differences:
-            text = "the metric of the statement was deleted, and its totals with it"
+            text = "the statement's metric was deleted, along with its totals"
     if options.as_json:
         output.document({"file": file, "differences": differences})
     else:
-        output.line(text if differences else f"{source} what the statement says, SHA-256 {found.digest}")
+        output.line(text if differences else f"the statement matches {source}, SHA-256 {found.digest}")
     return STATUS_REFUSED if differences else None
 
 

@@ -1,4 +1,4 @@
-"""`tallymark status`: whether the server works, and what needs attention."""
+"""`tallymark status`: shows the server's health and anything that needs attention."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def _features(_: Options, client: AsyncClient) -> _Summary:
 
 async def _operations(_: Options, client: AsyncClient) -> _Summary:
     running = [one async for one in client.operations.list(running=True)]
-    problems = [f"the operation {one.name} waits for {one.waits_for}" for one in running if one.waits_for]
+    problems = [f"the operation {one.name} is waiting: {one.waits_for}" for one in running if one.waits_for]
     return _Summary(f"{len(running)} running", problems)
 
 
@@ -78,12 +78,14 @@ _LINES = {
 _LINE_SECONDS = 5.0
 
 
-@click.command(short_help="Show whether the server works, and what needs attention.")
+@click.command(short_help="Show the server's health and what needs attention.")
 @client_command
 async def status(options: Options) -> int | None:
     """Show a summary of the server: stores, definitions, running operations, senders and webhooks.
 
-    Lines that your key doesn't cover say so. Exit status 1: something needs attention.
+    Lines that your key has no right to read are marked as not covered.
+
+    Exit status: 1 if something needs attention.
     """
     import asyncio
 

@@ -1,4 +1,4 @@
-"""`tallymark tls`: certificates for a first cluster."""
+"""`tallymark cluster certificates`: creates TLS certificates for a cluster. `tallymark tls init` is its hidden alias."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tallymark_node.cli.common import STATUS_REFUSED, Failure, failure
 
 @click.group()
 def tls() -> None:
-    """Make certificates for a cluster."""
+    """Create TLS certificates for a cluster."""
 
 
 @tls.command()
@@ -21,12 +21,14 @@ def tls() -> None:
     "nodes",
     multiple=True,
     metavar="NAME[=HOST,HOST]",
-    help="A node, with the names and addresses by which it is reached; repeatable. [default: localhost=127.0.0.1,::1]",
+    help="Node name, with the host names and addresses at which the node is reached; repeatable. [default: "
+    "localhost=127.0.0.1,::1]",
 )
 def init(folder: Path, nodes: tuple[str, ...]) -> None:
-    """Make a private authority in DIR, and a certificate for each node.
+    """Create TLS certificates for a cluster's nodes.
 
-    A second call adds certificates of the same authority. Whoever has `ca-key.pem` can join the cluster: keep it off the
+    Creates a private certificate authority in DIR, and one certificate per node. Running the command again adds
+    certificates from the same authority. Anyone who has `ca-key.pem` can join the cluster, so keep that file off the
     nodes.
     """
     from tallymark_node import output

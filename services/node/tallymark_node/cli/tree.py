@@ -1,6 +1,6 @@
-"""The tree of commands: where each command stands, and how `tallymark --help` groups them.
+"""The command tree: which group each command belongs to, and the sections of `tallymark --help`.
 
-A command that has moved keeps its earlier spelling as a hidden alias, so scripts go on working.
+Some commands also have a hidden alias at the top level, so that scripts written for earlier releases keep working.
 """
 
 from __future__ import annotations
@@ -42,14 +42,14 @@ from tallymark_node.cli.verify import verify
 from tallymark_node.cli.voids import amend, void
 from tallymark_node.cli.webhooks import webhooks
 
-_GRANTS: Final = click.Group("grants", help="Give accounts allowances and credits.")
-_CHECK: Final = click.Group("check", help="Check stored data and totals.")
+_GRANTS: Final = click.Group("grants", help="Grant accounts allowances and credits.")
+_CHECK: Final = click.Group("check", help="Verify stored data, totals and statements.")
 
 SECTIONS: Final[dict[str, list[click.Command]]] = {
     "Run": [dev, run, demo],
     "Define": [metrics, features, _GRANTS, accounts],
     "Record": [send, ingest],
-    "Ask": [usage, events, entitlement, alerts],
+    "Query": [usage, events, entitlement, alerts],
     "Bill": [bills, senders],
     "Correct": [corrections, loads],
     "Operate": [status, cluster, _CHECK, keys, webhooks, operations],

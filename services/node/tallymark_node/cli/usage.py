@@ -31,8 +31,8 @@ CONSISTENCIES = ("leader", "stale", "quorum")
 TOP_LIMIT_MAX = 10_000
 
 _period_help = (
-    "current or last billing period of the metric, this or the last calendar month in its zone, all time, "
-    "or a month such as 2026-11. [default: current]"
+    "The metric's current or last billing period, this or the last calendar month in the metric's time "
+    "zone, all time, or a month such as 2026-11. [default: current]"
 )
 
 
@@ -44,24 +44,24 @@ def _period_options(function: Any) -> Any:
             "where",
             multiple=True,
             metavar="KEY=VALUE",
-            help="Count only events with this value; may be repeated.",
+            help="Count only events with this dimension value; repeatable.",
         ),
         click.option(
             "--consistency",
             type=click.Choice(CONSISTENCIES),
             default="leader",
             show_default=True,
-            help="The copy to ask: the leader, any copy, or the leader after a majority has confirmed it.",
+            help="Which replica responds: the leader, any replica (stale), or the leader after a quorum confirms its leadership.",
         ),
         click.option(
-            "--to", "end_ns", type=LOCAL_INSTANT, metavar="WHEN", help="End of the range (exclusive)."
+            "--to", "end_ns", type=LOCAL_INSTANT, metavar="WHEN", help="End of the time range (exclusive)."
         ),
         click.option(
             "--from",
             "start_ns",
             type=LOCAL_INSTANT,
             metavar="WHEN",
-            help=f"Start of a range: {parse.LOCAL_HELP}.",
+            help=f"Start of the time range: {parse.LOCAL_HELP}.",
         ),
         click.option("--period", type=PeriodName(), metavar=PERIODS_SHOWN, help=_period_help),
     ):
@@ -69,7 +69,7 @@ def _period_options(function: Any) -> Any:
     return function
 
 
-@click.command(short_help="Show ACCOUNT's usage of METRIC.")
+@click.command(short_help="Show an account's usage of a metric.")
 @click.argument("account", type=ACCOUNT)
 @click.argument("code", metavar="METRIC")
 @_period_options
@@ -78,10 +78,10 @@ def _period_options(function: Any) -> Any:
     "group_by",
     multiple=True,
     metavar="KEY",
-    help="A row for each value of a dimension; may be repeated.",
+    help="Group by this dimension, with one row per value; repeatable.",
 )
 @click.option(
-    "--unit", type=click.Choice(("hour", "day", "month")), help="A row for each hour, day or month."
+    "--unit", type=click.Choice(("hour", "day", "month")), help="Show one row per hour, day or month."
 )
 @click.option(
     "--now",
@@ -91,9 +91,11 @@ def _period_options(function: Any) -> Any:
     help="Show the running total of the current billing period.",
 )
 @click.option(
-    "--alone", is_flag=True, help="Count the events that were sent to ACCOUNT, whichever accounts are joined."
+    "--alone", is_flag=True, help="Count only the events that were sent for ACCOUNT, ignoring joins."
 )
-@click.option("--scaled", is_flag=True, help="Show values with six decimals. [default: as the metric says]")
+@click.option(
+    "--scaled", is_flag=True, help="Show values with six decimals. [default: the metric's decimals]"
+)
 @client_command
 async def usage(
     options: Options,
@@ -110,17 +112,21 @@ async def usage(
     alone: bool,
     scaled: bool,
 ) -> int | None:
-    """Show ACCOUNT's usage of METRIC: exactly the events timed in the period, or the amount that has held in it."""
+    """Show ACCOUNT's usage of METRIC.
+
+    The total covers exactly the events whose event time is in the period. For a time_sum or time_average metric, it
+    covers the level during the period.
+    """
     from tallymark import InvalidRequestError
 
     wanted = parse.filters(where)
     if group_by and unit:
-        raise InvalidRequestError("--by and --unit don't go together: ask for one of them")
+        raise InvalidRequestError("--by and --unit don't go together: give one or the other")
     if realtime and (
         alone or period or wanted or group_by or unit or start_ns is not None or end_ns is not None
     ):
         raise InvalidRequestError(
-            "--now is the whole running total: it takes no period, filter, --by, --unit or --alone"
+            "--now shows the whole running total: it takes no period, filter, --by, --unit or --alone"
         )
     # Refuse a wrong range without asking a server. The time zone is known later, with the metric.
     choose_period(period, start_ns, end_ns, with_units=unit is not None)
@@ -170,8 +176,8 @@ async def _name_bill(client: AsyncClient, account: int | str) -> None:
     billing = await client.accounts.billing(account)
     if billing is not None:
         tell(
-            f"this is the calendar month; the account's months begin on day {billing.day} ({billing.time_zone}): "
-            f"`tallymark bills show {account} MONTH` shows what it is billed for"
+            f"this is the calendar month; the account's billing months begin on day {billing.day} "
+            f"({billing.time_zone}): `tallymark bills show {account} MONTH` shows what it is billed for"
         )
 
 
@@ -183,9 +189,11 @@ async def _name_bill(client: AsyncClient, account: int | str) -> None:
     type=click.IntRange(1, TOP_LIMIT_MAX),
     default=10,
     show_default=True,
-    help="The number of accounts.",
+    help="Number of accounts to show.",
 )
-@click.option("--scaled", is_flag=True, help="Show values with six decimals. [default: as the metric says]")
+@click.option(
+    "--scaled", is_flag=True, help="Show values with six decimals. [default: the metric's decimals]"
+)
 @client_command
 async def top(
     options: Options,
@@ -315,7 +323,7 @@ class _Shown:
             ]
         if behind := sum(answer.lag.values()):
             facts.append(
-                ("behind", f"{output.number(behind)} events are stored that this copy has not counted yet")
+                ("behind", f"{output.number(behind)} events are stored that this replica has not counted yet")
             )
         if heard := heard_text(answer.silence_ms):
             facts.append(("answered", heard))
@@ -455,16 +463,16 @@ class _Shown:
 
 
 def heard_text(silence_ms: dict[int, int]) -> str:
-    """Return how old an answer of copies may be, in words; "" for an answer of leaders."""
+    """Return how old an answer from replicas may be, in words; "" for an answer of leaders."""
     if not silence_ms:
         return ""
     if min(silence_ms.values()) < 0:
-        return "from a copy that has not heard from a leader since it started"
-    return f"from a copy that heard from its leader {max(silence_ms.values()):,} ms ago"
+        return "from a replica that has not heard from a leader since it started"
+    return f"from a replica that heard from its leader {max(silence_ms.values()):,} ms ago"
 
 
 def _age_json(answer: Any) -> dict[str, Any]:
-    """Return for JSON the offsets up to which an answer counts, by partition, and `lag` and `silence_ms` of copies."""
+    """Return for JSON the offsets up to which an answer counts, by partition, and `lag` and `silence_ms` of replicas."""
     return {"as_of": answer.as_of, "lag": answer.lag, "silence_ms": answer.silence_ms}
 
 

@@ -1,4 +1,4 @@
-"""`tallymark check data`: check a stopped server's files, and count its totals again."""
+"""`tallymark check data`: verifies a stopped server's files and recounts its totals."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _HALF = 0  # of the machine's memory may go to a recount
 _SHOWN_MAX = 100  # findings; all are in the JSON document
 
 
-@click.command(short_help="Check a stopped server's data, and count its events again.")
+@click.command(short_help="Verify a stopped server's files and recount its totals.")
 @click.option(
     "--data-dir",
     default="tallymark-data",
@@ -29,13 +29,14 @@ _SHOWN_MAX = 100  # findings; all are in the JSON document
     envvar="TALLYMARK_DATA_DIR",
     metavar="DIR",
     type=click.Path(path_type=Path),
-    help="The folder of the data.",
+    help="Data directory to verify.",
 )
 @click.option(
     "--dedup-window-seconds",
     type=click.IntRange(min=0),
     metavar="N",
-    help="How long the cluster remembers event ids, if its coordinator is elsewhere. [default: 35 days]",
+    help="How long the cluster remembers event ids; needed only if the coordinator isn't in this directory. "
+    "[default: 35 days]",
 )
 @global_options(at_group=False)
 def verify(
@@ -45,16 +46,19 @@ def verify(
     as_json: bool,
     timeout: float | None,
 ) -> None:
-    """Check all data in a stopped server's directory, and count its events again.
+    """Verify all data in a stopped server's directory, and recount its totals.
 
-    The command compares every byte of log, checkpoints and archive with its checksum, the archive with the log, and
-    all totals with a new count from raw events. It changes nothing. If memory is too small for the count, it uses
-    TMPDIR. Each finding names file, position and partition, and advice stands below.
+    The command verifies the checksums of the log, the checkpoints and the archive, compares the archive with the log,
+    and compares all totals with a recount from raw events. It changes nothing. Each finding names the file, position
+    and partition, and advice follows the findings.
 
-    After a power cut the end of the log may be reported: the next start removes such bytes of an unfinished write.
-    The command needs memory for two copies of one partition's state.
+    After a power failure, the command may report the end of the log. Those bytes are an unfinished write, which the
+    next start removes.
 
-    Exit status: 0 no findings; 1 there are findings; 2 a store's folder is missing.
+    The command needs enough memory for two copies of one partition's state. If the recount doesn't fit in memory, it
+    spills to TMPDIR.
+
+    Exit status: 0 if there are no findings; 1 if there are findings; 2 if a store's folder is missing.
     """
     options = current_options(server, as_json, timeout)
     from tallymark_protocol.errors import UnavailableError
@@ -207,7 +211,7 @@ def _show(report: Report, *, as_json: bool) -> None:
             output.line(f"    expected {finding.expected or 'nothing'}")
             output.line(f"    found    {finding.found or 'nothing'}")
     looked = ", ".join(f"{count:,} {what}" for what, count in report.counted.items())
-    output.line(f"looked at: {looked}")
+    output.line(f"checked: {looked}")
     if report.count:
         more = f" (the first {_SHOWN_MAX} are shown)" if report.count > _SHOWN_MAX else ""
         output.line(f"{report.count} finding{'s' if report.count != 1 else ''}{more}; what to do:")

@@ -1,4 +1,4 @@
-"""`tallymark corrections void` and `amend`: of one event, or of many in one correction."""
+"""`tallymark corrections void` and `amend`: correct one event, or many events in one named correction."""
 
 from __future__ import annotations
 
@@ -63,14 +63,14 @@ class _Request:
         )
         if self.is_of_one and has_choice:
             raise click.UsageError(
-                "--id and --place name one event of one account: give no range and no other choice"
+                "--id and --place select one event of one account: give no range and no other filter"
             )
         if not self.is_of_one and not has_range:
             raise click.UsageError(
-                "name an event by its id (--id) or by its place (--place), or many by --period or --from and --to"
+                "select one event with --id or --place, or many with --period or --from and --to"
             )
         if self.is_correction and self.name is None and not self.dry_run:
-            raise click.UsageError("give the correction a --name, or look first with --dry-run")
+            raise click.UsageError("give the correction a --name, or preview it with --dry-run")
 
     @property
     def account(self) -> int | str | None:
@@ -104,46 +104,53 @@ class _Request:
 def _request_options(function: Any) -> Any:
     decorators = (
         click.argument("names", nargs=-1, required=True, metavar="[ACCOUNT] METRIC"),
-        click.option("--id", "event_id", metavar="ID", help="One event, by its id."),
+        click.option("--id", "event_id", metavar="ID", help="Select one event by its id."),
         click.option(
             "--place",
             metavar="PARTITION:OFFSET",
-            help="One event, by its place, as `tallymark events` shows it.",
+            help="Select one event by its place in the log, as shown by `tallymark events`.",
         ),
         lambda inner: period_options(inner, "none"),
-        click.option("--all-accounts", is_flag=True, help="The events of all accounts; give no ACCOUNT."),
+        click.option("--all-accounts", is_flag=True, help="Select events of all accounts; omit ACCOUNT."),
         click.option(
             "--where", multiple=True, metavar="KEY=VALUE", help="Only events with this property; repeatable."
         ),
-        click.option("--id-prefix", default="", metavar="TEXT", help="Only events whose ids begin with it."),
-        click.option("--load", metavar="NAME", help="Only events of this load; '' for those of no load."),
+        click.option(
+            "--id-prefix", default="", metavar="TEXT", help="Only events whose id starts with TEXT."
+        ),
+        click.option(
+            "--load", metavar="NAME", help="Only events of this load; '' for events that belong to no load."
+        ),
         click.option(
             "--repeats",
             is_flag=True,
-            help="Only events that equal an earlier one in time, value and properties.",
+            help="Only events with the same time, value and properties as an earlier event.",
         ),
-        click.option("--name", help="Of the correction, by which it is reverted."),
-        click.option("--reason", default="", help="Why, for those who read the account's history."),
-        click.option("--author", help="Who is responsible for the correction. [default: your user name]"),
-        click.option("--dry-run", is_flag=True, help="Say what would change, and change nothing."),
-        click.option("--yes", "-y", is_flag=True, help="Don't ask."),
+        click.option("--name", help="Name of the correction, which you need in order to revert it."),
+        click.option("--reason", default="", help="Reason to record in the account's history."),
+        click.option("--author", help="Person responsible for the correction. [default: your user name]"),
+        click.option("--dry-run", is_flag=True, help="Show what would change, and change nothing."),
+        click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation."),
     )
     for decorator in reversed(decorators):
         function = decorator(function)
     return function
 
 
-@click.command(short_help="Take events out of every total.")
+@click.command(short_help="Remove events from all totals.")
 @_request_options
 @click.option(
-    "--with-load", default="", metavar="NAME", help="Apply this staged load in place of the events."
+    "--with-load", default="", metavar="NAME", help="Apply this staged load to replace the voided events."
 )
 @client_command
 async def void(options: Options, with_load: str, **given: Any) -> int | None:
-    """Take events of METRIC out of every total: one event, by --id or --place, or the chosen events of a range.
+    """Remove events of METRIC from all totals.
 
-    For a range the command says what would change, asks, and makes one correction, which `tallymark corrections revert` undoes.
-    Exit status 1: no event is chosen.
+    Select one event with --id or --place, or many events with a time range and filters. For a range, the command shows
+    what would change, asks for confirmation, and creates one named correction, which `tallymark corrections revert` can
+    undo.
+
+    Exit status: 1 if no event matches.
     """
     request = _Request(**given)
     if with_load and not request.is_correction:
@@ -158,15 +165,23 @@ async def void(options: Options, with_load: str, **given: Any) -> int | None:
     return None
 
 
-@click.command(short_help="Correct events.")
+@click.command(short_help="Replace events with corrected events.")
 @_request_options
-@click.option("--value", help="The right value.")
+@click.option("--value", help="Corrected value.")
 @click.option(
-    "--factor", metavar="NUMBER", help="Multiply each value by it, such as 1000 or 1/1000; for a correction."
+    "--factor",
+    metavar="NUMBER",
+    help="Multiply each value by NUMBER, such as 1000 or 1/1000; only for a named correction.",
 )
-@click.option("--time", "time_ns", type=INSTANT, metavar="WHEN", help="The right time; for one event.")
 @click.option(
-    "--property", "-p", "pairs", multiple=True, metavar="KEY=VALUE", help="A right property; repeatable."
+    "--time",
+    "time_ns",
+    type=INSTANT,
+    metavar="WHEN",
+    help="Corrected event time; only for a single event without --name.",
+)
+@click.option(
+    "--property", "-p", "pairs", multiple=True, metavar="KEY=VALUE", help="Corrected property; repeatable."
 )
 @client_command
 async def amend(
@@ -177,11 +192,15 @@ async def amend(
     pairs: tuple[str, ...],
     **given: Any,
 ) -> int | None:
-    """Void events of METRIC as `void` does, and store others in their place. Fields without an option stay as they were."""
+    """Replace events of METRIC with corrected events.
+
+    The command selects and voids events like `tallymark corrections void`, and stores the corrected events in their
+    place. Fields that you don't specify keep their values.
+    """
     from tallymark_protocol.values.scale import scale
 
     if value is None and factor is None and time_ns is None and not pairs:
-        raise click.UsageError("say what is right: --value, --factor, --time or --property")
+        raise click.UsageError("give the corrected data: --value, --factor, --time or --property")
     request = _Request(**given)
     if (time_ns if request.is_correction else factor) is not None:
         raise click.UsageError(
@@ -236,12 +255,12 @@ async def _correct(
         if options.as_json and (request.dry_run or not preview.events):
             output.document(shown.json(preview))
         elif not preview.events:
-            output.line("no event is chosen")
+            output.line("no event matches")
         elif not options.as_json:
             shown.preview(preview)
             if with_load:
                 output.line(
-                    f"the load {output.printable(with_load)} is applied then, and counts on top of these totals"
+                    f"the load {output.printable(with_load)} will also be applied, and adds to these totals"
                 )
         if request.dry_run or not preview.events:
             return None if preview.events else STATUS_REFUSED
@@ -273,7 +292,7 @@ async def _preview(
     where: dict[str, list[str]] = {}
     for key, is_pair, value in (item.partition("=") for item in request.where):
         if not is_pair:
-            raise click.BadParameter(f"{key!r:.80} is no KEY=VALUE", param_hint="--where")
+            raise click.BadParameter(f"{key!r:.80} is not of the form KEY=VALUE", param_hint="--where")
         where.setdefault(key, []).append(value)
     return await client.corrections.preview(
         request.code,
@@ -310,8 +329,8 @@ def _tell(options: Options, found: Voided, units: Units, what: str, *, right: st
         change = f"with the value {value}" if right is None else f"from the value {value} to {right}"
         output.line(f"{what} the event of {when} {change}")
         for other in found.kept_by:
-            output.line(f"{other} keeps the event: void it there to see why")
+            output.line(f"{other} still counts the event: void it in that metric to see why")
     else:
         output.line(
-            f"the event of {when} with the value {value} was voided before: {found.reason or 'no reason given'}"
+            f"the event of {when} with the value {value} was already voided: {found.reason or 'no reason given'}"
         )

@@ -1,4 +1,4 @@
-"""`tallymark webhooks`: endpoints to which alerts are posted, and their dead letters."""
+"""`tallymark webhooks`: manage the URLs to which alerts are posted, and their dead letters."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ LIMIT = 100
 LIMIT_MAX = 1_000
 
 
-@click.group(short_help="Post alerts to URLs.")
+@click.group(short_help="Manage webhooks, which post alerts to URLs.")
 def webhooks() -> None:
-    """Post alerts to URLs, and list the alerts that could not be delivered."""
+    """Manage webhooks, which post alerts to URLs, and redeliver alerts that could not be delivered."""
 
 
 @webhooks.command()
@@ -27,16 +27,19 @@ def webhooks() -> None:
     "--secret",
     envvar="TALLYMARK_WEBHOOK_SECRET",
     metavar="WHSEC",
-    help="The secret with which receivers verify alerts: whsec_ and base64. [default: a new one] [env: TALLYMARK_WEBHOOK_SECRET]",
+    help="Signing secret with which the receiver verifies alerts: whsec_ followed by base64. [default: "
+    "generated] [env: TALLYMARK_WEBHOOK_SECRET]",
 )
 @click.option(
-    "--account", "accounts", type=ACCOUNT, multiple=True, help="Only alerts of this account; may be repeated."
+    "--account", "accounts", type=ACCOUNT, multiple=True, help="Only alerts for this account; repeatable."
 )
 @click.option(
-    "--metric", "codes", multiple=True, metavar="METRIC", help="Only alerts of this metric; may be repeated."
+    "--metric", "codes", multiple=True, metavar="METRIC", help="Only alerts for this metric; repeatable."
 )
-@click.option("--description", default="", help="For people.")
-@click.option("--from-start", is_flag=True, help="Begin with the first alert. [default: from now on]")
+@click.option("--description", default="", help="Free-text description.")
+@click.option(
+    "--from-start", is_flag=True, help="Also deliver all earlier alerts. [default: only new alerts]"
+)
 @client_command
 async def create(
     options: Options,
@@ -47,9 +50,10 @@ async def create(
     description: str,
     from_start: bool,
 ) -> int | None:
-    """Post alerts to URL, each at least once, from now on.
+    """Create a webhook that posts alerts to URL.
 
-    Prints the secret with which the receiver verifies them. It can't be shown again later.
+    Each alert is delivered at least once. The command prints the signing secret with which the receiver verifies
+    alerts. The secret can't be shown again later.
     """
     from tallymark_node import output
 
@@ -73,7 +77,7 @@ async def create(
 @webhooks.command(name="list")
 @client_command
 async def list_webhooks(options: Options) -> int | None:
-    """List all webhooks, the oldest first."""
+    """List all webhooks, oldest first."""
     from tallymark_node import output
 
     async with connected(options) as client:
@@ -103,12 +107,12 @@ async def list_webhooks(options: Options) -> int | None:
     return None
 
 
-@webhooks.command(short_help="Delete WEBHOOK, and its undelivered alerts.")
+@webhooks.command(short_help="Delete a webhook and its undelivered alerts.")
 @click.argument("webhook_id", metavar="WEBHOOK")
-@click.option("--yes", "-y", is_flag=True, help="Don't ask.")
+@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
 @client_command
 async def delete(options: Options, webhook_id: str, yes: bool) -> int | None:
-    """Delete WEBHOOK, its undelivered alerts, and its dead letters."""
+    """Delete WEBHOOK, its pending alerts and its dead letters."""
     from tallymark_node import output
 
     async with connected(options) as client:
@@ -125,17 +129,19 @@ async def delete(options: Options, webhook_id: str, yes: bool) -> int | None:
     return None
 
 
-@webhooks.command(name="dead-letters", short_help="List the alerts that could not be delivered to WEBHOOK.")
+@webhooks.command(name="dead-letters", short_help="List the alerts that could not be delivered.")
 @click.argument("webhook_id", metavar="WEBHOOK")
 @click.option(
     "--limit",
     type=click.IntRange(1, LIMIT_MAX),
-    help=f"The largest number of letters. [default: {LIMIT}; {LIMIT_MAX:,} with --json]",
+    help=f"Maximum number of dead letters. [default: {LIMIT}; {LIMIT_MAX:,} with --json]",
 )
-@click.option("--scaled", is_flag=True, help="Show values with six decimals. [default: as the metric says]")
+@click.option(
+    "--scaled", is_flag=True, help="Show values with six decimals. [default: the metric's decimals]"
+)
 @client_command
 async def dead_letters(options: Options, webhook_id: str, limit: int | None, scaled: bool) -> int | None:
-    """List the alerts that could not be delivered to WEBHOOK, the oldest first."""
+    """List the dead letters of WEBHOOK, oldest first. A dead letter is an alert that could not be delivered."""
     from tallymark_node import output
 
     async with connected(options) as client:
@@ -175,12 +181,12 @@ def _letter_table(letters: list[DeadLetter]) -> None:
     )
 
 
-@webhooks.command(short_help="Try dead letters of WEBHOOK again.")
+@webhooks.command(short_help="Retry the delivery of a webhook's dead letters.")
 @click.argument("webhook_id", metavar="WEBHOOK")
 @click.argument("alert_ids", metavar="[ALERT]...", nargs=-1)
 @client_command
 async def redeliver(options: Options, webhook_id: str, alert_ids: tuple[str, ...]) -> int | None:
-    """Try WEBHOOK's dead letters again: those of the given ALERTs, or all."""
+    """Retry the delivery of WEBHOOK's dead letters: the given ALERT ids, or all of them."""
     from tallymark_node import output
 
     async with connected(options) as client:
@@ -226,7 +232,7 @@ def _letter_json(letter: DeadLetter, units: Units) -> dict[str, Any]:
 def _state(webhook: Webhook) -> str:
     if webhook.paused:
         return f"paused: {webhook.paused}"
-    return f"failing: {webhook.last_error}" if webhook.last_error else "well"
+    return f"failing: {webhook.last_error}" if webhook.last_error else "healthy"
 
 
 def _some(items: list[str]) -> str:

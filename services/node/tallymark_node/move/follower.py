@@ -1,7 +1,8 @@
-"""One partition of the old cluster is copied into a `PartitionSplit`, and its log is followed.
+"""Copies one partition of the old cluster into a `PartitionSplit`, and follows the partition's log.
 
-The follower always holds a loan, and takes the next one before it ends the last: so the store keeps the log from the follower's
-offset on. Where a store's death has ended the loan, and the log was dropped since, the partition is copied anew.
+The follower always holds a pin (`Loan`) on the partition, and takes the next pin before it releases the previous pin.
+The store therefore keeps the log from the follower's offset on. If a store crash ends the pin and the store then drops
+that part of the log, the follower copies the partition again.
 """
 
 from __future__ import annotations
@@ -111,7 +112,7 @@ class Follower:
         """Reach the end of the closed cluster's log, make the successors whole, and return that end. Raises as `catch_up`."""
         split = self._split
         if split is None:
-            raise UnavailableError(f"partition {self._number} has to be copied anew")
+            raise UnavailableError(f"partition {self._number} has to be copied again")
         await self._follow(split, is_last=True)
         await _in_thread(split.finish, copies)
         return split.log_end
@@ -134,7 +135,7 @@ class Follower:
             piece = await loan.read("", end.offset)
             if (piece.epoch, piece.append_ns) != (end.epoch, end.append_ns):
                 self._drop_copy()
-                raise UnavailableError(f"partition {self._number}: its log was put back")
+                raise UnavailableError(f"partition {self._number}: its log was rolled back")
             data = bytearray(piece.data)
             while piece.next_skip or (len(data) < PART_BYTES and piece.next_offset < loan.plan.log_end):
                 piece = await loan.read("", piece.next_offset, skip=piece.next_skip)
@@ -161,7 +162,7 @@ class Follower:
             archive = msgspec.json.decode(plan.archive, type=archives.Manifest) if plan.archive else None
         except msgspec.DecodeError as error:
             raise RemoteProtocolError(
-                f"partition {self._number}: a manifest makes no sense: {error}"
+                f"partition {self._number}: a manifest can't be decoded: {error}"
             ) from None
         split: PartitionSplit = await _in_thread(self._new_split)
         with contextlib.ExitStack() as unless_whole:

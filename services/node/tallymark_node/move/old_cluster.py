@@ -1,4 +1,4 @@
-"""The cluster that is moved, as the command reaches it. Its processes may die and come back at other addresses."""
+"""The move command's connections to the old cluster, whose processes may die and restart at other addresses."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class OldCluster:
         """Do a step, again while the cluster or a lease of it is away.
 
         Raises:
-            TallymarkError: the step's last error, or one that no further attempt mends.
+            TallymarkError: the step's last error, or one that no retry can fix.
         """
         loop = asyncio.get_running_loop()
         attempts, give_up = 0, None
@@ -84,15 +84,15 @@ class OldCluster:
                 ):
                     raise
                 self._progress(f"trying again: {error.message}")
-            if coordinator is self._coordinator:  # else another step has connected anew
+            if coordinator is self._coordinator:  # else another step has reconnected
                 await self._disconnect()
             await asyncio.sleep(_RETRY_S)
 
     async def borrow(self, number: int, *, log_from: int = -1, is_last: bool = False) -> Loan:
-        """Have a partition's leader lend it; the options are those of `StoreBackup`. Raises TallymarkError."""
+        """Have a partition's leader pin it for reading; the options are those of `StoreBackup`. Raises TallymarkError."""
         item = await (await self.coordinator()).get(leader_key(number))
         if item is None:
-            raise UnavailableError(f"nobody leads partition {number}", code=ErrorCode.NOT_LEADER)
+            raise UnavailableError(f"partition {number} has no leader", code=ErrorCode.NOT_LEADER)
         address = decode_value(Leader, item).address
         if address not in self._peers:
             self._peers[address] = PeerClient(address, rng=self._rng, software="tallymark cluster move")

@@ -1,12 +1,13 @@
-"""The steps of a move.
+"""Runs the steps of a move.
 
-    copy      each partition is copied and split, and then followed, while the old cluster serves
-    switch    the old cluster is closed, the rest is split, and the new folder is made whole; then the old cluster is marked as moved
-    publish   the new folder gets its name, or its keys go to etcd first
-    end       the old cluster's processes end
+    copy      copy and split each partition, then follow its log, while the old cluster keeps running
+    switch    close the old cluster, split the remaining log, complete the new folder, and mark the old cluster as moved
+    publish   write the keys to etcd if the new cluster uses etcd, and rename the new folder to its final name
+    end       tell the old cluster's processes to exit
 
-The mark is the point of no return. Until then the old cluster serves again whatever fails, and another run begins anew. The note
-MOVED in the new folder is written just before the mark: by it another run finds a folder that has only to be published.
+Marking the old cluster as moved is the point of no return. After any earlier failure the old cluster resumes service,
+and the next run starts over. The file MOVED is written to the new folder just before the mark, so that the next run can
+recognise a folder that only needs to be published.
 """
 
 from __future__ import annotations
@@ -57,11 +58,11 @@ T = TypeVar("T")
 
 NOTE: Final = "MOVED"
 COPIES_MAX: Final = 2  # partitions that are copied at a time: each has all its cells in memory for a while
-FOLLOW_S: Final = 1.0  # between two looks at a partition's log while others are copied
+FOLLOW_S: Final = 1.0  # between two polls of a partition's log while others are copied
 NEAR_S: Final = (
-    0.5  # the switch begins after a round that has taken no longer, or hardly less than the round before
+    0.5  # the switch begins after a pass that took no longer, or hardly less than the previous pass
 )
-ROUND_S_MAX: Final = 20.0  # a switch behind such a round would refuse calls for too long
+ROUND_S_MAX: Final = 20.0  # a switch after such a slow pass would refuse calls for too long
 _GAIN: Final = 0.8
 _END_S: Final = 5.0  # for which the old cluster is told to end
 
@@ -95,14 +96,14 @@ class Outcome(NamedTuple):
 
 
 class Mover:
-    """Moves one cluster, or finishes a move that was cut off.
+    """Moves one cluster, or finishes an interrupted move.
 
     Args:
         old: the old cluster.
-        plan: the new one.
+        plan: the new cluster.
         clock: for the lease and the epochs.
         rng: for ids.
-        progress: told what is done now.
+        progress: called with a description of the current step.
     """
 
     def __init__(
@@ -153,7 +154,8 @@ class Mover:
         new_cluster.check_unused(self._plan.data_dir, "move")
         if (enclosing := enclosing_data_dir(self._plan.data_dir)) is not None:
             raise InvalidRequestError(
-                f"{self._plan.data_dir} lies in the data directory {enclosing}, and would be deleted with it: move into a folder beside it"
+                f"{self._plan.data_dir} is inside the data directory {enclosing}, and would be deleted with it: move "
+                "into a folder beside it"
             )
 
     async def _check_finished_folder(self, note: Note) -> None:
@@ -161,11 +163,11 @@ class Mover:
         is_successor = note.partition_count == self._plan.partition_count
         with contextlib.suppress(UnavailableError):
             if (await read_cluster(await self._old.coordinator())).cluster_id == note.successor:
-                raise InvalidRequestError(f"the server has moved already, and runs on {self._plan.data_dir}")
+                raise InvalidRequestError(f"the server has already moved, and runs on {self._plan.data_dir}")
             is_successor = is_successor and await self._has_moved(note.successor)
         if not is_successor:
             raise InvalidRequestError(
-                f"{self._plan.data_dir} has the data of another move, or of one that was taken back: move into a new folder"
+                f"{self._plan.data_dir} holds the data of another move, or of a move that was rolled back: move into a new folder"
             )
 
     def _lock(self, stack: contextlib.AsyncExitStack) -> None:
@@ -205,7 +207,7 @@ class Mover:
         if self._plan.coordinator is not None:
             if await self._plan.coordinator.get(CLUSTER) is not None:
                 raise InvalidRequestError(
-                    "the new coordinator has a cluster already: name a free prefix by --new-coordinator-prefix, or another etcd"
+                    "the new coordinator already has a cluster: give an unused prefix with --new-coordinator-prefix, or another etcd"
                 )
             await check_free(self._plan.coordinator, [])
         cluster, began = await self._old.patiently(self._checked_cluster)
@@ -231,8 +233,8 @@ class Mover:
         old, new = cluster.partition_count, self._plan.partition_count
         if new <= old or new % old:
             raise InvalidRequestError(
-                f"the cluster has {old} partitions, and can't move to {new}: the new number is a larger multiple of {old}, "
-                f"and at most {limits.PARTITIONS_MAX}"
+                f"the cluster has {old} partitions, and can't move to {new}: the new number must be a larger multiple "
+                f"of {old}, and at most {limits.PARTITIONS_MAX}"
             )
         await _check_nodes(coordinator)
         return cluster, (await coordinator.range(CLUSTER)).revision
@@ -256,7 +258,7 @@ class Mover:
         await _all(map(follow, self._followers))
 
     async def _come_near(self) -> None:
-        """Catch up in rounds, until the switch has little left to do. Raises ServerError where that never happens."""
+        """Catch up in passes, until the switch has little left to do. Raises ServerError where that never happens."""
         loop, before_s = asyncio.get_running_loop(), float("inf")
         while True:
             began = loop.time()
@@ -264,7 +266,7 @@ class Mover:
             round_s = loop.time() - began
             if round_s > _GAIN * before_s and round_s > ROUND_S_MAX:
                 raise ServerError(
-                    "events come about as fast as this command splits them: move when fewer come"
+                    "events arrive about as fast as this command can split them: retry the move when traffic is lower"
                 )
             if round_s <= NEAR_S or round_s > _GAIN * before_s:
                 return
@@ -366,7 +368,7 @@ def _taken_along(item: KeyValue, old_id: str, new_id: str, began: int) -> KeyVal
     """Return a key of the old cluster as the new cluster has it."""
     changed: msgspec.Struct | None = None
     if item.key.startswith(SENDERS) and (sender := decode_value(Sender, item)).cluster_id == old_id:
-        # The sender's ledger is up to date, unlike after a restore.
+        # The sender's report log is up to date, unlike after a restore.
         changed = msgspec.structs.replace(sender, cluster_id=new_id)
     elif item.key.startswith(ERASURES) and item.mod_revision > began:
         # Files were copied before the erasure had cleared them. The new stores clear them again.

@@ -1,4 +1,7 @@
-"""The switch, as the command writes it to the old cluster's coordinator; `tallymark_runtime.cluster.move_switch` has the stages."""
+"""Writes the stages of a move's switch to the old cluster's coordinator.
+
+`tallymark_runtime.cluster.move_switch` defines the stages.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from tallymark_runtime.coordinator import Compare, Coordinator, Delete, Put, Tar
 from tallymark_runtime.system.clock import Clock
 
 LEASE_TTL_S: Final = 3.0  # the old cluster serves again so long after the command's death
-DRAIN_S: Final = 0.2  # calls that are under way get so long for their answers
+DRAIN_S: Final = 0.2  # how long calls in flight get to finish
 
 
 class Closing:
@@ -34,7 +37,7 @@ class Closing:
         result = await self._coordinator.txn([self._condition], [Put(MOVE, value, lease)])
         if not result.succeeded:
             raise UnavailableError(
-                "another move is switching, or the old cluster has waited too long and serves again"
+                "another move is switching, or the old cluster timed out and resumed service"
             )
         self._condition = Compare(MOVE, Target.MOD_REVISION, "=", result.revision)
 
@@ -72,7 +75,7 @@ async def has_moved(coordinator: Coordinator, successor: str) -> bool:
         return False
     switch = decode_value(Switch, item)
     if switch.stage >= Stage.MOVED and switch.successor != successor:
-        raise InvalidRequestError(f"this cluster has moved already: its data is in {switch.data_dir}")
+        raise InvalidRequestError(f"this cluster has already moved: its data is in {switch.data_dir}")
     if switch.stage >= Stage.MOVED:
         return True
     if (

@@ -1,1 +1,1 @@
-"""`tallymark demo`: a server with example usage, of a made-up service or of a git repository."""
+"""`tallymark demo`: a server with example usage from a fictional service or a git repository."""

@@ -1,8 +1,9 @@
-"""`tallymark demo --git`: it meters a git repository's history and shows example queries.
+"""`tallymark demo --git`: meters a git repository's history and shows example queries.
 
 The demo starts its own server and loads the history through the SDK over loopback, as an application would, with
-several requests in flight. Then it sends the queries of a billing page. Every (commit, file) is an event of each
-metric, and authors are accounts. The demo compares the totals with a recount of the history before it shows them.
+several requests in flight. It then runs the queries that a billing page would run. Every (commit, file) pair is one
+event of each metric, and authors are accounts. Before it shows the totals, the demo compares them with a recount of the
+history.
 """
 
 from __future__ import annotations
@@ -312,7 +313,7 @@ class _Progress:
         if loaded.duplicates:
             text += f"; {loaded.duplicates:,} events were stored before"
         if loaded.refused:
-            text += f"; {loaded.refused:,} events refused (their time is before 1970 or ahead of now)"
+            text += f"; {loaded.refused:,} events refused (their time is before 1970 or in the future)"
         return text
 
 
@@ -440,6 +441,6 @@ def _commands(account: str) -> list[str]:
         f"usage {shown} {LINES} --period all --unit month",
         f"usage {shown} {DISTINCT} --period all",
         f"usage {shown} {COUNT} --period all --by kind",
-        f"top {COUNT} --period all",
+        f"metrics top {COUNT} --period all",
         f"events {shown} --limit 5 --json",
     ]

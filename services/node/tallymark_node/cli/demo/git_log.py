@@ -1,6 +1,6 @@
-"""A git repository's history as usage: every (commit, file) is one fact about its author.
+"""Reads a git repository's history as usage: every (commit, file) pair is one change by its author.
 
-This module reads `git log`; it knows nothing of servers. An author's account is the e-mail address.
+This module parses `git log` and knows nothing about servers. An author's account is the e-mail address.
 """
 
 from __future__ import annotations

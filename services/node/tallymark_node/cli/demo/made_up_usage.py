@@ -1,4 +1,7 @@
-"""Made-up usage of a service that sells a language model by the token: for the demo, and for the tests and pictures of the screens. Pure."""
+"""Generates usage of a fictional service that sells a language model by the token.
+
+The demo uses this data, as do the web UI's tests and screenshots. The module does no I/O.
+"""
 
 from __future__ import annotations
 

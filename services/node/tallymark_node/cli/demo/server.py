@@ -1,6 +1,6 @@
-"""The part of `tallymark demo` that doesn't depend on the usage: its server, its table of alerts, and its last lines.
+"""The part of `tallymark demo` that both demos share: the server, the table of alerts, and the closing hints.
 
-`demo_service` shows a made-up service, and `demo` a git repository's history.
+`service` shows a fictional service, and `git_history` shows a git repository's history.
 """
 
 from __future__ import annotations
@@ -65,11 +65,11 @@ async def serve(
                 return 0
             if not options.stay:
                 output.line(
-                    "The server ends with the demo. For one that stays, run `tallymark demo` in a terminal, "
+                    "The server stops when the demo ends. To keep a server running, run `tallymark demo` in a terminal, "
                     "or `tallymark dev`."
                 )
                 return outcome.status
-            output.line("Ask more, in another terminal:")
+            output.line("Try more queries in another terminal:")
             for command in outcome.commands:
                 output.line(f"  {_program()} --server {node.address} {command}")
             output.line(f"See it in a browser, {outcome.screen_content}:")
@@ -97,7 +97,7 @@ async def show_alerts(client: AsyncClient, schemas: list[MetricSchema]) -> None:
     alerts.sort(key=lambda alert: (-alert.period.start_ns, -alert.value_at_cross, alert.id))
     at_least = "at least " if len(alerts) >= ALERTS_READ_MAX else ""
     crossed = "1 threshold was crossed" if len(alerts) == 1 else f"{len(alerts):,} thresholds were crossed"
-    some = "; those of the latest months" if len(alerts) > ALERTS_SHOWN else ""
+    some = "; showing the latest months" if len(alerts) > ALERTS_SHOWN else ""
     output.table(
         ALERT_COLUMNS,
         [alert_row(alert, zones, Units(schemas, scaled=False)) for alert in alerts[:ALERTS_SHOWN]],

@@ -1,7 +1,8 @@
-"""`tallymark demo`: four months of a made-up service, with plans, limits and alerts.
+"""`tallymark demo`: four months of usage of a fictional service, with plans, limits and alerts.
 
-The service has sold plans since the start of the last month. From then on it asks for tokens by `take`, so limits refuse some requests
-and the rest of a paid plan is overage. Earlier usage is stored before the feature exists, because it would be overage otherwise.
+The service has sold plans since the start of last month. From that date it records tokens with `take`, so hard limits
+refuse some requests, and usage beyond a paid plan is overage. Earlier usage is stored before the feature is created,
+because it would otherwise count as overage.
 """
 
 from __future__ import annotations
@@ -99,8 +100,8 @@ async def fill(client: AsyncClient, now_ns: int) -> None:
     await _ingest(client, [event for _, event in events if event.metric_code != TOKENS])
     refused = sum(not answer for answer in taken)
     output.line(
-        f"{len(events) - refused:,} events of {len(ACCOUNTS)} customers are stored, and limits have refused {refused:,}. "
-        "All names and numbers are made up."
+        f"{len(events) - refused:,} events of {len(ACCOUNTS)} customers are stored, and limits refused "
+        f"{refused:,}. All names and numbers are made up."
     )
 
 
@@ -111,7 +112,7 @@ async def _check_data(client: AsyncClient) -> None:
         return
     if others := [schema.code for schema in schemas if schema.code not in git_history.CODES]:
         raise InvalidRequestError(
-            f"the data folder has metrics of its own, such as {others[0]}: give --data-dir a new folder for the made-up usage"
+            f"the data folder already has other metrics, such as {others[0]}: give --data-dir a new folder for the demo"
         )
 
 
@@ -134,7 +135,7 @@ async def _missing_events(client: AsyncClient, span: Period, now_ns: int) -> lis
 
 async def _ingest(client: AsyncClient, events: list[Event]) -> None:
     if events and (receipt := await client.ingest(events)).n_rejected:
-        raise InvalidRequestError(f"the server has rejected {receipt.n_rejected:,} of the demo's events")
+        raise InvalidRequestError(f"the server rejected {receipt.n_rejected:,} of the demo's events")
 
 
 async def _create_plans(client: AsyncClient, start_ns: int) -> None:
@@ -177,10 +178,10 @@ async def show(client: AsyncClient, now_ns: int) -> Outcome:
         status=0,
         commands=(
             "metrics list",
-            f"top {TOKENS} --period {last}",
+            f"metrics top {TOKENS} --period {last}",
             f"usage {ACCOUNTS[0]} {TOKENS} --period {last} --by model",
             f"entitlement {ACCOUNTS[0]} {FEATURE}",
-            f"export {last} --feature {FEATURE}",
+            f"bills export {last} --feature {FEATURE}",
             f"alerts {ACCOUNTS[0]}",
         ),
         screen=f"overview?metric={TOKENS}",
@@ -230,6 +231,6 @@ async def _show_limits(client: AsyncClient) -> None:
     output.table(
         ("customer", "plan", "limit", "tokens a month", "left now", "overage now", "refusals so far"),
         rows,
-        title="Limits: a soft limit bills overage, and a hard limit refuses",
+        title="Limits: a soft limit bills overage, and a hard limit refuses it",
         numbers={3, 4, 5, 6},
     )
