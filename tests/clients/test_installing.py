@@ -53,7 +53,7 @@ async def test_the_sdk_works_beside_googles_client(node, tmp_path, others):
         python,
         "-c",
         PROGRAM,
-        ROOT / "docs/sdk.md",
+        ROOT / "docs/reference/python.md",
         node.address,
         cwd=tmp_path,
         PYTHONPATH=str(ROOT / "tests/scenarios"),
