@@ -3,7 +3,7 @@
 #
 #   docker compose -f deploy/compose/compose.yaml up -d --build        (docker-compose, version 1, reads it as well)
 #
-# SDKs connect to 127.0.0.1:7001 and 127.0.0.1:7002. docs/deploy.md has the variables used here, and all settings.
+# SDKs connect to 127.0.0.1:7001 and 127.0.0.1:7002. docs/reference/deployment.md has the variables used here.
 
 x-etcd: &etcd
   image: ${ETCD_IMAGE:-quay.io/coreos/etcd:v3.6.16}
@@ -27,7 +27,7 @@ x-etcd-environment: &etcd-environment
   ETCD_INITIAL_CLUSTER_STATE: new
   ETCD_INITIAL_CLUSTER_TOKEN: tallymark
   # Every change leaves a revision behind; an hour of them is more than a watch ever goes back. Without compaction the
-  # database grows until it reaches the quota, and no store can lead: see docs/deploy.md.
+  # database grows until it reaches the quota, and no store can lead: see docs/reference/deployment.md.
   ETCD_AUTO_COMPACTION_MODE: periodic
   ETCD_AUTO_COMPACTION_RETENTION: 1h
   ETCD_QUOTA_BACKEND_BYTES: "2147483648"

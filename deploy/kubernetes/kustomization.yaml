@@ -1,4 +1,4 @@
-# A cluster with an etcd of its own. docs/kubernetes.md has the steps.
+# A cluster with an etcd of its own. docs/guides/kubernetes.md has the steps.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: tallymark

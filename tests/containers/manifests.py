@@ -9,7 +9,7 @@ from engine import ROOT
 
 KUBECTL = ROOT / ".tools" / "kubectl" / "bin" / "kubectl"
 FOLDER = ROOT / "deploy" / "kubernetes"
-PAGE = (ROOT / "docs" / "kubernetes.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/guides/kubernetes.md").read_text(encoding="utf-8")
 
 
 class Manifests:

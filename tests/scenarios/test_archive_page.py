@@ -1,4 +1,4 @@
-"""The archive is as docs/archive.md describes it: its files alone are enough to count a customer's month."""
+"""The archive is as its reference page describes it: its files alone are enough to count a customer's month."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tallymark_store.archive import merge_policy
 from tallymark_store.archive.partition_archive import PartitionArchive
 
 WAIT_S = 60.0
-PAGE = Path(__file__).parents[2] / "docs" / "archive.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/archive.md"
 START = 1_761_955_200 * 10**9  # 2025-11-01, UTC
 END = 1_764_547_200 * 10**9  # 2025-12-01
 NOVEMBER = Period(START, END)

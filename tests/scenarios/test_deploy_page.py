@@ -1,9 +1,11 @@
-"""The lines of docs/deploy.md start a cluster of plain processes that counts."""
+"""The manual's commands start clusters of plain processes that count, with and without etcd."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import re
+import shlex
 import shutil
 import signal
 import socket
@@ -16,17 +18,15 @@ from snippets import blocks_of, run_command, run_python
 from tallymark_node.config import load
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs" / "deploy.md").read_text(encoding="utf-8")
-QUICKSTART = next(
-    text for kind, text in blocks_of((ROOT / "README.md").read_text(encoding="utf-8")) if kind == "python"
-)
 READY = 6  # three stores, a gateway, a query node, an instance of the alerts role
 
 
-def shell_blocks() -> list[str]:
-    """Return the page's shell lines: those that start the processes, and the look at the cluster."""
-    section = PAGE.split("## On one machine, without containers", 1)[1].split("\n## ", 1)[0]
-    return [text for kind, text in blocks_of(section) if kind == "sh"]
+def blocks(page: str, kind: str) -> list[str]:
+    """Return a page's fenced blocks of one kind."""
+    return [text for found, text in blocks_of((ROOT / page).read_text(encoding="utf-8")) if found == kind]
+
+
+QUICKSTART = blocks("README.md", "python")[0]
 
 
 def free_ports(count: int) -> list[int]:
@@ -43,7 +43,7 @@ def free_ports(count: int) -> list[int]:
 
 def test_the_file_of_settings_is_one(tmp_path: Path) -> None:
     """The page's TOML is valid, and every key is a setting."""
-    (text,) = [text for kind, text in blocks_of(PAGE) if kind == "toml"]
+    (text,) = blocks("docs/reference/settings.md", "toml")
     file = tmp_path / "store.toml"
     file.write_text(text, encoding="utf-8")
     settings = load(file, {})
@@ -55,7 +55,7 @@ def test_the_file_of_settings_is_one(tmp_path: Path) -> None:
 async def test_a_cluster_of_plain_processes(tmp_path: Path) -> None:
     """The page's lines, with free ports, start six ready processes, and the quickstart counts."""
     assert shutil.which("etcd"), "etcd isn't there: run .ci/install-etcd"
-    starting, looking = shell_blocks()
+    starting, looking = blocks("docs/guides/run-a-cluster.md", "sh")
     clients, peers, gateway, query, alerts = free_ports(5)
     starting = starting.replace("127.0.0.1:2379", f"127.0.0.1:{clients}")
     assert "TALLYMARK_PORT=702$n" in starting
@@ -95,3 +95,53 @@ async def test_a_cluster_of_plain_processes(tmp_path: Path) -> None:
     finally:
         os.killpg(process.pid, signal.SIGKILL)
         await process.wait()
+
+
+@pytest.mark.ci
+@pytest.mark.timeout(300)
+async def test_roles_run_alone_without_etcd(tmp_path: Path) -> None:
+    """The five commands of the deployment page start a server that counts."""
+    lines = [
+        line
+        for block in blocks("docs/reference/deployment.md", "shell")
+        for line in block.splitlines()
+        if " run --role " in line
+    ]
+    assert [line.split("--role ")[1] for line in lines] == ["store", "query", "alerts", "ingest", "api"]
+    processes = []
+    store_address = ""
+    address = ""
+    try:
+        for line in lines:
+            words = shlex.split(line)
+            given = dict(word.split("=", 1) for word in words if re.match(r"TALLYMARK_\w+=", word))
+            given["TALLYMARK_PORT"] = "0"  # a free port, in a test
+            given["TALLYMARK_DATA_DIR"] = str(tmp_path / "data")
+            if "TALLYMARK_COORDINATOR" in given:
+                given["TALLYMARK_COORDINATOR"] = f"tcp://{store_address}"
+            command = words[words.index("tallymark") + 1 :]
+            process = await asyncio.create_subprocess_exec(
+                sys.executable,
+                "-m",
+                "tallymark_node.main",
+                *command,
+                env=dict(os.environ, **given),
+                stdout=asyncio.subprocess.PIPE,
+            )
+            processes.append(process)
+            assert process.stdout is not None
+            ready = (await process.stdout.readline()).decode()
+            assert ready.startswith("ready"), ready
+            if "--role api" in line:
+                break
+            address = ready.split("=", 1)[1].split()[0]
+            store_address = store_address or address
+        await run_python(QUICKSTART, address)
+        for line in blocks("docs/guides/alerts.md", "console")[0].splitlines():
+            await run_command(line.removeprefix("$ "), address, tmp_path)
+        await run_python(blocks("docs/guides/alerts.md", "python")[0], address)
+    finally:
+        for process in reversed(processes):
+            process.terminate()
+        for process in reversed(processes):
+            assert await process.wait() == 0

@@ -1,4 +1,4 @@
-"""The line of docs/move.md moves a server, and a client goes on at the same address."""
+"""The line of docs/guides/grow.md moves a server, and a client goes on at the same address."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from tallymark import AsyncClient, Event, MetricSchema
 pytestmark = pytest.mark.ci
 
 (LINE,) = [
-    text for kind, text in blocks_of((ROOT / "docs" / "move.md").read_text(encoding="utf-8")) if kind == "sh"
+    text
+    for kind, text in blocks_of((ROOT / "docs/guides/grow.md").read_text(encoding="utf-8"))
+    if kind == "sh"
 ]
 
 

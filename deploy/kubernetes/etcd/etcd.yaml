@@ -37,7 +37,7 @@ spec:
         - name: etcd
           image: quay.io/coreos/etcd:v3.6.16
           command: [etcd]
-          # Exists only while a member with an empty volume joins: see docs/kubernetes.md.
+          # Exists only while a member with an empty volume joins: see docs/reference/kubernetes.md.
           envFrom:
             - configMapRef: {name: tallymark-etcd-joining, optional: true}
           env:
@@ -52,7 +52,7 @@ spec:
                 tallymark-etcd-1=http://tallymark-etcd-1.tallymark-etcd:2380,\
                 tallymark-etcd-2=http://tallymark-etcd-2.tallymark-etcd:2380"
             - {name: ETCD_INITIAL_CLUSTER_TOKEN, value: tallymark}
-            # Without compaction the database reaches its quota, and no store can lead: see docs/deploy.md.
+            # Without compaction the database reaches its quota, and no store can lead: see docs/reference/deployment.md.
             - {name: ETCD_AUTO_COMPACTION_MODE, value: periodic}
             - {name: ETCD_AUTO_COMPACTION_RETENTION, value: 1h}
             - {name: ETCD_QUOTA_BACKEND_BYTES, value: "2147483648"}

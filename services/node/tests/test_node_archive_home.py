@@ -20,7 +20,7 @@ from tallymark_store.archive import home_keeper, merge_policy
 from .test_node_backup import METRICS, restored, send, settings_of, take, totals
 
 ALWAYS = (0, 2**62)
-PAGE = Path(__file__).parents[3] / "docs" / "archive.md"
+PAGE = Path(__file__).parents[3] / "docs/reference/archive.md"
 
 
 @pytest.fixture(autouse=True)
@@ -161,7 +161,7 @@ async def test_events_are_counted_while_the_archives_home_is_away(
 
 
 def read_by_duckdb(data: Path, home: Path, monkeypatch: pytest.MonkeyPatch) -> int:
-    """Return how many events the SQL of docs/archive.md finds."""
+    """Return how many events the SQL of docs/reference/archive.md finds."""
     monkeypatch.chdir(data)
     listed, view = (re.search(start + r".*?;\n", PAGE.read_text(), re.DOTALL) for start in (
         "SET VARIABLE files = \\(SELECT list\\(if", "CREATE VIEW events",

@@ -12,7 +12,10 @@ from tallymark_node import telemetry_page
 from tallymark_node.config import ROLES, SETTINGS, Settings, load
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE = (ROOT / "docs" / "deploy.md").read_text(encoding="utf-8")
+PAGE = "".join(
+    (ROOT / name).read_text(encoding="utf-8")
+    for name in ("docs/reference/deployment.md", "docs/guides/run-a-cluster.md")
+)
 COMPOSE = (ROOT / "deploy" / "compose" / "compose.yaml").read_text(encoding="utf-8")
 DOCKERFILE = (ROOT / "deploy" / "compose" / "Dockerfile").read_text(encoding="utf-8")
 UNITS = sorted((ROOT / "deploy" / "systemd").glob("*.service"))
@@ -64,7 +67,7 @@ def test_the_deployment_page_lists_the_variables_of_the_compose_file() -> None:
 def test_every_alert_rule_is_documented_and_uses_existing_telemetry() -> None:
     """A rule with a misspelt name would never raise an alert."""
     rules = (ROOT / "deploy" / "prometheus" / "rules.yaml").read_text(encoding="utf-8")
-    page = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/operations.md").read_text(encoding="utf-8")
     alerts = re.findall(r"- alert: (\w+)\n +expr: (.+)", rules)
     assert len(alerts) == rules.count("alert: ")
     rows = "".join(line.split("|")[1] for line in page.splitlines() if line.startswith("| `"))
@@ -147,10 +150,11 @@ def test_systemd_lets_a_store_write_to_the_documented_folders() -> None:
     """They are the data directory and the archive's folder."""
     unit = (ROOT / "deploy" / "systemd" / "tallymark@.service").read_text(encoding="utf-8")
     assert "ProtectSystem=strict" in unit
-    archive = (ROOT / "docs" / "archive.md").read_text(encoding="utf-8")
+    archive = (ROOT / "docs/reference/archive.md").read_text(encoding="utf-8")
+    settings = (ROOT / "docs/reference/settings.md").read_text(encoding="utf-8")
     folders = [
         *re.findall(r"`file://(/[^`]+)`", archive),
-        *re.findall(r'^data_dir = "([^"]+)"', PAGE, re.MULTILINE),
+        *re.findall(r'^data_dir = "([^"]+)"', settings, re.MULTILINE),
         *re.findall(r"^Environment=TALLYMARK_DATA_DIR=(.+)$", unit.replace("%i", "store"), re.MULTILINE),
     ]
     assert len(folders) >= 3

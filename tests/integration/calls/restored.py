@@ -1,6 +1,6 @@
 """The newest backup, served from another folder: whole by itself, and equal to the first server once later calls are made again.
 
-These calls are made again as "Ending a restore" in docs/operations.md says.
+These calls are made again as docs/guides/back-up-and-restore.md says.
 """
 
 import json
