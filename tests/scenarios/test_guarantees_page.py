@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs" / "guarantees.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "internals" / "guarantees.md").read_text(encoding="utf-8")
 
 
 def test_every_line_names_a_test() -> None:
