@@ -52,7 +52,11 @@ $(VENV)/.peers: pyproject.toml | $(BIN)/python
 	@echo "installing Tallymark and the clients of its peers into $(VENV)"
 	$(call install,$(VENV),-e '.[peers]')
 
-.PHONY: clients
+$(VENV)/.docs: pyproject.toml | $(BIN)/python
+	@echo "installing what builds the manual's site into $(VENV)"
+	$(call install,$(VENV),-e '.[docs]')
+
+.PHONY: clients site
 demo: $(VENV)/.server core ## meter a git repository's history, show totals, leave the server up
 	@$(BIN)/tallymark demo --git .
 
@@ -69,7 +73,7 @@ test: $(VENV)/.test etcd core ## two minutes: units, scenarios, a few seeds of e
 ci: TIER = quick,ci
 ci: check test test-ci integration ## twenty minutes: everything that must hold before a change lands; .ci/run calls it
 
-test-ci: $(VENV)/.test etcd network systemd browser node compiler core ## the tier `ci`: slower units, screens, clients, snippets, faults, released data, deliberate defects
+test-ci: $(VENV)/.test $(VENV)/.docs etcd network systemd browser node compiler core ## the tier `ci`: slower units, screens, clients, snippets, faults, released data, deliberate defects
 	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),3) --tier ci
 
 test-long: $(VENV)/.test core compiler ## every test, then new seeds until MINUTES=… are over; ONLY=… names a part
@@ -92,7 +96,7 @@ test-timed: $(VENV)/.test core
 test-part: $(VENV)/.test etcd core ## all tiers of the tests in TESTS=…
 	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),2) $(TESTS)
 
-test-tools: $(VENV)/.test etcd network systemd browser node compiler peers aarch64 clients otel pythons core ## install all that tests outside containers need
+test-tools: $(VENV)/.test $(VENV)/.docs etcd network systemd browser node compiler peers aarch64 clients otel pythons core ## install all that tests outside containers need
 
 catching-seeds: $(VENV)/.test core compiler ## note for each deliberate defect a seed that catches it, which its test tries first
 	TALLYMARK_RECORD_SEEDS=1 $(PYTEST) -n $(or $(WORKERS),2) tests/sim -k is_caught
@@ -175,7 +179,7 @@ otel: .tools/otel/.done ## install OpenTelemetry's SDKs, its OpenAI instrumentat
 	$(call install,$(@D)/python,-r tests/clients/otel/requirements.txt)
 
 .PHONY: screenshots
-screenshots: $(VENV)/.test browser core ## take the README's pictures of the screens
+screenshots: $(VENV)/.test browser core ## take the manual's pictures of the screens
 	@$(BIN)/python -m tests.screens.screenshots
 
 .PHONY: wheels
@@ -205,8 +209,13 @@ compiler: ## install the C compiler whose sanitizers watch the native core in a 
 aarch64: $(VENV)/.test ## install what compiles the native core for 64-bit ARM, and runs it here
 	@.ci/install-aarch64
 
-docs: $(VENV)/.server deploy/kubernetes/monitoring/rules.yaml ## write docs/telemetry.md from the code, and the alert rules for Kubernetes
-	$(BIN)/python -m tallymark_node.telemetry_page docs/telemetry.md
+docs: $(VENV)/.server deploy/kubernetes/monitoring/rules.yaml ## write the reference pages that follow from the code, and the alert rules for Kubernetes
+	$(BIN)/python -m tools.manual
+
+site: $(VENV)/.docs ## build the manual as a website with search, into site/
+	rm -rf site
+	$(BIN)/python -m tools.manual.site site
+	@echo "to read it: python3 -m http.server --bind 127.0.0.1 --directory site"
 
 deploy/kubernetes/monitoring/rules.yaml: deploy/prometheus/rules.yaml
 	@printf '# `make docs` writes this file from $<.\napiVersion: monitoring.coreos.com/v1\n' > $@

@@ -1,4 +1,14 @@
-"""The fenced code blocks of a page, and running them as a reader would."""
+"""The fenced code blocks of a page, and running them as a reader would.
+
+| kind of block | how it runs |
+|---|---|
+| `python`, `js` | the blocks of a page share their variables; `print(x)  # text` must print that text |
+| `console` | each line `$ tallymark …` must succeed |
+| `sh` | each line `curl …` must succeed |
+| `csv` | is saved as `november.csv` |
+
+Blocks of `python`, `js` and `sh` that follow each other directly are alternatives: the site shows them as tabs.
+"""
 
 from __future__ import annotations
 
@@ -13,23 +23,51 @@ import sys
 from pathlib import Path
 from typing import Any
 
+LANGUAGES = ("python", "js", "sh")
+_BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+_PRINTED = re.compile(r"^ *(?:print\(.*\)  #|console\.log\(.*\); //) (.*)$", re.MULTILINE)
+
 
 def blocks_of(page: str) -> list[tuple[str, str]]:
     """Return the kind and the text of every fenced block."""
-    return re.findall(r"^```(\w*)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    return _BLOCK.findall(page)
 
 
-async def run_python(source: str, address: str) -> None:
+def steps_of(page: str) -> list[dict[str, str]]:
+    """Return the steps of a page. Each has one block by its kind, or several alternatives."""
+    steps: list[dict[str, str]] = []
+    end = 0
+    for found in _BLOCK.finditer(page):
+        kind, text = found.groups()
+        is_next = steps and not page[end : found.start()].strip()
+        if is_next and kind in LANGUAGES and kind not in steps[-1] and set(steps[-1]) <= set(LANGUAGES):
+            steps[-1][kind] = text
+        else:
+            steps.append({kind: text})
+        end = found.end()
+    return steps
+
+
+def promised_output(source: str) -> list[str]:
+    """Return the lines that a snippet's comments say it prints."""
+    return _PRINTED.findall(source)
+
+
+async def run_python(source: str, address: str, names: dict[str, Any] | None = None) -> None:
     """Execute a snippet as if it stood in an async function; blocking clients and whole programs get a thread."""
     source = source.replace("localhost:7001", address)
-    code = compile(source, "README.md", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
-    names: dict[str, Any] = {}
+    code = compile(source, "snippet", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+    printed: list[str] = []
+    names = {} if names is None else names
+    names["print"] = lambda *values: printed.append(" ".join(map(str, values)))
     if "asyncio.run(" not in source and ("await" in source or "async " in source):
         result = eval(code, names)  # the result is a coroutine if the code awaits
         if result is not None:
             await result
     else:
         await asyncio.to_thread(exec, code, names)
+    if promised := promised_output(source):
+        assert printed == promised, source
 
 
 def run_curl(line: str, address: str, folder: Path = Path()) -> None:
@@ -69,3 +107,62 @@ async def run_command(line: str, address: str, folder: Path) -> None:
     )
     out, err = await process.communicate()
     assert process.returncode == 0, f"{line}\n{out.decode()}\n{err.decode()}"
+
+
+async def run_javascript(source: str, address: str, folder: Path, package: Path) -> None:
+    """Run a program that imports the JavaScript client."""
+    source = source.replace("localhost:7080", address)
+    modules = folder / "node_modules"
+    modules.mkdir(exist_ok=True)
+    if not (modules / "tallymark").exists():
+        (modules / "tallymark").symlink_to(package)
+    (folder / "snippet.mjs").write_text(source, encoding="utf-8")
+    process = await asyncio.create_subprocess_exec(
+        "node",
+        "snippet.mjs",
+        cwd=folder,
+        env=os.environ | {"NO_COLOR": "1"},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+    )
+    output = (await process.communicate())[0].decode()
+    assert (process.returncode, output.splitlines()) == (0, promised_output(source)), output
+
+
+async def run_page(page: str, language: str, node: Any, folder: Path, package: Path) -> None:
+    """Run a page from top to bottom. Of alternatives, take that of a language, or else the first."""
+    names: dict[str, Any] = {}
+    steps = [
+        (language, step[language]) if language in step else next(iter(step.items()))
+        for step in steps_of(page)
+    ]
+    python = "".join(text for kind, text in steps if kind == "python")
+    # Blocks of JavaScript run as one program, up to the next block of another kind; the lines that connect begin each program.
+    program = connecting = ""
+    try:
+        if language != "python" and python and "Client(" not in python:
+            await run_python(
+                'from tallymark import *\nclient = Client("localhost:7001").connect()', node.address, names
+            )
+        for kind, text in [*steps, ("", "")]:
+            if kind == "js":
+                program = (program or connecting) + text
+                connecting += "".join(re.findall(r"^(?:import |const client = ).*\n", text, re.MULTILINE))
+                continue
+            if program:
+                await run_javascript(program, node.api_address, folder, package)
+                program = ""
+            if kind == "python":
+                await run_python(text, node.address, names)
+            elif kind == "csv":
+                (folder / "november.csv").write_text(text, encoding="utf-8")
+            elif kind == "sh":
+                for line in filter(None, text.splitlines()):
+                    await asyncio.to_thread(run_curl, line, node.api_address, folder)
+            elif kind == "console":
+                for line in filter(None, text.splitlines()):
+                    if line != "$ tallymark dev":
+                        await run_command(line.removeprefix("$ "), node.address, folder)
+    finally:
+        if type(client := names.get("client")).__name__ == "Client":
+            await asyncio.to_thread(client.close)

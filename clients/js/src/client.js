@@ -238,7 +238,7 @@ export class Client {
 
   async* bills(account, period = "current", { groupBy = [], limit, ...others } = {}) {
     checkNone(others);
-    const query = { account: accountText(account), period, groupBy: [groupBy].flat().join(","), limit };
+    const query = { account: accountText(account), period, group_by: [groupBy].flat().join(","), limit };
     const unanswered = [];
     let cursor;
     do {

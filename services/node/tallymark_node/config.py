@@ -38,95 +38,141 @@ OTHER_VARIABLES = frozenset(
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """All settings. Sizes are in bytes, and the name of a duration includes its unit."""
+    """All settings. `make docs` writes the manual's page on settings from the comments."""
 
-    # Which node this is, and where it listens. Port 0 takes a free one.
+    # --- All roles
+    # The node's name, unique within its role. A store keeps its name for ever.
     node_id: str = "node-1"
+    # The address to listen on; `0.0.0.0` for all of the machine.
     host: str = "127.0.0.1"
+    # The port to listen on; 0 takes a free one.
     port: int = 7001
-    advertise: str = ""  # "host:port" that others use to reach this node; empty: host and port as bound
-    advertise_inside: str = ""  # "host:port" for the role api, where it can't use the applications' address
-    zone: str = ""  # stores: the zone this node is in; replicas of a partition are spread over zones
-    # The cluster's coordinator: "embedded" in the store's data directory; "tcp://host:port", the address of the store that
-    # embeds it; or "etcd://host:port,host:port,...", members of an etcd cluster.
-    coordinator: str = "embedded"
-    coordinator_prefix: str = factory.DEFAULT_PREFIX  # of the cluster's keys in etcd: one for each cluster
-    etcd_ca: str = ""  # the authority of etcd's certificates; empty: connections to etcd aren't encrypted
-    etcd_cert: str = ""  # shown to etcd
-    etcd_key: str = ""
-    etcd_user: str = ""
-    etcd_password: str = ""
-    lease_ttl_seconds: float = 2.0  # how long a silent leader keeps its partitions; etcd takes whole seconds
-    telemetry: str = ""  # "host:port" where Prometheus finds this node's telemetry; empty: there is none
-    grpc: str = ""  # "host:port" of gRPC health and administration; empty: there are none
-    poll_us: int = 300  # how long a server stays awake between requests that follow each other; 0: never
-
-    # Who may make calls, and encryption. Files are named by their paths.
-    admin_key: str = ""  # may do everything: for the first key, and for emergencies
-    admin_key_file: str = ""  # has such keys, which can be replaced while the server runs
-    cluster_secret_file: str = ""  # by which nodes know each other; the same on all nodes
-    tls_cert: str = ""  # this node's certificate, up to its authority; empty: nothing is encrypted
-    tls_key: str = ""
-    tls_ca: str = ""  # the authority that signs the nodes' certificates, and none but theirs
-    data_dir: str = "tallymark-data"
-    # How many processes `tallymark dev` runs: a number, or "auto" for one on each core. Empty: as many as the data has stores.
+    # The `host:port` at which applications and other nodes reach this node. Empty: the address it listens on.
+    advertise: str = ""
+    # The `host:port` at which the API role reaches this node, if that differs from `advertise`.
+    advertise_inside: str = ""
+    # The `host:port` of `/metrics`, `/healthz` and `/readyz`. Empty: off.
+    telemetry: str = ""
+    # The `host:port` of gRPC health checks and cluster administration. Empty: off.
+    grpc: str = ""
+    # How long a busy server polls for the next request instead of sleeping, up to 10,000. Polling spends CPU for lower
+    # latency; 0 turns it off.
+    poll_us: int = 300
+    # How many processes `tallymark dev` runs: a number, or `auto` for one per core. Empty: as many as the data folder has
+    # stores.
     processes: str = ""
 
-    # The cluster's constants, fixed when its first store starts.
+    # --- Cluster
+    # `etcd://host:port,…`. Without etcd: `embedded` in one store, and `tcp://host:port` of that store on all other nodes.
+    coordinator: str = "embedded"
+    # The prefix of the cluster's keys in etcd, so that clusters can share one etcd.
+    coordinator_prefix: str = factory.DEFAULT_PREFIX
+    # The number of partitions. It is fixed at the cluster's first start; `tallymark cluster move` raises it.
     partition_count: int = 4
-    replication_factor: int = 1  # replicas of each partition; 3 where etcd coordinates and nothing is set
+    # The number of replicas of each partition. With etcd the default is 3.
+    replication_factor: int = 1
+    # How long event ids are remembered. It is fixed at the cluster's first start.
+    dedup_window_seconds: int = limits.DEDUP_WINDOW_NS // 10**9
+    # How soon a silent leader is replaced. With etcd: whole seconds, at least 2.
+    lease_ttl_seconds: float = 2.0
+    # The file of the authority that signed etcd's certificates. Empty: connections to etcd aren't encrypted.
+    etcd_ca: str = ""
+    # The file of this node's client certificate for etcd.
+    etcd_cert: str = ""
+    # The file of that certificate's private key.
+    etcd_key: str = ""
+    # An etcd user who may read and write the cluster's prefix.
+    etcd_user: str = ""
+    # The password of `etcd_user`.
+    etcd_password: str = ""
 
-    # Store.
+    # --- Security
+    # A key with all rights, for creating the first key and for emergencies.
+    admin_key: str = ""
+    # A file of such keys, which can be replaced while the node runs.
+    admin_key_file: str = ""
+    # A file with the secret by which nodes recognise each other: at least 24 characters, the same on all nodes.
+    cluster_secret_file: str = ""
+    # The file of this node's certificate chain. Empty: nothing is encrypted.
+    tls_cert: str = ""
+    # The file of that certificate's private key.
+    tls_key: str = ""
+    # The file of the authority that signs the nodes' certificates, and no others.
+    tls_ca: str = ""
+
+    # --- Stores
+    # The folder of all data.
+    data_dir: str = "tallymark-data"
+    # The store's failure zone. The replicas of a partition are spread over zones.
+    zone: str = ""
+    # Memory for totals, event ids and alerts; the rest spills to disk. 0: half of the machine or container; -1: no limit. Set
+    # it for each of several stores on one machine.
+    memory_bytes: int = 0
+    # How many account names the cluster registers.
+    account_names_max: int = 10_000_000
+    # The size of a log file. The first two files of a new log have at most 4 and 16 MiB.
     wal_segment_bytes: int = 64 * 1024 * 1024
-    log_bytes_max: int = 0  # 0: as much as the disk holds
+    # The log size above which writes are refused. 0: as much as the disk holds.
+    log_bytes_max: int = 0
+    # The time between checkpoints.
     checkpoint_interval_seconds: float = 60.0
-    checkpoint_events: int = 5_000_000  # or after so many events
-    # "on": events are kept as Parquet files in the data directory, and the log is dropped below what they and the
-    # checkpoints hold; "off", or empty: the log is kept whole, and grows for ever.
+    # The number of events after which a partition gets a checkpoint, or its number of cells in memory if that is more.
+    checkpoint_events: int = 5_000_000
+    # `on` keeps raw events as Parquet files, and trims the log. With `off` the log grows for ever, or until the first
+    # erasure.
     archive: str = "on"
-    archive_events: int = 500_000  # a partition is archived when it has so many new events
-    archive_interval_seconds: float = 300.0  # or after so long
-    # Where final files of the archive go, which are never merged again: a folder, or a URL such as "s3://bucket/folder".
-    # Empty: they stay in the data directory.
+    # The number of new events after which a partition is archived.
+    archive_events: int = 500_000
+    # The time after which a partition is archived anyway.
+    archive_interval_seconds: float = 300.0
+    # Remote storage for finished archive files: a folder, or a URL such as `s3://bucket/folder`. Empty: they stay in
+    # `data_dir`.
     archive_url: str = ""
-    archive_cache_bytes: int = 8 * 1024**3  # so much of the final files is kept in the data directory as well
-    # While a store is busy, archiving waits until so much log has gathered, or a quarter of log_bytes_max; 0: archiving never
+    # The size of the local cache of files at `archive_url`.
+    archive_cache_bytes: int = 8 * 1024**3
+    # How much log may wait for archiving while the store is busy, at most a quarter of `log_bytes_max`. 0: archiving never
     # waits.
     archive_lag_bytes_max: int = 2 * 1024**3
-    # Where gateways list the numbers of erased accounts, which `tallymark cluster restore` erases again: a folder, or a URL such as
-    # "s3://bucket/folder". Empty: no list is kept.
-    erasure_list: str = ""
-    # Memory for data that can also lie on disk: cells and sets, remembered event ids, alert records. 0: half of the memory of
-    # the machine or container; -1: no limit.
-    memory_bytes: int = 0
-    dedup_window_seconds: int = limits.DEDUP_WINDOW_NS // 10**9  # a constant of the cluster, too
-    account_names_max: int = 10_000_000  # names of accounts in the cluster
 
-    # Ingest.
-    close_after_days: int = 0  # so many days after their end, bills are closed; 0: only by hand
+    # --- Gateways
+    # Close each bill this many days after its end. 0: only by hand.
+    close_after_days: int = 0
+    # A folder or bucket that gets the numbers of erased accounts, so that a restore erases them again. Empty: no list.
+    erasure_list: str = ""
+    # How many bytes of requests a gateway holds before it applies back-pressure.
     pending_bytes_max: int = 64 * 1024 * 1024
+    # The longest time that a request waits to be batched with others.
     coalesce_ms: float = 20.0
-    # "host:port" that Unimeter's clients are told, at most 23 bytes; empty: `advertise`, or the address by which they have come.
+    # The `host:port` that Unimeter's clients are told, at most 23 bytes. Empty: `advertise`, or the address that they
+    # connected to.
     unimeter_address: str = ""
-    # How Unimeter's clients get lists of metrics and alerts. "bare": as its Python client reads them; "counted": behind their
-    # number, as its server writes them.
+    # The format of lists for those clients: `bare` as Unimeter's Python client reads them, or `counted` as its server writes
+    # them.
     unimeter_lists: str = "bare"
 
-    # API. The port is that of `tallymark dev`, or a free one where it is taken; the role api alone listens on `port`.
+    # --- API
+    # The HTTP port of `tallymark dev`, which takes a free one if this is in use. The role `api` listens on `port`.
     api_port: int = 7080
-    api_hosts: str = ""  # names of this server in URLs, with commas; localhost and IP addresses need none
-    # Sites that may show a customer's page in a frame: https://app.example.com, with commas.
+    # The host names that requests may use, separated by commas. `localhost` and IP addresses are always allowed.
+    api_hosts: str = ""
+    # Sites that may show the customer page in an iframe, such as `https://app.example.com`, separated by commas.
     api_frames: str = ""
-    api_origins: str = ""  # sites whose pages may read with customer tokens, in the same form
-    api_brand_color: str = ""  # of the bars on a customer's page: #0b57d0
-    api_brand_logo: str = ""  # a PNG, JPEG or SVG file, shown at the top of a customer's page
+    # Sites whose pages may read with customer tokens, in the same form.
+    api_origins: str = ""
+    # The colour of the bars on the customer page, such as `#0b57d0`.
+    api_brand_color: str = ""
+    # A PNG, JPEG or SVG file for the top of the customer page.
+    api_brand_logo: str = ""
 
-    # Alerts.
-    webhook_allow_private: bool = False  # deliver to private, loopback and link-local addresses, too
-    webhook_retry_s: float = limits.WEBHOOK_RETRY_FIRST_S  # from the first attempt to the second
-    sender_interval_s: float = limits.SENDER_INTERVAL_S  # between two polls for usage to report
+    # --- Alerts
+    # Allow webhooks and senders to reach private, loopback and link-local addresses.
+    webhook_allow_private: bool = False
+    # The time before a failed delivery is first retried. It doubles with each attempt, up to four hours.
+    webhook_retry_s: float = limits.WEBHOOK_RETRY_FIRST_S
+    # How often a sender polls for usage to report.
+    sender_interval_s: float = limits.SENDER_INTERVAL_S
 
-    # No setting: the names of the settings that the user has set to their defaults.
+    # Not a setting: the names of the settings that the user has explicitly set to their defaults.
     given_defaults: frozenset[str] = frozenset()
 
     def is_set(self, name: str) -> bool:

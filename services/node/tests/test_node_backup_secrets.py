@@ -89,3 +89,9 @@ async def test_the_commands_encrypt_secrets_with_the_clusters_own(tmp_path: Path
         async with dev.running(restored) as node, AsyncClient([node.address]) as client:
             assert (len(await client.senders.list()), len(await client.webhooks.list())) == (count, count)
             assert "calls" in {metric.code for metric in await client.metrics.list()}
+
+
+def test_a_secret_that_a_release_has_encrypted_can_be_read() -> None:
+    stored = b"\xc1sealed" + bytes.fromhex("20da04660da8cd8e1d866fba8a52f859d24e0b03c8d226")
+    [item] = encryption.unseal([KeyValue(b"webhooks/1", stored, 1, 1, 1)], ["a secret"], "cluster-1")
+    assert item.value == b"whsec_1"

@@ -29,7 +29,7 @@ def with_region(rows, regions=("eu", "us")):
 def test_a_column_more_is_no_further_usage(tally, tmp_path, is_newest_first):
     """The first export lacked the dimension. New rows have it."""
     metric = f"gained.{is_newest_first}"
-    tally("metrics", "create", metric, "--agg", "sum", "-d", "region", "-d", "plan")
+    tally("metrics", "create", metric, "--agg", "sum", "--period", "calendar", "-d", "region", "-d", "plan")
     path = tmp_path / "usage.csv"
     path.write_text("\n".join(["customer,day,calls", *DAYS[:12], ""]))
     loaded(tally, path, "--metric", metric, "--value", "calls")
@@ -58,7 +58,7 @@ def test_a_column_less_is_no_further_usage(tally, tmp_path):
 
 def test_usage_that_only_resembles_other_usage_counts(tally, tmp_path):
     """Two systems report to one metric, and one of them knows no region. A few of their events are alike, and the command names them."""
-    tally("metrics", "create", "alike", "--agg", "sum", "-d", "region")
+    tally("metrics", "create", "alike", "--agg", "sum", "--period", "calendar", "-d", "region")
     path = tmp_path / "usage.csv"
     path.write_text("\n".join(["customer,day,calls", *DAYS, ""]))
     loaded(tally, path, "--metric", "alike", "--value", "calls")
@@ -76,7 +76,7 @@ def test_equal_rows_count_once_in_any_order(tally, tmp_path):
     """Though some loads knew them by a column of ids, and some by what they say."""
     header = "id,customer,day,calls"
     rows = [f"x{n},7,2026-12-01,5" for n in range(6)]
-    tally("metrics", "create", "sorted", "--agg", "sum")
+    tally("metrics", "create", "sorted", "--agg", "sum", "--period", "calendar")
     path = tmp_path / "usage.csv"
     for chosen, options in (
         (rows[:2], []),
@@ -97,7 +97,7 @@ def test_a_growing_file_counts_once_however_it_is_loaded(tally, tmp_path, seed):
     """Its rows come in any order, some are equal, and each load knows them in another way."""
     chance = random.Random(seed)
     metric = f"grown.{seed}"
-    tally("metrics", "create", metric, "--agg", "sum")
+    tally("metrics", "create", metric, "--agg", "sum", "--period", "calendar")
     path = tmp_path / "usage.csv"
     rows: list[str] = []
     for _ in range(6):
@@ -114,7 +114,7 @@ def test_a_growing_file_counts_once_however_it_is_loaded(tally, tmp_path, seed):
 
 def test_a_corrected_row_that_a_program_sent_as_well_counts_once(tally, server, tmp_path):
     """The load counts already, so nobody compares it with the metric again. Without a common id, the command names the row."""
-    tally("metrics", "create", "both", "--agg", "sum")
+    tally("metrics", "create", "both", "--agg", "sum", "--period", "calendar")
     path = tmp_path / "both.csv"
     path.write_text(
         "id,customer,at,calls\nr1,acme,2026-12-01T10:00Z,5\nr2,acme,2026-12-01T11:00Z,x\nr3,acme,2026-12-01T12:00Z,x\n"

@@ -32,7 +32,7 @@ def test_a_file_is_shown_before_it_counts(tally, tmp_path):
     assert "sheet: the sum of Menge, to be created" in shown
     assert "Müller" in shown
     assert "1,234.5" in shown
-    assert "left out: 1 rows with the sum of others" in shown
+    assert "left out: 1 row with the sum of others" in shown
     assert "no metric" in tally("usage", "Müller", "sheet", status=1).stderr
     look = loaded(tally, path, "--dry-run")
     assert look["metrics"]["sheet"]["months"]["2026-11"] == {"events": 1, "total": "1234.5"}

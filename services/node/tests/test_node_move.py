@@ -9,6 +9,7 @@ import os
 import random
 import socket
 import time
+from itertools import chain
 from pathlib import Path
 from unittest import mock
 
@@ -59,6 +60,7 @@ from tallymark_runtime.network.peer import PeerClient
 from tallymark_runtime.system.clock import RealClock
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.fold.schemas import ROLE_OVERAGE
+from tallymark_store.fold.spilled_copies import spilled_copies
 
 from .test_node_erasures import BEGIN, KEY, METER, StripeAccount, StripeServer, found_in, until
 
@@ -208,9 +210,12 @@ async def act(client: AsyncClient, rng: random.Random, step: int) -> object:
 
 def usage_cells(fold) -> int:
     """Return the number of cells without those of overage: the day on which a recount posts a difference depends on when it runs."""
-    cells = fold.state.arrays.cells[: fold.state.counters[Counters.CELLS], Cell.KEY]
     overage = [slot for slot in range(fold.schemas.count) if fold.schemas.role_of(slot) == ROLE_OVERAGE]
-    return fold.state.cell_count - int(np.isin(cells & 0xFFFFFFFF, overage).sum())
+    count = fold.state.cell_count
+    for state in chain([fold.state.arrays], spilled_copies(fold)):
+        cells = state.cells[: state.counters[Counters.CELLS], Cell.KEY]
+        count -= int(np.isin(cells & 0xFFFFFFFF, overage).sum())
+    return count
 
 
 async def answers(client: AsyncClient) -> dict[object, object]:

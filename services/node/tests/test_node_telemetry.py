@@ -13,16 +13,16 @@ import signal
 import subprocess
 import sys
 import time
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from prometheus_client.openmetrics.exposition import generate_latest as openmetrics_text
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as openmetrics_families
 from prometheus_client.parser import text_string_to_metric_families
+from tools.manual import telemetry as telemetry_page
 
 from tallymark import AggType, AsyncClient, Event, MetricSchema, NotFoundError, current_month
-from tallymark_node import dev, run, telemetry_page
+from tallymark_node import dev, run
 from tallymark_node.cli.launcher import until
 from tallymark_node.config import Settings
 from tallymark_node.health import READY, check
@@ -41,7 +41,6 @@ from tallymark_runtime.system.randomness import new_random
 pytestmark = pytest.mark.ci
 
 WAIT_S = 60.0  # longest wait for any condition, on a busy machine
-PAGE = Path(__file__).parents[3] / "docs" / "telemetry.md"
 
 
 def _settings(tmp_path, **others):
@@ -427,11 +426,6 @@ def _declared():
     found = {family.name: family for family in telemetry_page.families()}
     assert len(found) == len(list(telemetry_page.families())) > 100
     return found
-
-
-def test_the_telemetry_page_matches_the_code():
-    """`make docs` generates the page."""
-    assert PAGE.read_text(encoding="utf-8") == telemetry_page.page(), "run `make docs`"
 
 
 def test_telemetry_names_follow_the_rules():

@@ -1,4 +1,4 @@
-"""An account under a feature with books, in plain Python: the rules of docs/plans.md for accounts without a billing day, in UTC.
+"""An account under a feature with books, in plain Python: the rules of docs/reference/features.md for accounts without a billing day, in UTC.
 
 The model keeps every window for ever, and looks at the marks at every instant at which a window or a grant begins or ends.
 """

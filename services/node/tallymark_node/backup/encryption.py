@@ -82,5 +82,5 @@ def without(items: list[KeyValue]) -> list[KeyValue]:
 
 
 def _cipher(secret: str, cluster_id: str) -> AESSIV:
-    salt = f"tallymark cluster backup {cluster_id}".encode()
+    salt = f"tallymark backup {cluster_id}".encode()  # part of the format of backups
     return AESSIV(hashlib.scrypt(secret.encode(), salt=salt, n=2**14, r=8, p=1, dklen=_KEY_BYTES))

@@ -63,7 +63,7 @@ def show_plan(name: str, table: Table, plan: FilePlan, look: FilePreview, zone: 
             numbers={3},
         )
     for reason, count in look.left_out.items():
-        output.line(f"left out: {count:,} {reason}")
+        output.line(f"left out: {count:,} {reason if count != 1 else reason.replace('s ', ' ', 1)}")
     if look.equal:
         output.line(
             f"equal: {_counted(look.equal, 'event')} identical to an earlier event in the file, each counted "

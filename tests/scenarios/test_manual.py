@@ -1,0 +1,153 @@
+"""The manual and the README: every snippet runs, every command exists, and the generated pages are current."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shlex
+import tarfile
+from pathlib import Path
+
+import click
+import pytest
+from snippets import LANGUAGES, blocks_of, run_page, steps_of
+from tools.manual import site
+from tools.manual.pages import generated
+
+import tallymark
+from tallymark_node import dev
+from tallymark_node.config import SETTINGS, Settings
+from tallymark_node.main import cli
+
+ROOT = Path(__file__).resolve().parents[2]
+PAGES = {
+    str(path.relative_to(ROOT)).removeprefix("docs/"): path.read_text(encoding="utf-8")
+    for path in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+}
+# The snippets of these pages need more than a server, and have tests of their own.
+TESTED_ELSEWHERE = {
+    "guides/run-a-cluster.md": "tests/scenarios/test_deploy_page.py",
+    "guides/grow.md": "tests/scenarios/test_move_page.py",
+    "guides/kubernetes.md": "tests/containers/manifests.py",
+    "guides/opentelemetry.md": "tests/clients/test_opentelemetry.py",
+    "reference/javascript.md": "tests/clients/test_javascript.py",
+    "reference/webhooks.md": "services/alerts/tests/test_alerts_webhook_end_to_end.py",
+}
+
+
+def languages_of(page: str) -> list[str]:
+    """Return the languages in which a page can be followed; none if it has nothing to run."""
+    steps = steps_of(page)
+    alternatives = [kind for kind in LANGUAGES if any(kind in step and len(step) > 1 for step in steps)]
+    return alternatives or ["python"] * any(set(step) & {*LANGUAGES, "console"} for step in steps)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("name", "language"),
+    [
+        (name, kind)
+        for name, page in PAGES.items()
+        if name not in TESTED_ELSEWHERE
+        for kind in languages_of(page)
+    ],
+)
+async def test_every_snippet_runs(
+    name: str, language: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    async with dev.running(Settings(port=0, data_dir=str(tmp_path / "data"))) as node:
+        await asyncio.wait_for(run_page(PAGES[name], language, node, tmp_path, ROOT / "clients/js"), 120)
+
+
+@pytest.mark.parametrize(("name", "test"), TESTED_ELSEWHERE.items())
+def test_other_pages_have_their_own_tests(name: str, test: str) -> None:
+    assert name in (ROOT / test).read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize("name", [name for name in PAGES if name != "guides/upgrade.md"])
+def test_commands_have_their_present_names_and_options(name: str) -> None:
+    """This covers commands in sentences, too, and blocks that no test can run."""
+    page = PAGES[name]
+    lines = re.findall(r"`(tallymark [a-z][^`]*)`", re.sub(r"```.*?```", "", page, flags=re.DOTALL))
+    for kind, text in blocks_of(page):
+        if kind in {"console", "shell", "sh"}:
+            lines += re.findall(r"(?:^|\$ |&& |=\S+ |-- )(tallymark [a-z][^&\n']*)", text, re.MULTILINE)
+    for line in lines:
+        command, words = cli, shlex.split(line)[1:]
+        if words[0] == "bench":
+            continue
+        while isinstance(command, click.Group) and words and not words[0].startswith("-"):
+            assert words[0] in command.commands, line
+            command = command.commands[words.pop(0)]
+            assert not command.hidden, line
+        known = {name for one in command.params for name in (*one.opts, *one.secondary_opts)} | {"--help"}
+        assert {word for word in words if re.match(r"--\w", word)} <= known, line
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_named_files_and_make_targets_exist(name: str) -> None:
+    makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
+    for target in re.findall(r"(?:`|^)make ([\w-]+)(?=[ `\n])", PAGES[name]):
+        assert re.search(rf"^{target}:", makefile, re.MULTILINE), target
+    for path in re.findall(
+        r"`((?:libs|services|tests|examples|clients|deploy|benchmarks)/[\w./@-]*)`", PAGES[name]
+    ):
+        assert (ROOT / path).exists() or path == "deploy/production/", path
+
+
+def test_links_of_the_top_pages_lead_somewhere() -> None:
+    """`make site` checks the links within the manual."""
+    for page in [*ROOT.glob("*.md"), ROOT / "benchmarks/README.md"]:
+        for link in re.findall(r"\]\(([^)#:]+)[)#]", page.read_text(encoding="utf-8")):
+            assert (page.parent / link).exists(), f"{page.name}: {link}"
+
+
+def test_the_first_pages_stay_short() -> None:
+    assert len(PAGES["README.md"].splitlines()) <= 100
+    assert (
+        sum(len(page.split()) for name, page in PAGES.items() if name.startswith(("start/", "guides/")))
+        <= 15_000
+    )
+
+
+@pytest.mark.ci
+def test_generated_pages_are_current() -> None:
+    for name, text in generated().items():
+        assert PAGES[f"reference/{name}"] == text, "run `make docs`"
+
+
+def test_every_setting_and_every_name_of_the_sdk_is_described() -> None:
+    described = re.findall(r"^\| `(\w+)` \|[^|]*\| .{10,} \|$", PAGES["reference/settings.md"], re.MULTILINE)
+    assert sorted(described) == sorted(SETTINGS)
+    assert set(tallymark.__all__) <= set(re.findall(r"\w+", PAGES["reference/python-api.md"]))
+    assert set(re.findall(r"rejected `(\w+)`", PAGES["reference/limits.md"])) <= set(
+        tallymark.Reason.__members__
+    )
+
+
+@pytest.mark.ci
+def test_the_site_has_no_broken_link_and_loads_nothing_from_other_hosts(tmp_path: Path) -> None:
+    site.build(tmp_path)
+    for page in tmp_path.rglob("*.html"):
+        assert not re.findall(
+            r"<(?:script|link|img|iframe)\b[^>]*(?:src|href)=\"(?:https?:)?//", page.read_text()
+        ), page
+    assert ">JavaScript</label>" in (tmp_path / "start/quickstart.html").read_text()
+    assert "prepaid" in (tmp_path / "search.json").read_text()
+    listed = re.findall(r"\]\((.*)\)", (tmp_path / "llms.txt").read_text())
+    assert set(listed) == {name for name in PAGES if "/" in name and not name.startswith("internals/adr/0")}
+    assert all((tmp_path / name).exists() for name in listed)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("page", ["README", "sdk"])
+@pytest.mark.parametrize("release", ["b82e97c", "f14e689", "9ef5689"])
+async def test_snippets_of_releases_run_unchanged(release: str, page: str, tmp_path: Path) -> None:
+    with tarfile.open(ROOT / "tests/integration/released/pages.tar.xz") as stored:
+        text = stored.extractfile(f"{release}-{page}.md").read().decode()
+    (tmp_path / "usage.csv").write_text(
+        "customer,at,route\n7,2026-01-31T10:00:00Z,/users\n8,2026-01-31T10:00:01Z,/jobs\n"
+    )
+    async with dev.running(Settings(port=0, data_dir=str(tmp_path / "data"))) as node:
+        await run_page(text, "python", node, tmp_path, ROOT / "clients/js")

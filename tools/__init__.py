@@ -1,0 +1,1 @@
+"""Programs for developing Tallymark. They aren't installed with it."""

@@ -1,0 +1,1 @@
+"""Generates the reference pages that follow from the code (`make docs`), and builds the site (`make site`)."""

@@ -1,0 +1,53 @@
+"""The page on the `tallymark` command, from its help texts."""
+
+import inspect
+from collections.abc import Iterator
+
+import click
+
+from tallymark_node.cli.tree import examples_of, visible_commands
+from tallymark_node.main import cli
+from tools.manual.markdown import table
+
+_HEAD = """\
+# Command
+
+`tallymark` runs servers and talks to them. It reads a [key](access.md) from `TALLYMARK_KEY`, and a certificate authority from `TALLYMARK_CA`.
+
+| exit status | meaning |
+|---|---|
+| 0 | done |
+| 1 | done in part, or refused by the server |
+| 2 | the command line is wrong |
+| 3 | no server answers |
+| 4 | a backup or an erasure is incomplete |
+
+With `--json`, a command prints JSON documents with all rows. If `--limit` leaves rows out, standard error gets `{"more": true, …}`. Numbers that can
+exceed 2^53 also come as text, such as `total_text` beside `total`.
+
+For tab completion, add `eval "$(tallymark --completion bash)"` to your shell's startup file; `zsh` and `fish` work, too.
+
+These options may stand before or after the name of any command:"""
+
+
+def _options(command: click.Command) -> Iterator[str]:
+    context = click.Context(command)
+    records = [one.get_help_record(context) for one in command.params if isinstance(one, click.Option)]
+    if rows := [(f"`{record[0]}`", record[1].replace("[", "\\[")) for record in records if record]:
+        yield table(("option", "meaning"), rows)
+
+
+def page() -> Iterator[str]:
+    """Yield the page's blocks."""
+    yield _HEAD
+    yield from _options(cli)
+    for path, command in visible_commands(cli):
+        if command is cli:
+            continue
+        yield f"{'#' * len(path.split())} {path.removeprefix('tallymark ')}"
+        if not isinstance(command, click.Group):
+            yield f"```text\n{path} {' '.join(command.collect_usage_pieces(click.Context(command)))}\n```"
+        yield inspect.cleandoc(command.help or "").replace("\b\n", "")
+        if not isinstance(command, click.Group):
+            yield from _options(command)
+            yield "```shell\n" + "\n".join(examples_of(path, command)) + "\n```"

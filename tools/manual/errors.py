@@ -1,0 +1,31 @@
+"""The page on errors, from the SDK's exceptions and the codes of the protocol."""
+
+import inspect
+from collections.abc import Iterator
+
+import tallymark
+from tallymark_protocol.errors import ErrorCode, Reason
+from tools.manual.markdown import fields_of, table
+
+
+def page() -> Iterator[str]:
+    """Yield the page's blocks."""
+    yield "# Errors"
+    yield (
+        "A failed call has an error code. A rejected event has a reason, and the other events of its call are stored. "
+        "[HTTP](http.md) and the command write both in lower case."
+    )
+    yield "## Exceptions of the Python SDK"
+    kinds = [getattr(tallymark, name) for name in tallymark.__all__]
+    errors = [kind for kind in kinds if isinstance(kind, type) and issubclass(kind, Exception)]
+    rows = [
+        (f"`{kind.__name__}`", f"`{kind.__mro__[1].__name__}`", (inspect.getdoc(kind) or "").split("\n\n")[0])
+        for kind in sorted(errors, key=lambda kind: len(kind.__mro__))
+    ]
+    yield table(("exception", "subclass of", "meaning"), rows)
+    for title, codes in (("Error codes", ErrorCode), ("Reasons for rejected events", Reason)):
+        yield f"## {title}"
+        yield table(
+            ("name", "number", "meaning"),
+            [(f"`{one.name}`", one.value, one.comment) for one in fields_of(codes)],
+        )
