@@ -67,7 +67,7 @@ async def run_python(source: str, address: str, names: dict[str, Any] | None = N
     else:
         await asyncio.to_thread(exec, code, names)
     if promised := promised_output(source):
-        assert printed == promised, source
+        assert printed == promised, f"{source}\nprinted {printed}"
 
 
 def run_curl(line: str, address: str, folder: Path = Path()) -> None:
@@ -161,7 +161,7 @@ async def run_page(page: str, language: str, node: Any, folder: Path, package: P
                     await asyncio.to_thread(run_curl, line, node.api_address, folder)
             elif kind == "console":
                 for line in filter(None, text.splitlines()):
-                    if line != "$ tallymark dev":
+                    if line != "$ tallymark dev" and " run --role " not in line:  # those start servers
                         await run_command(line.removeprefix("$ "), node.address, folder)
     finally:
         if type(client := names.get("client")).__name__ == "Client":

@@ -144,5 +144,5 @@ async def test_the_check_finds_flaws():
 async def test_the_screenshots_of_the_readme_can_be_taken(tmp_path):
     await screenshots.take(tmp_path)
     assert {path.name for path in tmp_path.glob("*.png")} == {
-        path.name for path in screenshots.FOLDER.iterdir()
+        path.name for path in screenshots.FOLDER.glob("*.png")
     }

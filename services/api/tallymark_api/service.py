@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import gzip
 import logging
 import math
 import socket
@@ -227,7 +228,7 @@ class ApiService:
         try:
             page = self._pages.get(request.path)
             if page is not None and request.method in {"GET", "HEAD"}:
-                return _page(*page)
+                return _page(*page, "gzip" in request.headers.get("Accept-Encoding", ""))
             headers |= self._origins.checked(request)
             if request.method == "OPTIONS" and headers:
                 return web.Response(status=204, headers=headers)
@@ -310,12 +311,18 @@ def _error(found: Problem, request: web.BaseRequest) -> tuple[str, bytes]:
     return "application/problem+json", msgspec.json.encode(found) + b"\n"
 
 
-def _page(content_type: str, body: bytes, security: str) -> web.Response:
+_compressed: Final = functools.cache(gzip.compress)  # the pages are few, and never change
+
+
+def _page(content_type: str, body: bytes, security: str, accepts_gzip: bool) -> web.Response:
     headers = {
         "Content-Type": f"{content_type}; charset=utf-8",
         "Content-Security-Policy": security,
         "Cache-Control": "no-cache",
         "Referrer-Policy": "no-referrer",
         "X-Content-Type-Options": "nosniff",
+        "Vary": "Accept-Encoding",
     }
+    if accepts_gzip:
+        body, headers["Content-Encoding"] = _compressed(body), "gzip"
     return web.Response(body=body, headers=headers)

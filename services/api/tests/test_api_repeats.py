@@ -82,6 +82,7 @@ REQUESTS = [
         "/v1/metrics/gb/adjustments/settle",
         {"ids": [], "invoice": "7"},
     ),
+    ("POST /v1/bills/close", "", {"month": "2026-01"}),
     ("POST /v1/joins", "", {"account": "acme", "into": 5}),
     ("POST /v1/joins/separate", "", {"account": "acme"}),
     ("POST /v1/files", "/v1/files?metric=gb&load=aws&replace=true", b"customer,at,gb\nacme,2026-11-01,5\n"),

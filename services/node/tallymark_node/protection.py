@@ -20,7 +20,7 @@ from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.values.keys import SECRET_BYTES, key_of
 from tallymark_runtime.auth.access import Access, Guard, KeyCatalog, check_cluster_secret
 from tallymark_runtime.coordinator import Coordinator
-from tallymark_runtime.network.tls import LOOK_S, CertificateFiles, node_context, server_context
+from tallymark_runtime.network.tls import POLL_S, CertificateFiles, node_context, server_context
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.randomness import secret_bytes
 from tallymark_runtime.system.secret_files import SecretFile
@@ -99,7 +99,7 @@ class Protection:
     async def keep_new(self) -> None:
         """Look at the files of certificates, secrets and keys now and then, for ever, and use what is new."""
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             self.renew()
 
     def renew(self) -> None:

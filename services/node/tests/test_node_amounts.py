@@ -16,6 +16,7 @@ import pytest
 from tallymark import (
     AggType,
     AlertThreshold,
+    AsyncClient,
     Client,
     DimensionFilter,
     Event,
@@ -446,6 +447,18 @@ def test_levels_that_are_set_at_the_same_time_never_add_up(client, create, code)
         )
     found = client.series(1, code, Period(START, START + 6 * HOUR), unit="hour")
     assert [value.total for _, value in found] == [100, 101, 102, 103, 104, 105]
+
+
+def test_a_level_without_a_time_is_timed_by_the_leader(server, create, code, monkeypatch):
+    """The client's estimate of the server's time is ahead by the time that connecting took."""
+    create()
+    with Client([server]) as client:
+        monkeypatch.setattr(AsyncClient, "_server_ns", lambda _: time.time_ns() + 60 * 10**9)
+        client.set_level(1, code, 5)
+        assert client.query_realtime(1, code).amount == 5
+        client.ingest([Event(1, code, 2)])
+        assert client.set_level(1, code, 10) == 3
+        assert client.query_realtime(1, code).amount == 10
 
 
 def test_a_level_is_corrected_by_a_level(client, create, code):

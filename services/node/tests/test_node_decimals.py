@@ -61,4 +61,4 @@ def test_programs_say_later_what_their_numbers_mean(server, tally):
         client.ingest(Event("acme", "scaled", 1_500_000, NOON, id="a"))
     tally("metrics", "update", "scaled", "--decimals", 6)
     assert total(tally, "scaled") == ["1.5"]
-    assert "they are 6 already" in tally("metrics", "update", "scaled", "--decimals", 9, status=2).stderr
+    assert "it is already 6" in tally("metrics", "update", "scaled", "--decimals", 9, status=2).stderr

@@ -507,22 +507,22 @@ def test_credits_move_once_and_their_rest_moves_back(client, code, old, new):
 
 
 def test_corrected_usage_of_a_joined_account_is_paid_once(client, code, old, new):
-    """The used part of a moved grant pays for an amended event, and for the event that a revert puts back."""
+    """The moved credits follow an amended event, and the event that a revert puts back."""
     sell(client, code)
     client.grant(old, code, 1_000, id="paid")
     client.grant(new, code, 1, id="paid")
     client.ingest(Event(old, code, 300))
     client.accounts.join(old, into=new)
     client.corrections.apply(client.corrections.preview(code, ALWAYS, account=old, value=200), "less")
-    assert (left(client, code, old, new), client.entitlement(old, code).overage) == ([100, 701], 0)
+    assert (left(client, code, old, new), client.entitlement(old, code).overage) == ([0, 801], 0)
     client.accounts.separate(old)
     client.corrections.revert(code, "less")
     assert (left(client, code, old, new), client.entitlement(old, code).overage) == ([700, 1], 0)
 
 
-@pytest.mark.parametrize(("agg", "credited"), [(AggType.SUM, ["-9"]), (AggType.MAX, [])])
+@pytest.mark.parametrize(("agg", "credited"), [(AggType.SUM, ["-9"]), (AggType.MAX, ["-1"])])
 def test_an_adjustment_goes_to_the_account_that_got_the_invoice(client, tally, code, old, new, agg, credited):
-    """The sealed month stays joined. The change of one account's peak isn't that of the common peak, so it stays open."""
+    """The sealed month stays joined. Its adjustment is the change of the common total: the peak falls from 9 to 8."""
     client.metrics.create(schema_of(code, agg))
     month = client.query(old, code, last_month()).period
     client.ingest([Event(old, code, 9, month.start_ns), Event(new, code, 8, month.start_ns)])

@@ -179,6 +179,8 @@ async def act(client: AsyncClient, rng: random.Random, step: int) -> object:
     kind = rng.choice(
         ["ingest"] * 4 + ["void", "amend", "correct", "revert", "grant", "take", "hold", "billing"]
     )
+    if kind in {"take", "hold"}:  # a read waits for the recount that is due, and a take doesn't
+        await client.entitlement(account, "credits")
     match kind:
         case "ingest":
             receipt = await client.ingest(sent)

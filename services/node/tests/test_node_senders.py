@@ -94,7 +94,7 @@ def test_a_sender_from_its_creation_to_its_deletion(tally, client, stripe, tmp_p
     sender_id = sender["id"]
     wait_for(lambda: account.sums() == {("cus_1", NOW_NS - 5 * HOUR): 250})
     wait_for(lambda: client.senders.get(sender_id).behind.accounts == 1)
-    assert "0.25 of 1 accounts" in (shown := tally("senders", "show", sender_id).stdout)
+    assert "0.25 from 1 account" in (shown := tally("senders", "show", sender_id).stdout)
     assert "acme" in shown
     assert "1 accounts have no customer" in tally("senders", "list").stdout
 
@@ -293,7 +293,7 @@ def test_a_metric_that_changes_pauses_its_sender(client, stripe):
     client.metrics.update(schema)
     client.senders.resume(made.id)
     client.metrics.update(msgspec.structs.replace(schema, decimals=2))
-    assert "has 2 decimals" in wait_for(lambda: client.senders.get(made.id).paused)
+    assert "changed to 2 decimals" in wait_for(lambda: client.senders.get(made.id).paused)
     client.ingest([Event("cus_2", "changing", 1_250, timestamp=NOW_NS - 3 * HOUR)])
     client.senders.resume(made.id)
     again = client.senders.create("changing", **terms, start=NOW_NS - 4 * HOUR)

@@ -45,7 +45,7 @@ def _pass_over_absent_stores() -> list[Patch]:
         return [
             one
             for one in await original(self, number)
-            if "is away" not in one and "doesn't answer" not in one
+            if "is down" not in one and "doesn't answer" not in one
         ]
 
     return [(ErasureAdmin, "_left_in_stores", left_in_stores)]

@@ -62,7 +62,9 @@ class AsyncCorrectionCalls(AsyncClusterCalls):
             )
         number = await self.account_number(account_id, timeout=timeout, registers=True)
         time_ns = self._server_ns() if timestamp is None else instant_of_argument(timestamp)
-        call = LevelSet(number, metric_code, level, time_ns, dict(properties or {}), self._next_order())
+        call = LevelSet(
+            number, metric_code, level, time_ns, dict(properties or {}), self._next_order(), timestamp is None
+        )
         return int((await self._call_new(checked(call, "a level"), LevelResult, timeout)).change)
 
     async def void(

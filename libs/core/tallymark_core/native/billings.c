@@ -1,4 +1,4 @@
-/* The billing days of accounts, and their months. `account_months.py` and `periods.py` have the same rules for Python. */
+/* The billing days of accounts, and their months. `periods/account_months.py` and `periods/boundaries.py` have the same rules for Python. */
 #include "billings.h"
 
 #include "hash_index.h"

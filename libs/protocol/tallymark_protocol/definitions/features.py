@@ -158,7 +158,7 @@ def check_feature(feature: Feature) -> None:
         InvalidRequestError: it breaks a rule; the message names the field.
     """
     if not isinstance(feature, Feature):
-        raise _invalid(f"a feature is made from a Feature, not {type(feature).__name__}")
+        raise _invalid(f"expected a Feature object, not {type(feature).__name__}")
     _check_types_of_rates(feature)
     try:
         msgspec.convert(msgspec.to_builtins(feature), Feature)

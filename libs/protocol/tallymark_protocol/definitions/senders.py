@@ -13,7 +13,7 @@ from tallymark_protocol.periods.boundaries import DAY_NS, HOUR_NS, day_of
 from tallymark_protocol.periods.zones import ZoneTable
 
 # The properties of a report log's events that say nothing about a customer.
-IMPERSONAL_KEYS: Final = frozenset({"step", "end", "time"})
+IMPERSONAL_KEYS: Final = frozenset({"step", "end", "time", "payer"})
 SenderKind = Literal["stripe", "cloudevents"]  # what a sender's address takes
 KINDS: Final[tuple[SenderKind, ...]] = get_args(SenderKind)
 ReportTime = Literal["end", "start"]  # which second of an hour reports about it carry

@@ -76,6 +76,9 @@ class LevelSet(Message, frozen=True, tag="level_set"):
     time_ns: int
     properties: dict[str, str] = {}
     order: CallOrder = CallOrder()
+    is_now: bool = (
+        False  # `time_ns` is the client's estimate of the present, which may be ahead of the leader's clock
+    )
 
 
 class StoreLevel(Message, frozen=True, tag="store_level"):

@@ -433,7 +433,7 @@ def check_source(
     """
     if covered is not None and source is not None and source.type and source != known:
         raise NotAllowedError(
-            f"the key is bound to metrics, and others may count events of the type {source.type!r:.200}: "
+            f"the key is bound to metrics, and other metrics may count events of the type {source.type!r:.200}: "
             "a key for all metrics can set this source"
         )
 
@@ -451,7 +451,7 @@ def check_types(
         for kind in types:
             if kind and kind in others:
                 raise NotAllowedError(
-                    f"the key is bound to metrics, and others count CloudEvents of the type {kind!r:.200} as well"
+                    f"CloudEvents of the type {kind!r:.200} are also counted by metrics that this key may not write to"
                 )
 
 

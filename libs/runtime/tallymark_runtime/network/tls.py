@@ -15,7 +15,7 @@ from tallymark_protocol.errors import InvalidRequestError
 
 _log = logging.getLogger(__name__)
 
-LOOK_S: Final = 30.0  # between two looks at the files
+POLL_S: Final = 30.0  # between two polls of the files
 
 
 class CertificateFiles:

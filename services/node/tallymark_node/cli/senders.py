@@ -377,7 +377,8 @@ def _say(options: Options, sender: Sender) -> None:
 
 
 def _backlog(backlog: Backlog) -> str:
-    return f"{backlog.amount:,} from {backlog.accounts:,} accounts" if backlog.accounts else "nothing"
+    accounts = f"{backlog.accounts:,} account{'s' * (backlog.accounts != 1)}"
+    return f"{backlog.amount:,} from {accounts}" if backlog.accounts else "nothing"
 
 
 def _state(sender: Sender) -> str:

@@ -36,7 +36,7 @@ from tallymark_store.queries.due_thresholds import TOTAL_MAX, Due, due_totals, n
 
 _log = logging.getLogger(__name__)
 
-LOOK_S: Final = 1.0  # between two looks, at least
+POLL_S: Final = 1.0  # between two polls, at least
 _REST: Final = 10  # times the length of a look, until the next one
 LATE_NS: Final = DAY_S * SECOND_NS  # for so long after its end a period is still watched
 _DUE_NS_MAX: Final = (
@@ -85,7 +85,7 @@ class ThresholdWatch:
                         await self._check_thresholds(partition, record, period, known)
                     except TallymarkError as error:  # no room, no leadership, or damage
                         _log.info("partition %d: the threshold check is delayed: %s", number, error)
-            await asyncio.sleep(max(LOOK_S, _REST * (loop.time() - began_s)))
+            await asyncio.sleep(max(POLL_S, _REST * (loop.time() - began_s)))
 
     def _watched(self, partition: Partition) -> list[tuple[MetricRecord, tuple[int, int]]]:
         """Return the metrics and billing periods to look at, the earlier period first."""

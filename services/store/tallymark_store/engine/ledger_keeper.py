@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-LOOK_S: Final = 1.0  # between two looks at what is due
+POLL_S: Final = 1.0  # between two polls for due work
 _AGAIN_S: Final = 0.02  # after a look that has found something: more may be due
 _POSTED_MAX: Final = 16_384  # postings in one record
 RECOUNT_INTERVAL_S: Final = 1.0  # between two recounts that late events of one account cause
@@ -196,7 +196,7 @@ class LedgerKeeper:
 
     # ------------------------------------------------------------ the timer
 
-    def watch(self, delay_s: float = LOOK_S) -> None:
+    def watch(self, delay_s: float = POLL_S) -> None:
         """Have the timer run: a partition with features is led here."""
         if self._timer is None and not self._is_closed:
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._poll)
@@ -212,7 +212,7 @@ class LedgerKeeper:
         ]
         found = [self._catch_up(partition) for partition in led]
         if led:
-            self.watch(_AGAIN_S if any(found) else LOOK_S)
+            self.watch(_AGAIN_S if any(found) else POLL_S)
 
     def _catch_up(self, partition: Partition) -> bool:
         """Write what is due in a partition; return whether accounts were reviewed."""

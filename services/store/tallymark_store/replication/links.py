@@ -25,7 +25,7 @@ UNSENT_BYTES_MAX: Final = 64 * 1024 * 1024  # in a link: further bundles are dro
 CONNECT_S: Final = 2.0  # for one attempt
 BACKOFF_MIN_S: Final = 0.02
 BACKOFF_MAX_S: Final = 0.5
-LOOK_S: Final = 1.0  # how often a link's address is compared with where its node is registered
+POLL_S: Final = 1.0  # how often a link's address is compared with where its node is registered
 # Stores answer no bundle, so a link asks for signs of life all the time.
 OPTIONS: Final = LinkOptions(ping_after_s=1.0, silence_max_s=3.0, pings_always=True)
 
@@ -119,7 +119,7 @@ class Peers:
         """Return when a link is closed, or the node is registered under another address."""
         while not link.closed.done() and self._address_of(node_id) == address:
             try:
-                async with asyncio.timeout(LOOK_S):
+                async with asyncio.timeout(POLL_S):
                     await asyncio.shield(link.closed)
             except TimeoutError:
                 pass

@@ -564,7 +564,7 @@ async def test_the_only_copy_may_come_from_a_backup() -> None:
         cluster.disks["a"] = backup
         await cluster.start()
         assert await cluster.count("a", 1) == 10
-        assert [report for report in cluster.reports if "is lost" in report]
+        assert [report for report in cluster.reports if "are lost" in report]
         partition = cluster.nodes["a"].store.partitions[0]
         history = partition.judged.rules.history
         assert history

@@ -18,6 +18,8 @@ import re
 from collections import Counter
 from typing import Final
 
+import msgspec
+
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.arithmetic.quotients import held_of
@@ -72,6 +74,10 @@ class Levels:
             InvalidRequestError: the metric has no such level, or the time lies in a sealed period.
             UnavailableError: the leadership has ended, or others keep setting the same level.
         """
+        if (
+            call.is_now
+        ):  # a level ahead of the clock would be missing from the next read, and would undo the next event
+            call = msgspec.structs.replace(call, time_ns=min(call.time_ns, self._now_ns(partition)))
         group, life = (
             _group_of(metric.schema, call.properties),
             self._life_of(partition, metric, call.account_id, call.time_ns),
