@@ -12,7 +12,7 @@ Use `AsyncClient` in asyncio code, and `Client`, which has the same methods, in 
 #     blocking/      the blocking client, derived from the asynchronous one
 #     client.py      the asynchronous client: construction, connecting and closing
 #     history/       stored events: bills, explanations, corrections, statements and backfills
-#     limits/        grants, takes, reservations and entitlements
+#     limits/        subscriptions, grants, takes, reservations and entitlements
 #     cluster/       administration: metrics, features, loads, keys, webhooks and so on
 #     reading/       queries for usage, events and alerts
 #     events/        the ingest path, from a call to its receipt
@@ -20,7 +20,7 @@ Use `AsyncClient` in asyncio code, and `Client`, which has the same methods, in 
 #     answers/       the result types that calls return
 
 from tallymark import _former_paths
-from tallymark.answers.bills import AdjustmentLine, Bill, Closed, FeatureLine, UsageLine
+from tallymark.answers.bills import AdjustmentLine, Bill, Closed, FeatureLine, PlanLine, UsageLine
 from tallymark.answers.corrections import Adjustment, Correction, CorrectionEffect, TotalChange
 from tallymark.answers.entitlements import Entitlement, GrantState, Taken
 from tallymark.answers.failures import IngestError
@@ -40,6 +40,7 @@ from tallymark.answers.results import (
     Totals,
     Usage,
 )
+from tallymark.answers.subscriptions import AllowanceChange, Migration, ScheduledChange, Subscription
 from tallymark.blocking import (
     Accounts,
     BlockingAlerts,
@@ -52,7 +53,7 @@ from tallymark.blocking import (
     Senders,
     Webhooks,
 )
-from tallymark.blocking.namespaces import Adjustments, Corrections, Operations
+from tallymark.blocking.namespaces import Adjustments, Corrections, Operations, Plans
 from tallymark.client import AsyncClient
 from tallymark.cluster.accounts import AsyncAccounts, NamedAccount
 from tallymark.cluster.erasures import Erasure
@@ -63,6 +64,7 @@ from tallymark.cluster.load_repeats import LoadRepeats
 from tallymark.cluster.loads import AsyncLoads, Load, LoadVersion
 from tallymark.cluster.metrics import AsyncMetrics, Backfilled
 from tallymark.cluster.operations import AsyncOperations, Operation
+from tallymark.cluster.plans import AsyncPlans
 from tallymark.cluster.senders import AsyncSenders, Backlog, Sender, Unclear
 from tallymark.cluster.webhooks import AsyncWebhooks, DeadLetter, DeadLetters, Webhook
 from tallymark.history.adjustments import AsyncAdjustments
@@ -100,7 +102,9 @@ from tallymark_protocol.model import (
     MetricSchema,
     OperationType,
     PeriodType,
+    Plan,
     PropertySets,
+    Rollover,
     UniqueType,
 )
 from tallymark_protocol.periods.boundaries import (
@@ -127,6 +131,7 @@ __all__ = [
     "AlertThreshold",
     "Alerts",
     "Allowance",
+    "AllowanceChange",
     "AlreadyExistsError",
     "AsyncAccounts",
     "AsyncAdjustments",
@@ -138,6 +143,7 @@ __all__ = [
     "AsyncLoads",
     "AsyncMetrics",
     "AsyncOperations",
+    "AsyncPlans",
     "AsyncReservation",
     "AsyncSenders",
     "AsyncWebhooks",
@@ -186,6 +192,7 @@ __all__ = [
     "LoadVersion",
     "MetricSchema",
     "Metrics",
+    "Migration",
     "NamedAccount",
     "NotAllowedError",
     "NotFoundError",
@@ -196,6 +203,9 @@ __all__ = [
     "OutcomeUnknownError",
     "Period",
     "PeriodType",
+    "Plan",
+    "PlanLine",
+    "Plans",
     "PropertySets",
     "Reason",
     "Receipt",
@@ -203,13 +213,16 @@ __all__ = [
     "Refusals",
     "Refused",
     "Rejection",
+    "Rollover",
     "Rows",
+    "ScheduledChange",
     "Sender",
     "Senders",
     "ServerError",
     "Statement",
     "StoredEvent",
     "StoredEvents",
+    "Subscription",
     "Taken",
     "TallymarkError",
     "TotalChange",

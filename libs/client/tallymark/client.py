@@ -16,6 +16,7 @@ from tallymark.cluster.keys import AsyncKeys
 from tallymark.cluster.loads import AsyncLoads
 from tallymark.cluster.metrics import AsyncMetrics
 from tallymark.cluster.operations import AsyncOperations
+from tallymark.cluster.plans import AsyncPlans
 from tallymark.cluster.senders import AsyncSenders
 from tallymark.cluster.webhooks import AsyncWebhooks
 from tallymark.connections.account_numbers import NameCache
@@ -31,6 +32,7 @@ from tallymark.history.calls import AsyncCorrectionCalls
 from tallymark.history.named_corrections import AsyncCorrections
 from tallymark.limits.calls import AsyncLimitCalls
 from tallymark.limits.reservations import Aggregations
+from tallymark.limits.subscriptions import AsyncSubscriptionCalls
 from tallymark.limits.unanswered_takes import UnansweredTakes
 from tallymark.reading.alerts import AsyncAlerts
 from tallymark_framing.identity import Identity
@@ -42,7 +44,7 @@ CLOSE_SECONDS: Final = 10.0
 _clients: weakref.WeakSet[AsyncClient] = weakref.WeakSet()
 
 
-class AsyncClient(AsyncLimitCalls, AsyncCorrectionCalls, AsyncBillCalls):
+class AsyncClient(AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls, AsyncBillCalls):
     """A Tallymark client for asyncio code.
 
     Use it as `async with AsyncClient(["localhost:7001"]) as client:`, or call `connect()` first and `close()` last.
@@ -99,6 +101,7 @@ class AsyncClient(AsyncLimitCalls, AsyncCorrectionCalls, AsyncBillCalls):
         self.metrics = AsyncMetrics(self)
         self._aggregations = Aggregations(self.metrics.list)
         self.features = AsyncFeatures(self)
+        self.plans = AsyncPlans(self, self.operations)
         self.loads = AsyncLoads(self)
         self.corrections = AsyncCorrections(self)
         self.adjustments = AsyncAdjustments(self)

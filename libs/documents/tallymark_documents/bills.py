@@ -71,6 +71,19 @@ class AdjustmentLine(AdjustmentOut, frozen=True, kw_only=True):
     ]
 
 
+class PlanLine(msgspec.Struct, frozen=True, kw_only=True):
+    """A time in which the account was on a plan."""
+
+    plan: str
+    version: int
+    period: Interval
+    quantity: int
+    is_trial: bool
+    is_default: Annotated[
+        bool, Meta(description="The account had no subscription, so the default plan held.")
+    ]
+
+
 class BillDocument(msgspec.Struct, frozen=True, kw_only=True):
     """An account's quantities for one of its billing periods."""
 
@@ -82,6 +95,7 @@ class BillDocument(msgspec.Struct, frozen=True, kw_only=True):
     is_changing: Annotated[
         bool, Meta(description="An operation or a recount is in progress: read the bill again.")
     ]
+    plans: list[PlanLine]
     usage: list[UsageLine]
     features: list[FeatureLine]
     adjustments: list[AdjustmentLine]
@@ -96,6 +110,9 @@ def bill_document(bill: tallymark.Bill, *, is_for_customer: bool = False) -> Bil
         state=bill.state,
         closed_at=values.shown_instant(bill.closed_at),
         is_changing=bill.is_changing,
+        plans=[
+            PlanLine(**{**msgspec.structs.asdict(one), "period": interval(one.period)}) for one in bill.plans
+        ],
         usage=[*map(_usage_line, bill.usage)],
         features=[*map(_feature_line, bill.features)],
         adjustments=[

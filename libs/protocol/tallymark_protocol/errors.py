@@ -56,6 +56,7 @@ class ErrorCode(enum.IntEnum):
     FEATURE_EXISTS = 38  # a feature with this code already exists
     ID_USED = 39  # the id of the grant or reservation is already in use
     CHANGED = 40  # a concurrent change invalidated the state that the request relies on
+    PLAN_EXISTS = 41  # a plan with this code already exists
 
     # The request may succeed later, or at another node.
     OVERLOADED = 48  # the server is overloaded; wait and retry
@@ -227,6 +228,7 @@ _CLASS_OF_CODE: dict[int, type[TallymarkError]] = {
     ErrorCode.KEY_EXISTS: AlreadyExistsError,
     ErrorCode.LIMIT_REACHED: LimitReachedError,
     ErrorCode.FEATURE_EXISTS: AlreadyExistsError,
+    ErrorCode.PLAN_EXISTS: AlreadyExistsError,
     ErrorCode.ID_USED: AlreadyExistsError,
     ErrorCode.CHANGED: UnavailableError,
     ErrorCode.OVERLOADED: BackpressureError,

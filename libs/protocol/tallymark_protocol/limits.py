@@ -24,6 +24,15 @@ FEATURE_PERCENT_MAX = 100_000  # of a mark
 REFUSALS_MAX = 10  # of an account and a feature, that a leader remembers
 REFUSED_ACCOUNTS_MAX = 4_096  # of a partition, whose refusals a leader remembers; each feature counts
 FEATURES_MAX = 1_000  # of a cluster
+PLANS_MAX = 200  # of a cluster
+PLAN_VERSIONS_MAX = 2_000  # of all plans of a cluster
+PLAN_FEATURES_MAX = 50  # of a plan, and overrides of a subscription
+PLAN_PRICES_MAX = 100  # Stripe prices of a plan
+PLAN_DAYS_MAX = 3_650  # of a trial, and for which a pack is valid
+ROLLOVER_MONTHS_MAX = 120  # after which a carried amount expires, if it does
+SUBSCRIPTIONS_MAX = 50  # groups of plans and add-ons to which one account has ever subscribed
+SUBSCRIPTION_CHANGES_MAX = 5_000  # of an account in one group
+SUBSCRIPTION_QUANTITY_MAX = 10**9
 RESERVED_SECONDS_MAX = 86_400  # for which an account may reserve something
 
 PROPERTIES_BYTES_MAX = 64 * 1024  # per event, encoded

@@ -186,14 +186,46 @@ class Draw(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
         )
 
 
+class Rollover(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Carries what is left of a plan's monthly allowance into the following months."""
+
+    max: int | None = None  # the cap on everything that is carried, as a stored integer; None means no cap
+    months: int | None = None  # for how many months a carried amount can be used; None means it never expires
+
+
 class Allowance(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A feature's default allowance: what an account may use without an active recurring grant."""
+    """How much of a feature an account may use: by a plan, or by the feature's default."""
 
     amount: int | None  # the amount per window; None means unlimited
-    # The allowance resets every calendar day, month or year. None makes it a one-time allowance.
+    # The allowance resets every day, month or year. None makes it a one-time allowance.
     every: Every | None = msgspec.field(default_factory=lambda: "month")
     limit: Limit = "hard"  # "hard" refuses takes beyond the amount; "soft" accepts them as overage
     max_overage: int | None = None  # soft limits only: the maximum overage per window; None means unlimited
+    per_seat: bool = (
+        False  # plans only: the subscription's quantity multiplies the amount and the rollover's cap
+    )
+    rollover: Rollover | None = None  # plans only
+
+
+PlanKind = Literal["base", "add_on", "pack"]
+
+
+class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """A named set of allowances to which accounts subscribe. Each change of a plan makes a new version."""
+
+    code: str  # the unique identifier
+    features: dict[str, Allowance] = {}  # by feature code; `Allowance(None)` gives unlimited or on/off access
+    name: str = ""  # for display
+    description: str = ""  # free-form text
+    # A "base" plan replaces default allowances, and an "add_on" adds to them. A "pack" is credits that a Stripe checkout grants once.
+    kind: PlanKind = "base"
+    group: str = (
+        ""  # plans of one kind and group replace each other; an add-on without a group replaces nothing
+    )
+    default: bool = False  # whether the plan holds for every account without a subscription
+    stripe_prices: list[str] = []  # the ids or lookup keys of the Stripe prices that stand for the plan
+    valid_days: int | None = None  # packs only: the credits expire after this many days; None means never
+    version: int = 0  # set by the server, counting from 1
 
 
 class Feature(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -33,7 +33,9 @@ from tallymark_ingest.operations.calls import OperationCalls
 from tallymark_ingest.operations.early_backfills import answer_early, is_of_early_backfill
 from tallymark_ingest.operations.runner import Runner
 from tallymark_ingest.passed_changes import entry_for
+from tallymark_ingest.plan_admin import PlanAdmin
 from tallymark_ingest.single_changes import SingleChanges
+from tallymark_ingest.subscription_calls import SubscriptionCalls
 from tallymark_ingest.withdrawals import withdraw
 from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableError
 from tallymark_protocol.messages import (
@@ -59,6 +61,7 @@ from tallymark_protocol.messages import (
     CorrectionsPage,
     Entitlement,
     EntitlementResult,
+    EntitlementsResult,
     ErasureCall,
     EventFind,
     EventVoid,
@@ -86,6 +89,7 @@ from tallymark_protocol.messages import (
     MetricUpdate,
     OperationsCheck,
     OperationSubmit,
+    PlanCall,
     QueryAccounts,
     QueryAlerts,
     QueryEvents,
@@ -103,6 +107,7 @@ from tallymark_protocol.messages import (
     StoreLevel,
     StoreMetric,
     StoreSources,
+    SubscriptionCall,
     TakeWithdraw,
     VoidsOpen,
 )
@@ -166,6 +171,8 @@ class GatewayCalls:
         self._loads = LoadAdmin(coordinator, clock, rng)
         self._accounts = AccountNames(config.partition_count, self._ask_leader)
         self._feature_usage = FeatureUsageCalls(coordinator, clock, config.partition_count, self._ask_leader)
+        self._subscriptions = SubscriptionCalls(coordinator, config.partition_count, self._ask_leader)
+        self._plans = PlanAdmin(coordinator, self._subscriptions.counts)
         self._joins = JoinAdmin(
             coordinator,
             clock,
@@ -267,10 +274,15 @@ class GatewayCalls:
         if isinstance(call, FEATURE_CALLS):
             known = self._features.revision
             features = await self._features.answer(call)
-            if self._features.revision > known:
-                self._core.metrics_revision = max(self._core.metrics_revision, self._features.revision)
-                await self._tell_stores(StoreSources(0, self._features.revision))
+            await self._announce_features(known, self._features.revision)
             return self._shown_features(connection, features)
+        if isinstance(call, PlanCall):
+            known = self._plans.features_revision
+            plans = await self._plans.answer(call)
+            await self._announce_features(known, self._plans.features_revision)
+            return plans
+        if isinstance(call, SubscriptionCall):
+            return await self._answer_subscription_call(connection, call)
         if isinstance(call, JoinCall):
             return await self._joins.answer(call, self._grants(connection))
         if isinstance(call, ErasureCall):
@@ -328,6 +340,24 @@ class GatewayCalls:
         ):
             raise UnavailableError("queries go to a query node, and none has registered with the cluster yet")
         return None
+
+    async def _announce_features(self, known: int, revision: int) -> None:
+        """Have the caller's next events go by the features as of a revision, if that is later than a known one."""
+        if revision > known:
+            self._core.metrics_revision = max(self._core.metrics_revision, revision)
+            await self._tell_stores(StoreSources(0, revision))
+
+    async def _answer_subscription_call(
+        self, connection: ServerConnection, call: SubscriptionCall
+    ) -> Message:
+        found = await self._subscriptions.answer(call)
+        if isinstance(found, EntitlementsResult):
+            grants = self._grants(connection)
+            return EntitlementsResult(
+                {code: one for code, one in found.features.items() if covers_feature(grants, code)}
+            )
+        await self._audit(connection, call, found)
+        return found
 
     async def _answer_load_call(self, connection: ServerConnection, call: LoadCall) -> LoadsResult:
         if isinstance(call, LoadDiscard):

@@ -43,6 +43,7 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.model import Feature, MetricSchema
 from tallymark_protocol.periods.zones import transitions
+from tallymark_runtime.catalogs.plans import read_plans
 from tallymark_runtime.cluster.epochs import read_base
 from tallymark_runtime.cluster.late_changes import check_found, created_anew
 from tallymark_runtime.cluster.records import (
@@ -202,7 +203,13 @@ class FeatureAdmin:
                 continue
             base = old.uid - item.create_revision
             record = FeatureRecord(
-                base, old.version + 1, feature, _uids(metrics), old.zone, books=old.books or _pair(tracking)
+                base,
+                old.version + 1,
+                feature,
+                _uids(metrics),
+                old.zone,
+                books=old.books or _pair(tracking),
+                plan=old.plan,
             )
             result = await self._coordinator.txn(
                 [*map(unchanged, [item, *metrics, *tracking])], [Put(item.key, encode_feature(record))]
@@ -221,8 +228,17 @@ class FeatureAdmin:
             item = await self._find(code)
             if found is not None and found.uid != feature_of(item).uid:
                 raise created_anew(f"the feature {code!r}")
+            plans = await read_plans(self._coordinator)
+            for record in plans.all_current():
+                if code in record.plan.features:
+                    raise InvalidRequestError(
+                        f"a plan includes the feature {code!r}: update or delete the plan first",
+                        code=ErrorCode.INVALID_SCHEMA,
+                    )
             own = [key_of(metric) for metric in own_metrics(code) for key_of in (metric_key, units_key)]
-            result = await self._coordinator.txn([unchanged(item)], [*map(Delete, [item.key, *own])])
+            result = await self._coordinator.txn(
+                [unchanged(item), plans.condition], [*map(Delete, [item.key, *own])]
+            )
             if result.succeeded:
                 self.revision = result.revision
                 return feature_of(item).feature

@@ -1,4 +1,4 @@
-"""Builds audit log entries for calls forwarded to a leader: setting a billing day, and steps that released SDKs run themselves."""
+"""Builds audit log entries for calls forwarded to a leader: billing days, subscriptions, and steps that released SDKs run themselves."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from tallymark_protocol.messages import (
     CorrectionEffect,
     CorrectionRevert,
     Message,
+    SubscriptionChange,
+    SubscriptionsResult,
 )
 from tallymark_protocol.wire.codec import encode
 from tallymark_runtime.server.audited_changes import Actor
@@ -40,6 +42,9 @@ def entry_for(call: Call, answer: Message, actor: Actor, now_ns: int) -> AuditEn
         return None
     if isinstance(call, BillingSet):
         return entry("billing_set", now_ns, call.account_id, [], f"day {call.day} in {call.zone}")
+    if isinstance(call, SubscriptionChange) and isinstance(answer, SubscriptionsResult) and answer.is_new:
+        identity = call.order if call.order.client else now_ns
+        return entry(str(call.__struct_config__.tag), identity, call.account_id, [], call.plan)
     if isinstance(call, AdjustmentSettle):
         subject = f"{call.settlement.way.replace('_', ' ')} {call.settlement.reference}"
         return entry("settle", subject, call.account_id, [call.metric_code], subject)

@@ -63,6 +63,17 @@ class AdjustmentLine(Adjustment, frozen=True, kw_only=True):
         return in_units(self.change.difference, self.decimals)
 
 
+class PlanLine(msgspec.Struct, frozen=True, kw_only=True):
+    """A bill's line for a time in which the account was on a plan."""
+
+    plan: str  # the plan's code
+    version: int
+    period: Period  # the part of the bill's period
+    quantity: int
+    is_trial: bool
+    is_default: bool  # the account had no subscription, so the default plan held
+
+
 class Bill(msgspec.Struct, frozen=True, kw_only=True):
     """An account's quantities for one billing period, without prices. Lines without usage are omitted."""
 
@@ -73,6 +84,7 @@ class Bill(msgspec.Struct, frozen=True, kw_only=True):
     state: Literal["running", "ended", "closed"]  # a closed bill never changes
     closed_at: dt.datetime | None  # None unless the bill is closed
     is_changing: bool  # True while an operation or a recount is in progress: read the bill again
+    plans: list[PlanLine]  # the account's plans; empty if only some metrics or features are read
     usage: list[UsageLine]  # the lines for metrics
     features: list[FeatureLine]  # the lines for features
     adjustments: list[AdjustmentLine]  # changes to earlier, closed bills
@@ -99,6 +111,7 @@ def bills_of(page: messages.BillsPage) -> Iterator[Bill]:
             state=bill.state,
             closed_at=from_ns(bill.closed_ns) if bill.state == "closed" else None,
             is_changing=bill.is_changing,
+            plans=[*map(_plan_line, bill.plans)],
             usage=[_usage_line(line, sources[line.uid]) for line in bill.usage],
             features=[_feature_line(bill, line, sources[line.uid]) for line in bill.features],
             adjustments=[_adjustment_line(one, sources) for one in bill.adjustments],
@@ -156,6 +169,13 @@ def feature_usage_of(
         used=included + over,
         included=included,
         over=over,
+    )
+
+
+def _plan_line(line: messages.PlanLine) -> PlanLine:
+    same = ("plan", "version", "quantity", "is_trial", "is_default")
+    return PlanLine(
+        **{field: getattr(line, field) for field in same}, period=Period(line.start_ns, line.end_ns)
     )
 
 

@@ -44,6 +44,7 @@ class Entitlement(msgspec.Struct, frozen=True, kw_only=True):
     limit: Limit = "hard"  # "soft" if any active grant has a soft limit
     # The overage cap of a soft limit in the current windows; None if there is no cap.
     max_overage: int | None = None
+    rolled_over: int = 0  # the amount that earlier months have carried into this month, used or not
 
     def __bool__(self) -> bool:
         return self.allowed
@@ -124,6 +125,7 @@ def entitlement_of(found: EntitlementResult) -> Entitlement:
         as_of=from_ns(found.now_ns),
         limit="soft" if any(maxima) else "hard",
         max_overage=most or None,
+        rolled_over=sum(one.carried for one in in_force),
     )
 
 

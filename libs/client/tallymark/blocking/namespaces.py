@@ -12,6 +12,7 @@ from tallymark.cluster.keys import AsyncKeys
 from tallymark.cluster.loads import AsyncLoads
 from tallymark.cluster.metrics import AsyncMetrics
 from tallymark.cluster.operations import AsyncOperations
+from tallymark.cluster.plans import AsyncPlans
 from tallymark.cluster.senders import AsyncSenders
 from tallymark.cluster.webhooks import AsyncWebhooks
 from tallymark.history.adjustments import AsyncAdjustments
@@ -54,6 +55,21 @@ class Features(Namespace):
     get = blocking(AsyncFeatures.get)
     list = blocking(AsyncFeatures.list)
     delete = blocking(AsyncFeatures.delete)
+
+
+class Plans(Namespace):
+    """Plan definitions: `client.plans` of a `Client`. The blocking version of `AsyncPlans`."""
+
+    create = blocking(AsyncPlans.create)
+    update = blocking(AsyncPlans.update)
+    preview = blocking(AsyncPlans.preview)
+    get = blocking(AsyncPlans.get)
+    versions = blocking(AsyncPlans.versions)
+    list = blocking(AsyncPlans.list)
+    delete = blocking(AsyncPlans.delete)
+    subscriber_counts = blocking(AsyncPlans.subscriber_counts)
+    subscribers = iterating(AsyncPlans.subscribers)
+    migrate = blocking(AsyncPlans.migrate)
 
 
 class Accounts(Namespace):

@@ -11,7 +11,6 @@ from tallymark.answers.corrections import Adjustment, adjustment_of
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.connections.account_numbers import Account
 from tallymark.connections.calls import some_at_once
-from tallymark.history.named_corrections import checked
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
 from tallymark_protocol.messages import (
     AdjustmentLine,
@@ -21,6 +20,7 @@ from tallymark_protocol.messages import (
     SettleRequest,
 )
 from tallymark_protocol.rules.corrections import check_settlement
+from tallymark_protocol.wire.codec import checked
 
 SETTLED_MAX: Final = 10_000  # adjustments in one operation
 

@@ -12,14 +12,13 @@ from tallymark.connections.account_numbers import Account
 from tallymark.history import corrections, explanations, statements
 from tallymark.history.corrections import Voided
 from tallymark.history.explanations import Explanation
-from tallymark.history.named_corrections import checked
 from tallymark.history.statements import Statement
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import BackfillRequest, BackfillResult, LevelResult, LevelSet
 from tallymark_protocol.model import EventId
 from tallymark_protocol.periods.instants import instant_of_argument
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_protocol.wire.codec import decode
+from tallymark_protocol.wire.codec import checked, decode
 
 
 class AsyncCorrectionCalls(AsyncClusterCalls):

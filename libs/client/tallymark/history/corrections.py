@@ -12,7 +12,7 @@ import msgspec
 from tallymark.answers.results import StoredEvent, stored_event_of
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.connections.account_numbers import Account
-from tallymark.history.named_corrections import AsyncCorrections, checked, whole_value
+from tallymark.history.named_corrections import AsyncCorrections, whole_value
 from tallymark_protocol import limits, messages
 from tallymark_protocol.definitions import voids
 from tallymark_protocol.errors import InvalidRequestError, NotAllowedError, NotFoundError, Reason
@@ -21,7 +21,7 @@ from tallymark_protocol.model import Event, EventId
 from tallymark_protocol.periods.instants import instant_of_argument
 from tallymark_protocol.rules.corrections import check_reason, sealed_error
 from tallymark_protocol.values.identifiers import event_ids_named
-from tallymark_protocol.wire.codec import decode
+from tallymark_protocol.wire.codec import checked, decode
 
 
 class Voided(msgspec.Struct, frozen=True, kw_only=True):

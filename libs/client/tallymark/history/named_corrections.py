@@ -21,7 +21,7 @@ from tallymark_protocol import limits, messages
 from tallymark_protocol.errors import InvalidRequestError, NotFoundError
 from tallymark_protocol.messages import Amendment, CorrectionTerms, EventChoice, Filter
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_protocol.wire.codec import decode, encode
+from tallymark_protocol.wire.codec import checked, decode
 
 T = TypeVar("T")
 
@@ -252,16 +252,6 @@ def terms_of(
     is_void = value is None and factor is None and properties is None
     choice = msgspec.structs.replace(choice, where=filters)
     return checked(CorrectionTerms(code, choice, None if is_void else amendment), "a correction")
-
-
-def checked(message: T, what: str) -> T:
-    """Return a message that was made of a caller's arguments. Raises InvalidRequestError."""
-    try:
-        return msgspec.msgpack.decode(encode(message), type=type(message))
-    except (msgspec.MsgspecError, TypeError, ValueError, OverflowError) as error:
-        raise InvalidRequestError(
-            f"text fields of {what} must be strings, and numbers must fit in 64 bits: {error}"
-        ) from None
 
 
 def _values(values: Any) -> list[Any]:

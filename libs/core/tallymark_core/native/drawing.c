@@ -14,6 +14,20 @@ static inline bool is_default(const tm_grant *grant) {
     return grant->every == EVERY_DEFAULT;
 }
 
+static inline bool replaces_default(const tm_grant *grant) {
+    return grant->every != EVERY_ADDED && !(grant->every & EVERY_ADD_ON);
+}
+
+static inline int64_t turns_of(const tm_ledger *ledger, const tm_grant *grant) {
+    int64_t turns = grant->every & EVERY_PLAN ? ledger->annexes[grant - ledger->grants].turns_ns : 0;
+    return turns ? turns : TIME_END;
+}
+
+/* Return from when on the row of a grant is out of date. */
+static inline int64_t renewal_of(const tm_ledger *ledger, const tm_grant *grant) {
+    return min_i64(grant->window_end, turns_of(ledger, grant));
+}
+
 static inline bool recurs(const tm_grant *grant) {
     return grant->window_end < TIME_END;
 }
@@ -72,9 +86,9 @@ standing standing_of(const tm_ledger *ledger, int64_t first, uint64_t account, i
         if (is_default(grant)) {
             own = grant;
         } else if (is_in_force(grant, now)) {
-            is_replaced |= grant->every != EVERY_ADDED;
-            found.is_stale |= now >= grant->window_end;
-            found.turns = min_i64(found.turns, grant->expires_ns);
+            is_replaced |= replaces_default(grant);
+            found.is_stale |= now >= renewal_of(ledger, grant);
+            found.turns = min_i64(found.turns, min_i64(grant->expires_ns, turns_of(ledger, grant)));
             add_to_standing(ledger, &found, grant);
         } else if (now < grant->starts_ns && grant->starts_ns < grant->expires_ns) {
             found.turns = min_i64(found.turns, grant->starts_ns);
@@ -163,9 +177,9 @@ static bool find_chain(const tm_ledger *ledger, const use *event, chain *found) 
         const tm_grant *grant = &ledger->grants[row];
         if (is_default(grant)) own = row;
         if (is_default(grant) || now < grant->starts_ns) continue;
-        was_replaced |= grant->every != EVERY_ADDED && is_in_force(grant, found->in_force);
-        is_replaced |= grant->every != EVERY_ADDED && is_in_force(grant, now);
-        bool is_over = min_i64(now, grant->expires_ns - 1) >= grant->window_end;
+        was_replaced |= replaces_default(grant) && is_in_force(grant, found->in_force);
+        is_replaced |= replaces_default(grant) && is_in_force(grant, now);
+        bool is_over = min_i64(now, grant->expires_ns - 1) >= renewal_of(ledger, grant);
         if (is_over && (feature->has_books || is_in_force(grant, now))) return needs_window(ledger, row);
     }
     if (!has_room(ledger, length)) return false;

@@ -822,7 +822,9 @@ TM_LONG void tm_fill_index_shard(uint64_t *entries, int64_t capacity, const uint
 
 enum {
     EVERY_DEFAULT = 4, /* of a feature's default allowance; 0 to 3: never anew, each day, month, year */
-    EVERY_ADDED = 5    /* never anew, and beside the default allowance; any other grant takes its place */
+    EVERY_ADDED = 5,   /* never anew, and beside the default allowance; any other grant takes its place */
+    EVERY_PLAN = 8,    /* added to 0 to 3: the grant follows from a subscription */
+    EVERY_ADD_ON = 16  /* added to that: the grant is beside the default allowance */
 };
 
 #define FEATURE_MARKS_MAX 8 /* of each kind, of a feature */
@@ -879,6 +881,7 @@ typedef struct {
     tm_use past;
     tm_book book;
     tm_history history;
+    int64_t turns_ns; /* when the terms of a plan's grant change, so that its row has to be renewed; 0: never */
 } tm_annex;
 
 typedef struct {

@@ -47,8 +47,19 @@ EVERY: Final = get_args(Every)
 EVERY_DEFAULT: Final = 4  # of a default allowance; of a grant the place in EVERY plus one, or 0
 # Of a grant that comes once, and adds to the default allowance; any other one takes its place.
 EVERY_ADDED: Final = 5
+EVERY_PLAN: Final = 8  # added to 0 to 3: the grant follows from a subscription
+EVERY_ADD_ON: Final = 16  # added to that: the grant adds to the default allowance
 
 _CODE: Final = re.compile(rf"[a-zA-Z0-9_.:-]{{1,{limits.FEATURE_CODE_BYTES_MAX}}}")
+
+
+class DefaultPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What the default plan includes of a feature."""
+
+    code: str
+    version: int
+    group: str
+    allowance: Allowance
 
 
 class FeatureRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -66,6 +77,17 @@ class FeatureRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     books: tuple[int, int] | None = (
         None  # the uids of the metrics of `overage_and_alert_schemas`; None: the feature has no books
     )
+    plan: DefaultPlan | None = None
+
+    @property
+    def default(self) -> Allowance | None:
+        """The default allowance that holds: the default plan's, or else the feature's own."""
+        return self.feature.default if self.plan is None else self.plan.allowance
+
+
+def replaces_default(every: int) -> bool:
+    """Return whether a grant takes the place of the default allowance; `every` is as in the ledger's rows."""
+    return every != EVERY_ADDED and not every & EVERY_ADD_ON
 
 
 class Terms(NamedTuple):
@@ -183,6 +205,8 @@ def check_feature(feature: Feature) -> None:
     if feature.default is not None:
         check_amount(feature.default.amount)
         overage_max_of(feature.default.limit, feature.default.max_overage)
+        if feature.default.per_seat or feature.default.rollover is not None:
+            raise _invalid("a feature's default allowance has no seats and no rollover: use a plan")
     _check_marks("alert_at_percent", feature.alert_at_percent, limits.FEATURE_PERCENT_MAX)
     _check_marks("alert_below", feature.alert_below, limits.VALUE_MAX)
     if feature.needs_books and not feature.draws:

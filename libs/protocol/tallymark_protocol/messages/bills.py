@@ -61,6 +61,18 @@ class FeatureLine(Message, frozen=True, gc=False):
     shares: list[FeatureShare] | None = None
 
 
+class PlanLine(Message, frozen=True, gc=False):
+    """A time in which an account was on a plan."""
+
+    plan: str
+    version: int
+    start_ns: int
+    end_ns: int
+    quantity: int = 1
+    is_trial: bool = False
+    is_default: bool = False  # the account had no subscription
+
+
 class Lines(Message, frozen=True):
     """The lines of a bill."""
 
@@ -85,6 +97,7 @@ class BillInfo(Message, frozen=True, gc=False):
     # Only from a store:
     open_ns: int = 0  # the end of the account's last closed bill, where the account has adjustments or joins
     present: Lines | None = None  # see `View`
+    plans: list[PlanLine] = []  # only where a caller asks for whole bills
 
 
 class Unanswered(Message, frozen=True):

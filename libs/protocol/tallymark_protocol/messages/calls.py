@@ -15,6 +15,7 @@ from tallymark_protocol.messages import (
     keys,
     metrics,
     operations,
+    plans,
     senders,
     single_changes,
     totals,
@@ -80,6 +81,9 @@ Call = (
     | features.FeatureDelete
     | features.FeatureList
     | features.Entitlement
+    | plans.PlanCall
+    | plans.SubscriptionCall
+    | plans.StoreSubscriptions
     | bills.BillsCall
     | bills.StoreBills
     | feature_usage.StoreFeatureUsage

@@ -28,6 +28,8 @@ class GrantBalance(Message, frozen=True):
     every: int  # 0: once; 1 to 3: anew each day, month, year; 4: the default allowance
     offset: int  # of the event that made the grant; -1 of a default allowance
     overage_max: int = 0  # 0: the limit is hard; -1: it is soft, without a highest overage
+    is_of_plan: bool = False  # whether a subscription has made the grant; its offset is then below -1
+    carried: int = 0  # the part of the amount that earlier months have left
 
 
 class EntitlementResult(Message, frozen=True):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from tallymark_protocol.messages.audit import AuditEntry, AuditList
 from tallymark_protocol.messages.base import Message
 from tallymark_protocol.messages.corrections import CorrectionEffect, CorrectionTerms, Settlement
@@ -81,6 +83,15 @@ class CloseRequest(Message, frozen=True, tag="close"):
     days: int = 0  # only bills that have ended so many days ago
 
 
+class MigrateRequest(Message, frozen=True, tag="migrate"):
+    """Move a plan's subscribers to a version. The fields are those of MigrationStep. The result is a MigrationResult."""
+
+    plan: str
+    version: int
+    from_version: int | None = None
+    when: Literal["now", "month_end"] | None = None
+
+
 OperationRequest = (
     CorrectRequest
     | RevertRequest
@@ -92,6 +103,7 @@ OperationRequest = (
     | SettleRequest
     | EraseRequest
     | CloseRequest
+    | MigrateRequest
 )
 
 

@@ -45,6 +45,7 @@ from tallymark_protocol.messages import (
     CorrectionRevert,
     CorrectRequest,
     Entitlement,
+    EntitlementList,
     EraseRequest,
     ErasureGet,
     ErasureList,
@@ -78,9 +79,16 @@ from tallymark_protocol.messages import (
     MetricDelete,
     MetricList,
     MetricUpdate,
+    MigrateRequest,
+    MigrationStep,
     OperationRequest,
     OperationsCheck,
     OperationSubmit,
+    PlanCreate,
+    PlanDelete,
+    PlanList,
+    PlanPreview,
+    PlanUpdate,
     QueryAccounts,
     QueryAlerts,
     QueryBills,
@@ -102,6 +110,12 @@ from tallymark_protocol.messages import (
     SenderSettle,
     SeparateRequest,
     SettleRequest,
+    Subscribe,
+    SubscriberCount,
+    SubscriberList,
+    SubscriptionCancel,
+    SubscriptionList,
+    SubscriptionWithdraw,
     TakeWithdraw,
     VoidRequest,
     VoidsOpen,
@@ -159,6 +173,19 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     FeatureUpdate: frozenset({Right.MANAGE}),
     FeatureDelete: frozenset({Right.MANAGE}),
     FeatureList: frozenset({Right.INGEST, Right.READ, Right.MANAGE}),
+    PlanCreate: frozenset({Right.MANAGE}),
+    PlanUpdate: frozenset({Right.MANAGE}),
+    PlanPreview: frozenset({Right.MANAGE}),
+    PlanDelete: frozenset({Right.MANAGE}),
+    PlanList: frozenset({Right.READ, Right.MANAGE, Right.CREDIT}),
+    SubscriberCount: frozenset({Right.READ, Right.MANAGE}),
+    SubscriberList: frozenset({Right.READ}),
+    MigrationStep: frozenset({Right.MANAGE}),  # and `credit`, unless it is a preview
+    Subscribe: frozenset({Right.CREDIT}),
+    SubscriptionCancel: frozenset({Right.CREDIT}),
+    SubscriptionWithdraw: frozenset({Right.CREDIT}),
+    SubscriptionList: frozenset({Right.READ, Right.CREDIT}),
+    EntitlementList: frozenset({Right.READ}),
     Entitlement: frozenset({Right.READ}),
     FeatureMonths: frozenset({Right.READ}),
     FeatureMonthsList: frozenset({Right.READ}),
@@ -230,10 +257,26 @@ _OF_CUSTOMERS: Final = (
     AccountNumbers,
     Entitlement,
     FeatureMonths,
+    EntitlementList,
+    SubscriptionList,
     BillingGet,
     QueryBills,
 )
+_OF_PLANS: Final = (
+    PlanList,
+    Subscribe,
+    SubscriptionCancel,
+    SubscriptionWithdraw,
+    SubscriptionList,
+)  # they concern all metrics
 _FOR_ALL: Final = (  # these calls concern all accounts and all metrics
+    PlanCreate,
+    PlanUpdate,
+    PlanPreview,
+    PlanDelete,
+    SubscriberCount,
+    SubscriberList,
+    MigrationStep,
     AccountList,
     AccountErase,
     ErasureGet,
@@ -310,6 +353,8 @@ def check(grants: Grants, call: Call) -> None:
     if isinstance(call, AccountJoin | AccountSeparate | JoinSettle):
         for right in (Right.READ, Right.CREDIT):  # the caller reads what is left of credits, and moves it
             check_right(grants, right)
+    if isinstance(call, MigrationStep) and not call.is_preview:
+        check_right(grants, Right.CREDIT)
     if isinstance(call, LevelSet):
         check_right(grants, Right.READ)  # the answer tells the amount that the account had
         check_right(grants, _right_to_store(call.metric_code))
@@ -341,7 +386,7 @@ def check(grants: Grants, call: Call) -> None:
             raise NotAllowedError("the key is bound to accounts, and this call concerns others as well")
         _check_accounts(grants, call)
     if grants.metrics is not None:
-        if isinstance(call, (*_FOR_ALL, BillingSet, ClosingStep)):
+        if isinstance(call, (*_FOR_ALL, *_OF_PLANS, BillingSet, ClosingStep)):
             raise NotAllowedError("the key is bound to metrics, and this call concerns others as well")
         _check_metrics(grants, call)
 
@@ -368,6 +413,8 @@ def _check_request(grants: Grants, request: OperationRequest) -> None:
                 check_subject(grants, code, request.account_id)
         case CloseRequest():
             check(grants, ClosingStep("begin", request.month, 0, request.account_id))
+        case MigrateRequest():
+            check(grants, MigrationStep(0, request.plan, request.version))
         case EraseRequest():
             check(grants, AccountErase(str(request.account_id)))
 
@@ -522,6 +569,14 @@ def _check_accounts(grants: Grants, call: Call) -> None:
         case QueryTotals() | QueryRealtime() | QueryEvents() | Entitlement():
             check_accounts(grants, [call.account_id])
         case FeatureMonths() | RefusalList() | BillingGet() | BillingSet() | LevelSet():
+            check_accounts(grants, [call.account_id])
+        case (
+            Subscribe()
+            | SubscriptionCancel()
+            | SubscriptionWithdraw()
+            | SubscriptionList()
+            | EntitlementList()
+        ):
             check_accounts(grants, [call.account_id])
         case OperationsCheck() | QueryBills() | BillsReview() | ClosingStep():
             if call.account_id is None:

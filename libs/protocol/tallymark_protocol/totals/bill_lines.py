@@ -55,8 +55,8 @@ def is_used(line: FeatureLine) -> bool:
 
 
 def is_empty(bill: BillInfo) -> bool:
-    """Return whether a bill has neither a line nor an adjustment."""
-    return not (bill.usage or bill.features or bill.adjustments)
+    """Return whether a bill has no line, no adjustment and no subscription."""
+    return not (bill.usage or bill.features or bill.adjustments) and all(one.is_default for one in bill.plans)
 
 
 def joint_mark(one: Mark, other: Mark) -> Mark:

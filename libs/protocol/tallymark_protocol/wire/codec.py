@@ -10,7 +10,13 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from tallymark_protocol.errors import RemoteProtocolError, TallymarkError, WireError, error_from_wire
+from tallymark_protocol.errors import (
+    InvalidRequestError,
+    RemoteProtocolError,
+    TallymarkError,
+    WireError,
+    error_from_wire,
+)
 from tallymark_protocol.messages import Appended, Call, Receipt
 
 T = TypeVar("T")
@@ -77,3 +83,13 @@ def decode_error(body: bytes) -> TallymarkError:
 
 def _malformed(what: str, error: BaseException) -> RemoteProtocolError:
     return RemoteProtocolError(f"malformed {what}: {error}")
+
+
+def checked(message: T, what: str) -> T:
+    """Return a message that was made of a caller's arguments. Raises InvalidRequestError."""
+    try:
+        return msgspec.msgpack.decode(encode(message), type=type(message))
+    except (msgspec.MsgspecError, TypeError, ValueError, OverflowError) as error:
+        raise InvalidRequestError(
+            f"text fields of {what} must be strings, and numbers must fit in 64 bits: {error}"
+        ) from None

@@ -22,6 +22,7 @@ from tallymark_protocol.rules.access import EVERYTHING, Grants
 from tallymark_runtime.auth.access import ACCESS, KEYS, Access, Caller, KeyRecord
 from tallymark_runtime.catalogs.joins import JOINS_VERSION
 from tallymark_runtime.catalogs.operations import OperationRecord, put_record
+from tallymark_runtime.catalogs.plans import PLANS
 from tallymark_runtime.cluster.records import FEATURES, LOADS, METRICS
 from tallymark_runtime.coordinator import Compare, Coordinator, Get, Operation, Put, TxnResult
 from tallymark_runtime.coordinator.proxy import ForwardingCoordinator
@@ -90,6 +91,10 @@ def _change_of(call: Call, access: Access | None) -> _Change | None:
             return _Change(FEATURES, call.feature.code, [grants_metric(call.feature.code)])
         case messages.FeatureDelete():
             return _Change(FEATURES, call.code, [grants_metric(call.code)])
+        case messages.PlanCreate() | messages.PlanUpdate():
+            return _Change(PLANS, call.plan.code)
+        case messages.PlanDelete():
+            return _Change(PLANS, call.code)
         case messages.LoadApply() | messages.LoadRevert() | messages.LoadDiscard():
             return _Change(LOADS, call.name, [call.metric_code])
         case messages.AccountJoin():

@@ -9,14 +9,15 @@ from msgspec import Meta
 
 from tallymark import Entitlement
 from tallymark_api import limits
-from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, always
-from tallymark_api.routes.features import decimals_of
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, always, covered_metrics
+from tallymark_api.routes.features import decimals_by_feature, decimals_of
 from tallymark_api.routes.grants import grants_of_call
+from tallymark_api.routes.subscriptions import AccountParams
 from tallymark_api.routes.usage import asked_accounts, named_account
 from tallymark_documents import values
 from tallymark_protocol.model import Limit
 from tallymark_protocol.periods.instants import rfc3339, to_ns
-from tallymark_protocol.rules.access import Right
+from tallymark_protocol.rules.access import Right, covers_feature
 
 
 class EntitlementDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,6 +36,15 @@ class EntitlementDocument(msgspec.Struct, frozen=True, kw_only=True):
     as_of: str
     limit: Limit
     max_overage: str | None
+    rolled_over: Annotated[
+        str, Meta(description="The amount that earlier months have carried into this month.")
+    ]
+
+
+class EntitlementDocuments(msgspec.Struct, frozen=True):
+    """What an account may use of every feature that the key covers, by the feature's code."""
+
+    entitlements: dict[str, EntitlementDocument]
 
 
 class OwnEntitlementParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -54,6 +64,21 @@ async def get_entitlement(context: ApiContext, call: Call) -> Answer:
     )
 
 
+async def list_entitlements(context: ApiContext, call: Call) -> Answer:
+    """Return what an account may use of every feature."""
+    found = await context.client.entitlements(named_account(call), timeout=limits.CALL_SECONDS)
+    name = call.params.account or _own_name(call)
+    decimals = await decimals_by_feature(
+        context, [code for code in found if covers_feature(call.grants, code)]
+    )
+    return Answer(
+        200,
+        EntitlementDocuments(
+            {code: entitlement_document(name, code, found[code], one) for code, one in decimals.items()}
+        ),
+    )
+
+
 def entitlement_document(
     account: str, feature: str, found: Entitlement, decimals: int | None
 ) -> EntitlementDocument:
@@ -70,6 +95,7 @@ def entitlement_document(
         as_of=rfc3339(to_ns(found.as_of)),
         limit=found.limit,
         max_overage=values.shown_amount(found.max_overage, decimals),
+        rolled_over=values.shown(found.rolled_over, decimals),
     )
 
 
@@ -90,5 +116,14 @@ ROUTES = [
         CUSTOMERS_READING,
         OwnEntitlementParams,
         is_short=always,
+    ),
+    Route(
+        "GET",
+        "/v1/entitlements/all",
+        "Read an account's entitlements for all features",
+        list_entitlements,
+        {200: EntitlementDocuments},
+        Permit((Right.READ,), asked_accounts, covered_metrics, for_customers=True),
+        AccountParams,
     ),
 ]

@@ -2,31 +2,29 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import islice
 from typing import Annotated, Any, TypeVar
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from tallymark import Allowance, AlreadyExistsError, Draw, Feature, InvalidRequestError
+from tallymark import AlreadyExistsError, Draw, Feature, InvalidRequestError
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, covered_metrics, nothing
 from tallymark_documents import values
+from tallymark_documents.plans import (
+    AMOUNT,
+    AllowanceDocument,
+    Decimals,
+    allowance_document,
+    allowance_of,
+    amount_of,
+)
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.errors import NotFoundError
-from tallymark_protocol.model import Every, Limit
+from tallymark_protocol.limits import FEATURES_MAX
 from tallymark_protocol.rules.access import Right, covers_feature
-
-AMOUNT = Meta(
-    description="In units. Null: unlimited.",
-    extra_json_schema={"type": ["number", "string", "null"]},
-)
-LIMIT = Meta(
-    description="When nothing is left, a hard limit (the default) refuses further usage, and a soft limit allows it as overage."
-)
-MAX_OVERAGE = Meta(
-    description="The maximum overage of a soft limit per window, in units. Null: no maximum.",
-    extra_json_schema=AMOUNT.extra_json_schema,
-)
 
 
 class DrawDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -48,15 +46,6 @@ class DrawDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 D = TypeVar("D", Draw, DrawDocument)
-
-
-class AllowanceDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The default allowance of an account without a recurring grant: per calendar day, month or year, or (null) one-time."""
-
-    amount: Annotated[Any, AMOUNT]
-    every: Every | None = "month"
-    limit: Annotated[Limit, LIMIT] | UnsetType = UNSET
-    max_overage: Annotated[Any, MAX_OVERAGE] | UnsetType = UNSET
 
 
 class FeatureDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -148,17 +137,11 @@ def _as(kind: type[D], draw: Draw | DrawDocument) -> D:
 
 
 async def _feature_of(context: ApiContext, document: FeatureDocument) -> Feature:
-    default, allowance = document.default, None
     decimals = await _decimals_of_draws(context, document)
-    if default is not None:
-        most = None if default.max_overage is UNSET else amount_of(default.max_overage, decimals)
-        allowance = Allowance(
-            amount_of(default.amount, decimals), default.every, default.limit or "hard", most
-        )
     return Feature(
         code=document.code,
         draws=[_as(Draw, draw) for draw in document.draws],
-        default=allowance,
+        default=None if document.default is None else allowance_of(document.default, decimals),
         time_zone=document.time_zone,
         description=document.description,
         alert_at_percent=document.alert_at_percent or [],
@@ -167,17 +150,11 @@ async def _feature_of(context: ApiContext, document: FeatureDocument) -> Feature
 
 
 async def _document_of(context: ApiContext, feature: Feature) -> FeatureDocument:
-    default, allowance = feature.default, None
     decimals = await _decimals_of_draws(context, feature)
-    if default is not None:
-        allowance = AllowanceDocument(values.shown_amount(default.amount, decimals), default.every)
-        if default.limit == "soft":
-            most = values.shown_amount(default.max_overage, decimals)
-            allowance = msgspec.structs.replace(allowance, limit="soft", max_overage=most)
     return FeatureDocument(
         code=feature.code,
         draws=[_as(DrawDocument, draw) for draw in feature.draws],
-        default=allowance,
+        default=None if feature.default is None else allowance_document(feature.default, decimals),
         time_zone=feature.time_zone,
         description=feature.description,
         alert_at_percent=feature.alert_at_percent or UNSET,
@@ -205,13 +182,12 @@ async def decimals_of(context: ApiContext, feature: str) -> int | None:
     return schema.decimals
 
 
-def amount_of(given: Any, decimals: int | None) -> int | None:
-    """Return an amount in units as a stored whole number; None means no limit."""
-    if given is None:
-        return None
-    if isinstance(given, bool) or not isinstance(given, values.NUMBERS):
-        raise InvalidRequestError("an amount must be a number, or null")
-    return values.number_of(given, decimals)
+async def decimals_by_feature(context: ApiContext, features: Iterable[str]) -> Decimals:
+    """Return the decimals of those of some features that exist."""
+    schemas = {
+        code: await context.metrics.lookup(grants_metric(code)) for code in islice(features, FEATURES_MAX)
+    }
+    return {code: schema.decimals for code, schema in schemas.items() if schema is not None}
 
 
 def _feature(call: Call) -> list[str]:

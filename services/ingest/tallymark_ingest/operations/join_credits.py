@@ -128,7 +128,8 @@ async def credits_of(client: AsyncQueryCalls, account: int, timeout: float | Non
         grants = _Grants(client, account, feature.code, timeout)
         known = await grants.balances()
         for one in known.grants:
-            if one.every == 0 and one.amount > int128.from_bytes(one.used) and one.expires_ns > known.now_ns:
+            is_credit = one.every == 0 and not one.is_of_plan
+            if is_credit and one.amount > int128.from_bytes(one.used) and one.expires_ns > known.now_ns:
                 await grants.made_at(one.offset)
                 found.append(JoinCredit(feature.code, one.offset))
     return found

@@ -5,9 +5,19 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-from tallymark_ingest.operations import backfill, corrections, erasure, joins, loads, month_close, settlements
+from tallymark_ingest.operations import (
+    backfill,
+    corrections,
+    erasure,
+    joins,
+    loads,
+    migration,
+    month_close,
+    settlements,
+)
 from tallymark_ingest.operations.run import Outcome, Run
 from tallymark_protocol import limits
+from tallymark_protocol.definitions import plans
 from tallymark_protocol.definitions.loads import check_load_name
 from tallymark_protocol.definitions.metrics import check_metric_code
 from tallymark_protocol.errors import InvalidRequestError
@@ -18,6 +28,7 @@ from tallymark_protocol.messages import (
     EraseRequest,
     JoinRequest,
     LoadsRequest,
+    MigrateRequest,
     OperationRequest,
     RevertRequest,
     SeparateRequest,
@@ -40,6 +51,7 @@ STEPS: Final[dict[type, Callable[[Run, Any], Awaitable[Outcome]]]] = {
     SettleRequest: settlements.settle,
     EraseRequest: erasure.erase,
     CloseRequest: month_close.close,
+    MigrateRequest: migration.migrate,
 }
 
 
@@ -84,6 +96,9 @@ def concerned_by(request: OperationRequest) -> Concerned:
             check_settlement(settlement)
             subject = f"{settlement.way.replace('_', ' ')} {settlement.reference}"
             found = Concerned(kind, list(request.ids), _listed(request.account_id), subject)
+        case MigrateRequest():
+            plans.check_name(request.plan, "the plan code")
+            found = Concerned(kind, [ALL_FEATURES], subject=f"{request.plan} to version {request.version}")
         case EraseRequest():
             found = Concerned(kind, accounts=[request.account_id])
         case CloseRequest():

@@ -28,6 +28,7 @@ from tallymark_protocol.errors import ErrorCode, ServerError, TallymarkError, Un
 from tallymark_protocol.messages import BackupFile, BackupPiece, BackupPlan, StoreBackup, StoreBackupRead
 from tallymark_runtime.catalogs.joins import JOINS
 from tallymark_runtime.catalogs.operations import RECORDS
+from tallymark_runtime.catalogs.plans import PLANS
 from tallymark_runtime.catalogs.zones import ZONE_DATA
 from tallymark_runtime.cluster.records import (
     CLUSTER,
@@ -60,6 +61,7 @@ _COUNTING: Final = (
     SOURCES,
     FORMER_SOURCES,
     FEATURES,
+    PLANS,
     LOADS,
     JOINS,
     CLUSTER,

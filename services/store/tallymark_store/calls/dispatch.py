@@ -22,6 +22,7 @@ from tallymark_protocol.messages import (
     StoreMetric,
     StoreSources,
     StoreStatus,
+    StoreSubscriptions,
     StoreTail,
     StoreVoid,
     StoreWithdraw,
@@ -117,7 +118,7 @@ class Calls:
             return SourcesKnown(self._sources.revision)
         if isinstance(call, StoreMetric):
             return await self._commit_metrics(call)
-        if isinstance(call, StoreEntitlement | StoreFeatureUsage):
+        if isinstance(call, StoreEntitlement | StoreFeatureUsage | StoreSubscriptions):
             return await self._entitlements.answer(call)
         if isinstance(call, StoreBills):
             return await self._bills.answer(call)

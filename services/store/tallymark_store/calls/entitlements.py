@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from tallymark_protocol.arithmetic import int128
-from tallymark_protocol.definitions.features import EVERY, EVERY_ADDED, EVERY_DEFAULT
+from tallymark_protocol.definitions.features import EVERY, EVERY_ADDED, EVERY_DEFAULT, EVERY_PLAN
 from tallymark_protocol.errors import (
     BackpressureError,
     ErrorCode,
@@ -26,7 +26,9 @@ from tallymark_protocol.messages import (
     BillingMonths,
     BillingResult,
     BillingSet,
+    EntitlementList,
     EntitlementResult,
+    EntitlementsResult,
     FeatureMonths,
     FeatureMonthsList,
     FeatureUsageCall,
@@ -37,31 +39,29 @@ from tallymark_protocol.messages import (
     RefusalsResult,
     StoreEntitlement,
     StoreFeatureUsage,
+    StoreSubscriptions,
 )
 from tallymark_protocol.model import Allowance, PeriodType
 from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths, base_of
 from tallymark_protocol.periods.boundaries import Period, month_of, resolve
-from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.names import OWN_KINDS, check_billing_day
-from tallymark_protocol.periods.zones import UTC, transitions
+from tallymark_protocol.periods.zones import UTC
 from tallymark_runtime.cluster.lease import LeaseKeeper
+from tallymark_store.calls.billing_days import checked_billing, zone_of
 from tallymark_store.calls.bills.layouts import check_has_months
-from tallymark_store.calls.earlier_usage import may_have_usage, sealed_usage_until
 from tallymark_store.calls.partition_reads import PartitionReads
+from tallymark_store.calls.subscriptions import SubscriptionCalls
 from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.engine.store import Store
-from tallymark_store.fold.rules import BILLS, PLANS
+from tallymark_store.fold.rules import PLANS
 from tallymark_store.partition.ledger.balances import Balance, balances_in_force
 from tallymark_store.partition.ledger.months import billed_months, months_of_account, months_with_usage
-from tallymark_store.partition.ledger_changes import SetBilling
-from tallymark_store.partition.ledger_records import billing_change
 from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition
 
 _MONTHS_MAX: Final = 12  # calendar months that a list of all accounts with billing days may span
 _RECOUNT_S: Final = 1.0  # after which an answer has provisional balances
-_zone_of: Final = functools.lru_cache(maxsize=1_024)(transitions)
 
 
 class EntitlementCalls:
@@ -88,8 +88,9 @@ class EntitlementCalls:
         self._recounts = recounts
         self._store = store
         self._lease = lease
+        self._subscriptions = SubscriptionCalls(store, recounts, reads, corrections)
 
-    async def answer(self, call: StoreEntitlement | StoreFeatureUsage) -> Message:
+    async def answer(self, call: StoreEntitlement | StoreFeatureUsage | StoreSubscriptions) -> Message:
         """Answer a call.
 
         Raises:
@@ -100,11 +101,16 @@ class EntitlementCalls:
         store, number = self._store, call.partition
         partition = store.serving(number)
         generation = store.generation(number)
-        found = await (
-            self._entitlement(partition, call)
-            if isinstance(call, StoreEntitlement)
-            else self._feature_usage(partition, call.call)
-        )
+        found: Message
+        if isinstance(call, StoreEntitlement):
+            found = (await self._entitlements(partition, call.account_id, [call.feature]))[call.feature]
+        elif isinstance(call, StoreFeatureUsage):
+            found = await self._feature_usage(partition, call.call)
+        elif isinstance(call.call, EntitlementList):
+            codes = [record.feature.code for record in store.features.all()]
+            found = EntitlementsResult(await self._entitlements(partition, call.call.account_id, codes))
+        else:
+            found = await self._subscriptions.answer(partition, call)
         await store.wait_committed(partition, partition.judged.end, generation)
         store.serving(number)
         if store.generation(number) != generation or not self._lease.is_valid:
@@ -140,7 +146,7 @@ class EntitlementCalls:
     # ------------------------------------------------------------ billing days
 
     def _set_billing(self, partition: Partition, call: BillingSet) -> None:
-        store, day, zone = self._store, check_billing_day(call.day), _zone_of(call.zone)
+        store, day, zone = self._store, check_billing_day(call.day), zone_of(call.zone)
         if partition.judged.rules.version < PLANS:
             store.raise_rules(partition)
         if partition.judged.rules.version < PLANS:
@@ -149,19 +155,23 @@ class EntitlementCalls:
             )
         if partition.schemas_stale:
             store.control_records.refresh_schemas(partition)
-        ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
+        now_ns, sealing_ns = self._now_ns(partition), store.control_records.sealing_ns(partition)
         since_ns = (
             None if call.since is None else resolve(call.since, now_ns, PeriodType.CALENDAR, 1, zone).start_ns
         )
-        set_ns = -1
-        if partition.judged.rules.version >= BILLS:
-            from_ns = now_ns if since_ns is None else min(since_ns, now_ns)
-            set_ns = now_ns if may_have_usage(partition, self._reads, call.account_id, from_ns, now_ns) else 0
-        change = billing_change(ledger, call.account_id, day, zone, since_ns, now_ns, set_ns)
+        change = checked_billing(
+            partition,
+            self._reads,
+            call.account_id,
+            day,
+            zone,
+            since_ns=since_ns,
+            now_ns=now_ns,
+            sealing_ns=sealing_ns,
+        )
         if change is not None:
-            _check_unclosed(partition, change, store.control_records.sealing_ns(partition))
             store.control_records.append_ledger_change(partition, change)
-            if ledger.features:
+            if partition.judged.ledger.features:
                 store.bookkeeper.post(partition)
 
     def _billing(self, partition: Partition, account: int, at_ns: int | None = None) -> BillingResult:
@@ -230,16 +240,24 @@ class EntitlementCalls:
         place = await self._place_of(partition, code)
         return partition.refusals.of(call.account_id, place, code)
 
-    async def _entitlement(self, partition: Partition, call: StoreEntitlement) -> EntitlementResult:
-        """Return an account's grants of a feature."""
-        place = await self._place_of(partition, call.feature)
-        if partition.judged.ledger.is_stale(call.account_id, place):
+    async def _entitlements(
+        self, partition: Partition, account: int, codes: list[str]
+    ) -> dict[str, EntitlementResult]:
+        """Return an account's grants of some features, as of one instant."""
+        places = {code: await self._place_of(partition, code) for code in codes}
+        if due := [
+            (account, place) for place in places.values() if partition.judged.ledger.is_stale(account, place)
+        ]:
             with suppress(TimeoutError, BackpressureError):  # an application's request may be waiting
                 async with asyncio.timeout(_RECOUNT_S):
-                    await self._recounts.catch_up(partition, [(call.account_id, place)])
-        ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
-        held = ledger.reservations.total(call.account_id, place, now_ns)
-        balances = ledger.balances(call.account_id, place, now_ns)
+                    await self._recounts.catch_up(partition, due)
+        now_ns = self._now_ns(partition)
+        return {code: self._entitlement(partition, account, place, now_ns) for code, place in places.items()}
+
+    def _entitlement(self, partition: Partition, account: int, place: int, now_ns: int) -> EntitlementResult:
+        ledger = partition.judged.ledger
+        held = ledger.reservations.total(account, place, now_ns)
+        balances = ledger.balances(account, place, now_ns)
         in_force = balances_in_force(balances, now_ns)
         return EntitlementResult(
             [
@@ -251,14 +269,16 @@ class EntitlementCalls:
                     one.expires_ns,
                     one.window.start_ns,
                     one.window.end_ns,
-                    _every_for_clients(one, in_force, ledger.features[place].feature.default),
+                    _every_for_clients(one, in_force, ledger.features[place].default),
                     one.offset,
                     one.overage_max,
+                    bool(one.every & EVERY_PLAN),
+                    one.carried,
                 )
                 for one in balances
             ],
             now_ns,
-            call.partition,
+            partition.partition,
             held,
         )
 
@@ -280,29 +300,6 @@ class EntitlementCalls:
         return place
 
 
-def _check_unclosed(partition: Partition, change: SetBilling, sealing_ns: int) -> None:
-    """Refuse a billing day that would move a closed or a sealed line, or the period of an adjustment. Raises InvalidRequestError."""
-    fold, account = partition.fold, change.account
-    if sealed_ns := sealed_usage_until(partition, account, change.from_ns, sealing_ns):
-        raise InvalidRequestError(
-            f"the account has sealed usage until {rfc3339(sealed_ns)}, which `since` would move: give a later date, or omit `since`"
-        )
-    if change.from_ns >= fold.bills.marks.until_ns:
-        return
-    closed = fold.bills.closed
-    ends = [
-        end_ns
-        for month in closed.entries
-        for end_ns in closed.between(month, account, account)["end_ns"].tolist()
-    ]
-    changes = [fold.corrections.adjustments[name][1].change for name in fold.bills.details]
-    ends += [one.end_ns for one in changes if one.account_id == account]
-    if change.from_ns < max(ends, default=0):
-        raise InvalidRequestError(
-            f"the account has a closed bill until {rfc3339(max(ends))}, which `since` would move: give a later date, or omit `since`"
-        )
-
-
 def _every_for_clients(balance: Balance, in_force: list[Balance], default: Allowance | None) -> int:
     """Return how often an amount is there anew, so that clients of every release add up what is in force.
 
@@ -312,4 +309,4 @@ def _every_for_clients(balance: Balance, in_force: list[Balance], default: Allow
         return 0
     if balance.every == EVERY_DEFAULT and balance in in_force and len(in_force) > 1 and default is not None:
         return 0 if default.every is None else EVERY.index(default.every) + 1
-    return balance.every
+    return balance.every % EVERY_PLAN

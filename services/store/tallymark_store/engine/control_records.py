@@ -63,11 +63,12 @@ class ControlRecords:
         epoch: int,
         payload: bytes,
         change: Control | None = None,
+        at_ns: int = 0,
     ) -> None:
         """Append a control record of this leadership, and take what it changes into the partition's state."""
         number, offset = partition.partition, partition.log_end
         stamp = partition.judged.later_stamp if kind in _CHANGING_TERMS else partition.judged.stamp
-        append_ns = stamp(self._store.appends.wall_ns(number))
+        append_ns = stamp(at_ns or self._store.appends.wall_ns(number))
         meta = RecordMeta(number, kind, epoch, offset, 1, append_ns, append_ns, append_ns)
         self._store.wal.append(meta, [payload])
         item = FoldItem(offset + 1, offset, append_ns, _NO_EVENTS, _NO_COLUMNS, None, change)
@@ -160,9 +161,11 @@ class ControlRecords:
         self._write(partition, RecordKind.FEATURE, partition.epoch, encode_feature(record), record)
         self._store.bookkeeper.watch()
 
-    def append_ledger_change(self, partition: Partition, change: LedgerChange) -> None:
-        """Write a change of the ledger that no event makes."""
-        self._write(partition, RecordKind.LEDGER, partition.epoch, encode_ledger_change(change), change)
+    def append_ledger_change(self, partition: Partition, change: LedgerChange, at_ns: int = 0) -> None:
+        """Write a change of the ledger that no event makes. `at_ns` is the append time that the change was made for, if any."""
+        self._write(
+            partition, RecordKind.LEDGER, partition.epoch, encode_ledger_change(change), change, at_ns
+        )
 
     def append_correction(self, partition: Partition, change: CorrectionChange) -> None:
         """Write a step of a correction, or a settlement.

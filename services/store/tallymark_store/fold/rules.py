@@ -21,8 +21,8 @@ Every log begins with version 1. Each later version applies from its first offse
 - Version 10: the log may contain CORRECTION records (`fold.correction_steps`), and a NAMES record may erase accounts (`fold.erased`).
 - Version 11: a metric may use the aggregations from MIN on, the log may contain THRESHOLDS records (`fold.reached_totals`), and a
   correction may give a sealed value to an event that it covers (`corrections.plans`).
-- Version 12: features with monthly tracking are recounted (`partition.ledger.versions`), and the billing months of accounts have
-  cells (`fold.billings`).
+- Version 12: features with monthly tracking are recounted (`partition.ledger.versions`), the billing months of accounts have
+  cells (`fold.billings`), and accounts may subscribe to plans (`partition.ledger.subscriptions`).
 
 After an earlier state of a log is restored, the log begins a new **history** (`engine.histories`): its alerts get names and
 positions that no alert in the lost part had. After a backup is restored, the periods that were open at the end of the restored log
@@ -67,6 +67,8 @@ NEVER: Final = 2**63 - 1  # an offset that no log reaches
 
 def version_for(record: FeatureRecord) -> int:
     """Return the first version by which a log may have a feature."""
+    if record.plan is not None:
+        return BILLS
     if record.books is not None:
         return PLANS
     return PRICES if record.feature.has_prices else FEATURES

@@ -104,7 +104,7 @@ class JudgedState:
         if isinstance(item.control, MetricRecord):
             self._take_schema(item.control, item.base_offset)
         elif isinstance(item.control, NamesChange):
-            self._take_names(item.control, item.base_offset)
+            self._take_names(item.control, item.base_offset, item.append_ns)
         elif isinstance(item.control, FeatureRecord):
             self.ledger.put_feature(item.control, item.base_offset, item.append_ns, self.rules.version)
         elif isinstance(item.control, LedgerChange):
@@ -128,7 +128,7 @@ class JudgedState:
         elif meta.kind == RecordKind.RULES:
             self._take_rules(rules.decode_change(body.tobytes()), meta.base_offset, meta.append_ns)
         elif meta.kind == RecordKind.NAMES:
-            self._take_names(decode_names(body.tobytes()), meta.base_offset)
+            self._take_names(decode_names(body.tobytes()), meta.base_offset, meta.append_ns)
         elif meta.kind == RecordKind.FEATURE:
             self.ledger.put_feature(
                 decode_feature(body.tobytes()), meta.base_offset, meta.append_ns, self.rules.version
@@ -158,10 +158,11 @@ class JudgedState:
             self.taken_out[offset] = unpacked(change.taken_out)
             self.refunds = self.ledger.take_correction(change, offset, append_ns)
 
-    def _take_names(self, change: NamesChange, offset: int) -> None:
+    def _take_names(self, change: NamesChange, offset: int, append_ns: int) -> None:
         self.names.take(change, offset)
         if change.erased:
             self.erased = self.erased.plus(change.erased, offset)
+            self.ledger.end_subscriptions(change.erased, offset, append_ns)
 
     def take_run(self, run: Run, metas: list[RecordMeta], index: PartitionIndex) -> None:
         """Take in a run of event batches of the log, which begins at `end`."""

@@ -6,7 +6,9 @@ from typing import Annotated
 
 import msgspec
 
+from tallymark_protocol.definitions.plans import PlanRecord
 from tallymark_protocol.errors import RemoteProtocolError
+from tallymark_protocol.model import Allowance
 from tallymark_protocol.periods.names import CYCLE_DAY_MAX
 from tallymark_protocol.periods.zones import ZoneTable
 
@@ -38,6 +40,20 @@ _Wide = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]  # a number
 _Word = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 
 
+Carried = tuple[
+    tuple[int, _Word], ...
+]  # rolled-over amounts, each after the months that it has left; ascending
+
+
+class PlanUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a plan's grant has in its current window besides its amount. The fields are those of `windows.PlanState`."""
+
+    carried: Carried
+    overage_max: _Word
+    changed_ns: _Word
+    turns_ns: _Word
+
+
 class WindowUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A grant in one window."""
 
@@ -54,6 +70,7 @@ class GrantUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     grant: int  # the offset of the event that made it; -1: the default allowance
     present: WindowUse
     past: WindowUse | None
+    plan: PlanUse | None = None
 
 
 class RowUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -100,7 +117,45 @@ class Recount(msgspec.Struct, frozen=True, tag="recount", forbid_unknown_fields=
     sealed_ns: int = 0  # a grace time has closed the months that end before this instant
 
 
-LedgerChange = SetBilling | Review | DropPostings | Recount
+class Phase(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An account's subscription in one group of plans, from an instant until the next phase."""
+
+    number: Annotated[int, msgspec.Meta(ge=0, lt=2**32)]  # no other phase of the account has it
+    start_ns: _Word
+    plan: str = ""  # "": the account has no plan of the group
+    version: int = 0
+    quantity: Annotated[int, msgspec.Meta(ge=1)] = 1
+    overrides: dict[int, Allowance] = {}  # by the uid of a feature
+    trial_ends_ns: _Word = 0  # 0: it is no trial
+    continues: bool = False  # whether the plan stays after the trial
+    source: str = ""
+    prorated: dict[
+        int, _Word
+    ] = {}  # by the uid of a feature, the amount of the month in which the phase starts
+    keeps_usage: bool = False  # as in `PlanGrant`; a scheduled phase doesn't
+    is_migration: bool = False  # other changes leave its version scheduled
+
+
+class TimelineChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Replaces the phases that start at an instant or later."""
+
+    account: Annotated[int, msgspec.Meta(ge=0)]
+    group: str
+    from_ns: _Word
+    phases: list[Phase]
+
+
+class SubscriptionChanges(
+    msgspec.Struct, frozen=True, tag="subscriptions", forbid_unknown_fields=True, omit_defaults=True
+):
+    """Accounts subscribe, cancel or are migrated. No event before the record is timed at its append time or later."""
+
+    changes: list[TimelineChange]
+    plan: PlanRecord | None = None  # a version that the changes name, and no earlier record has
+    billing: SetBilling | None = None  # takes effect first
+
+
+LedgerChange = SetBilling | Review | DropPostings | Recount | SubscriptionChanges
 
 encode_ledger_change = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(LedgerChange).decode
@@ -116,8 +171,15 @@ def decode_ledger_change(payload: bytes) -> LedgerChange:
         change: LedgerChange = _decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise RemoteProtocolError(f"this software can't read a record of the ledger: {error}") from error
-    if isinstance(change, SetBilling):
-        problem = change.zone.problem() if isinstance(change.zone, ZoneTable) else None
-        if problem or not 1 <= change.day <= CYCLE_DAY_MAX:
-            raise RemoteProtocolError(f"not a billing day and a time zone: {problem or change.day}")
+    if (billing := billing_in(change)) is not None:
+        problem = billing.zone.problem() if isinstance(billing.zone, ZoneTable) else None
+        if problem or not 1 <= billing.day <= CYCLE_DAY_MAX:
+            raise RemoteProtocolError(f"not a billing day and a time zone: {problem or billing.day}")
     return change
+
+
+def billing_in(change: LedgerChange) -> SetBilling | None:
+    """Return the billing day that a change sets, if any."""
+    if isinstance(change, SubscriptionChanges):
+        return change.billing
+    return change if isinstance(change, SetBilling) else None

@@ -5,14 +5,14 @@ from __future__ import annotations
 from tallymark_protocol.messages import Mark
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import Fold
-from tallymark_store.partition.ledger_changes import LedgerChange, Recount, SetBilling
+from tallymark_store.partition.ledger_changes import LedgerChange, Recount, billing_in
 
 
 def mark_ledger_change(fold: Fold, change: LedgerChange, offset: int) -> None:
     """Take notice of a committed record."""
     marks = fold.bills.marks
-    if isinstance(change, SetBilling) and change.from_ns < marks.until_ns:
-        marks.mark(change.account, Mark(change.from_ns, TIME_END_NS), offset)
+    if (billing := billing_in(change)) is not None and billing.from_ns < marks.until_ns:
+        marks.mark(billing.account, Mark(billing.from_ns, TIME_END_NS), offset)
     if not isinstance(change, Recount):
         return
     for recount in change.accounts:

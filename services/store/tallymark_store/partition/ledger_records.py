@@ -79,6 +79,11 @@ def due_review(ledger: Ledger, now_ns: int) -> Review | None:
     return Review(ledger.features[place].uid, due["account"][due["feature"] == place].tolist())
 
 
+def next_microsecond(now_ns: int) -> int:
+    """Return when a change takes effect at once: after every stored event, and at an instant that a datetime can hold."""
+    return (now_ns // _MICROSECOND + 1) * _MICROSECOND
+
+
 def billing_change(
     ledger: Ledger,
     account: int,
@@ -106,7 +111,7 @@ def billing_change(
     months = ledger.billings.months_of(account)
     last, at_once_ns = (
         months.billings[-1] if months.billings else None,
-        (now_ns // _MICROSECOND + 1) * _MICROSECOND,
+        next_microsecond(now_ns),
     )
     is_same = last is not None and (last.day, last.zone) == (day, zone)
     is_today = since_ns is not None and day_of(now_ns, zone).start_ns <= since_ns <= now_ns

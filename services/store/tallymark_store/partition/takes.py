@@ -64,7 +64,7 @@ def judge_grants(
     found = ledger.grant_events(data, columns, slots, verdicts, append_ns)
     ledger.judge_new(data, columns, found, verdicts)
     for number, (place, starts_ns) in enumerate(found.patterns[["feature", "starts_ns"]].tolist()):
-        if starts_ns < append_ns and starts_ns < _raw_events_ns(ledger, schemas, place, append_ns):
+        if starts_ns < append_ns and starts_ns < raw_events_ns(ledger, schemas, place, append_ns):
             for event in found.events[found.pattern_of == number].tolist():
                 account = read_event(data, columns, event).account
                 if verdicts[event] == _ACCEPTED and ledger.needs_raw_events(account, place, starts_ns):
@@ -74,7 +74,7 @@ def judge_grants(
         verdicts[event] = _judge_other(ledger, read_event(data, columns, event), int(found.places[other]))
 
 
-def _raw_events_ns(ledger: Ledger, schemas: SchemaTable, place: int, now_ns: int) -> int:
+def raw_events_ns(ledger: Ledger, schemas: SchemaTable, place: int, now_ns: int) -> int:
     """Return the instant from which on the metrics of a feature keep all raw events."""
     slots = [slot for slot in map(schemas.slot_of_uid, ledger.features[place].metrics) if slot >= 0]
     days = [schemas.record(slot).schema.retain_raw_days for slot in slots]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -15,6 +16,7 @@ from tallymark_store.fold.correction_steps import SealedValue
 from tallymark_store.fold.corrections import Correction, Corrections
 from tallymark_store.partition.account_names import AccountNames, Table
 from tallymark_store.partition.ledger.notes import Notes
+from tallymark_store.partition.ledger.subscriptions import Subscriptions
 from tallymark_store.partition.ledger.tables import Rows
 from tallymark_store.partition.prepared import Ints
 from tallymark_store.split.successors import UNKNOWN, Mask, Owners, Successors
@@ -93,6 +95,11 @@ class AccountState:
         own: dict[str, Any] = {name: parts[name][mask] for name, mask in is_own.items()}
         if "ledger.billings" in own and not len(own["ledger.billings"]):
             own |= {"ledger.billings": None, "ledger.zones": None}
+        if "ledger.subscriptions" in parts:
+            subscriptions = Subscriptions(bytes(parts["ledger.subscriptions"]))
+            own["ledger.subscriptions"] = (
+                subscriptions.encode(self._fold.applied, partial(self._is_of, place)) or None
+            )
         if "ledger.grants" in own:
             _renumber(own["ledger.grants"], "next", is_own["ledger.grants"])
             own["ledger.reservations"] = self._reservations_of(place)

@@ -31,7 +31,8 @@ from tallymark_protocol.messages import (
     View,
 )
 from tallymark_protocol.periods.account_months import MARGIN_NS, NO_BILLINGS, AccountMonths
-from tallymark_protocol.totals.bill_lines import has_usage, is_used, keys_for, regrouped
+from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.totals.bill_lines import has_usage, is_empty, is_used, keys_for, regrouped
 from tallymark_store.calls.bills.adjustments import AccountAdjustments, last_closed
 from tallymark_store.calls.bills.layouts import Layout, Layouts, Slot, Subject, is_wanted
 from tallymark_store.calls.bills.usage_lines import ROWS_MAX, UsageLines
@@ -39,6 +40,7 @@ from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.fold.parts import counting
 from tallymark_store.partition.ledger.notes import SealedMonth
 from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.subscription_states import plan_lines
 
 _ACCOUNTS_A_TURN: Final = 50  # a few milliseconds of the loop's time
 _PAGE_S: Final = 1.0  # after which a page takes no further account
@@ -81,6 +83,13 @@ class BillsPage:
         self._stored: dict[int, dict[tuple[int, int], BillInfo]] = {}  # by month
         self._accounts: list[int] = []
         self._rows = 0
+        ledger, asked = partition.judged.ledger, read.asked
+        is_whole = (
+            read.view is View.SHOWN
+            and not asked.by_line
+            and asked.metrics is asked.features is asked.covered is None
+        )
+        self._has_plans = is_whole and bool(ledger.subscriptions.accounts or ledger.versions.default_plans)
 
     async def run(self, as_of: int) -> StoredBills:
         """Return the answer. Raises as `PartitionReads.compute`, but names the accounts whose lines can't be read."""
@@ -213,10 +222,12 @@ class BillsPage:
             )
             if read.asked.by_line and read.accounts is not None:
                 bill = self._with_empty_lines(bill, layout)
+            if self._has_plans:
+                plans = plan_lines(self._partition, account, Period(bill.start_ns, bill.end_ns))
+                bill = msgspec.structs.replace(bill, plans=plans)
             if (
                 is_kept
-                or bill.usage
-                or bill.features
+                or not is_empty(bill)
                 or bill.present is not None
                 or (read.view is View.CLOSING and self._counts(bill, layout))
             ):

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections import OrderedDict
-from collections.abc import Hashable
-from typing import Final
 from weakref import WeakValueDictionary
 
 import msgspec
 
 from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import ErrorCode, NotFoundError
-from tallymark_protocol.messages import CallOrder, EventFind, LevelResult, StoreLevel, StoreVoid, VoidResult
+from tallymark_protocol.messages import EventFind, LevelResult, StoreLevel, StoreVoid, VoidResult
 from tallymark_runtime.cluster.late_changes import changed
+from tallymark_store.calls.call_orders import LatestCalls
 from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.single_changes.levels import Levels
 from tallymark_store.calls.single_changes.stored_events import StoredEvents
@@ -23,8 +21,6 @@ from tallymark_store.engine.own_appends import OwnEvents
 from tallymark_store.engine.store import Store
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.questions import check_account
-
-_REMEMBERED_MAX: Final = 16_384  # calls, by which later retries are recognised
 
 
 class SingleChanges:
@@ -36,8 +32,7 @@ class SingleChanges:
         self._own = OwnEvents(store, rng)
         self._levels = Levels(store, reads, self._own)
         self._turns: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
-        # By the hash of a client and a subject: the sequence of its latest call, and the log's end when that call came.
-        self._latest: OrderedDict[int, tuple[int, int]] = OrderedDict()
+        self._latest = LatestCalls()
 
     async def void(self, asked: StoreVoid) -> VoidResult:
         """Find, void or amend an event. Raises as `Void.run`."""
@@ -50,7 +45,9 @@ class SingleChanges:
         async with self._turn(name.account_id, name.metric_code):
             log_end = self._store.appends.leading(asked.partition).log_end
             # A retry must not void the new usage that has come with the id since.
-            _, until = self._note(call.order, (name.account_id, name.metric_code, *name.event_ids), log_end)
+            _, until = self._latest.note(
+                call.order, (name.account_id, name.metric_code, *name.event_ids), log_end
+            )
             call = msgspec.structs.replace(call, until=min(call.until, until))
             found = await Void(self._store, events, self._own, asked, call, metrics).run()
         return msgspec.structs.replace(found, until=call.until)
@@ -65,7 +62,7 @@ class SingleChanges:
         async with self._turn(call.account_id, call.metric_code):
             partition = self._store.appends.leading(asked.partition)
             subject = call.account_id, call.metric_code, call.time_ns, *call.properties.items()
-            if self._note(call.order, subject, 0)[0] > call.order.sequence:
+            if self._latest.note(call.order, subject, 0)[0] > call.order.sequence:
                 raise changed("the level of that instant", "was set by a later call of this client")
             return LevelResult(await self._levels.set(partition, metric, call))
 
@@ -87,15 +84,3 @@ class SingleChanges:
         if lock is None:
             lock = self._turns[account, code] = asyncio.Lock()
         return lock
-
-    def _note(self, order: CallOrder, subject: Hashable, log_end: int) -> tuple[int, int]:
-        """Remember a call, and return what is known of its client's latest call about the same subject."""
-        if not order.client:
-            return order.sequence, log_end
-        key = hash((order.client, subject))
-        latest = self._latest.get(key)
-        if latest is None or latest[0] < order.sequence:
-            latest = self._latest[key] = order.sequence, log_end
-            if len(self._latest) > _REMEMBERED_MAX:
-                self._latest.popitem(last=False)
-        return latest

@@ -11,6 +11,7 @@ also holds each account's months and alert thresholds (ADR 27). Any backdated ch
     feature_rows       the features as rows for the core; `draws` holds what events cost
     windows            the windows of a grant at an instant; `balances` computes what is left in them
     grant_events       events that create grants
+    subscriptions      each account's plans over time; `plan_grants` derives grants from them, and `plan_rows` keeps their rows
     versions           rates and default allowances by event time; `terms` does the same for an account's grants, using `notes`
     usage_rows         the cost of events by interval; `replay` recounts them, starting from the balances in `openings`
     given_back         refunds for voided events of features that aren't recounted; `corrected_uses` handles corrected events

@@ -8,10 +8,10 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from tallymark_protocol import limits
-from tallymark_protocol.definitions.features import EVERY_ADDED, EVERY_DEFAULT, UNLIMITED
+from tallymark_protocol.definitions.features import EVERY_DEFAULT, UNLIMITED, replaces_default
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.partition.ledger.tables import WHOLE_GRANT, Row
+from tallymark_store.partition.ledger.tables import UNUSED, WHOLE_GRANT, Row
 from tallymark_store.partition.ledger.windows import NOTHING, GrantWindows, Window
 
 
@@ -28,6 +28,7 @@ class Balance(NamedTuple):
     offset: int  # of the event that made the grant; -1 of a default allowance
     overage_max: int = 0  # 0: the limit is hard; UNLIMITED
     past: Window | None = None
+    carried: int = 0  # the part of the amount that earlier months have left
 
 
 # What an event can draw on, as bits. Two events compete for room where their reaches have a bit in common.
@@ -55,9 +56,10 @@ def balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int) -> li
     found = []
     for grant in rows:
         is_default = grant["every"] == EVERY_DEFAULT
-        if is_default and windows.default.amount == NOTHING:
+        if (is_default and windows.default.amount == NOTHING) or grant["offset"] == UNUSED:
             continue
-        (period, amount, used, beyond), past = windows.latest(grant, now_ns)
+        (period, amount, used, beyond, plan), past = windows.latest(grant, now_ns)
+        overage_max = int(grant["overage_max"]) if plan is None else plan.overage_max
         if amount != UNLIMITED:
             amount = max(
                 amount, min(used, limits.VALUE_MAX)
@@ -72,8 +74,9 @@ def balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int) -> li
                 period,
                 int(grant["every"]),
                 -1 if is_default else int(grant["offset"]),
-                windows.default.overage_max if is_default else int(grant["overage_max"]),
+                windows.default.overage_max if is_default else overage_max,
                 past,
+                0 if plan is None else sum(one for _, one in plan.carried),
             )
         )
     return found
@@ -84,7 +87,7 @@ def balances_in_force(found: list[Balance], now_ns: int) -> list[Balance]:
     granted = [
         one for one in found if one.every != EVERY_DEFAULT and one.starts_ns <= now_ns < one.expires_ns
     ]
-    if any(one.every != EVERY_ADDED for one in granted):
+    if any(replaces_default(one.every) for one in granted):
         return granted
     return granted + [one for one in found if one.every == EVERY_DEFAULT]
 
@@ -105,7 +108,10 @@ def standing_of(found: list[Balance], now_ns: int, time_ns: int, *, has_books: b
             lefts.append(UNLIMITED if window.amount == UNLIMITED else max(window.amount - window.used, 0))
             overage_maxima.append(one.overage_max)
             over += window.beyond
-            if window is one.past or one not in running:
+            if window is one.past and one.carried and UNLIMITED not in {one.amount, window.amount}:
+                lefts[-1] = min(lefts[-1], max(one.amount - one.used, 0))  # what it left may be spent by now
+                reach |= PAST | PRESENT
+            elif window is one.past or one not in running:
                 reach |= PAST
             elif lefts[-1] or one.overage_max:
                 reach |= PRESENT

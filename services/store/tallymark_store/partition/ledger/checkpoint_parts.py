@@ -18,6 +18,7 @@ from tallymark_store.partition.ledger.notes import Notes
 from tallymark_store.partition.ledger.openings import Openings
 from tallymark_store.partition.ledger.postings import Postings
 from tallymark_store.partition.ledger.state import Ledger
+from tallymark_store.partition.ledger.subscriptions import Subscriptions
 from tallymark_store.partition.ledger.tables import (
     EARLIER_ANNEX,
     KEPT_ANNEX,
@@ -34,13 +35,22 @@ def ledger_parts(ledger: Ledger, applied: int, last_ns: int) -> dict[str, Rows |
     """Return the parts of a checkpoint that hold a ledger; none where the ledger is empty."""
     log = [(offset, encode_feature(record)) for offset, record in ledger.feature_log if offset < applied]
     if not log:
-        return ledger.billings.parts(applied)
+        return _account_parts(ledger, applied)
     return {
         "ledger.features": msgspec.msgpack.encode(log),
         "ledger.grants": ledger.tables.earlier_grants(applied),
         "ledger.reservations": ledger.reservations.encode(applied, last_ns),
         **_tracking_parts(ledger, applied),
+        **_account_parts(ledger, applied),
+    }
+
+
+def _account_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
+    """Return the parts that a ledger without features may have."""
+    subscriptions = ledger.subscriptions.encode(applied)
+    return {
         **ledger.billings.parts(applied),
+        **({"ledger.subscriptions": subscriptions} if subscriptions else {}),
     }
 
 
@@ -83,6 +93,7 @@ def restored_ledger(parts: Mapping[str, Any], salt: int) -> Ledger:
     """
     ledger = Ledger(salt)
     ledger.billings.load(parts)
+    ledger.subscriptions = Subscriptions(bytes(parts.get("ledger.subscriptions", b"")))
     if "ledger.features" not in parts:
         return ledger
     log = msgspec.msgpack.decode(bytes(parts["ledger.features"]), type=list[tuple[int, bytes]])
@@ -115,7 +126,7 @@ def ledger_digest(ledger: Ledger, applied: int, last_ns: int) -> int:
         grants = ledger.tables.earlier_grants(applied)
         of_grants = core.digest_grants(grants, len(grants))
         pieces.append(ledger.reservations.encode(applied, last_ns))
-    others = _tracking_parts(ledger, applied) | ledger.billings.parts(applied)
+    others = _tracking_parts(ledger, applied) | _account_parts(ledger, applied)
     pieces += [part if isinstance(part, bytes) else part.tobytes() for part in others.values()]
     if not pieces:
         return 0

@@ -24,7 +24,7 @@ def marks_of(record: FeatureRecord) -> int:
     if record.deleted or not feature.has_marks:
         return 0
     return (
-        zlib.crc32(msgspec.msgpack.encode((feature.alert_at_percent, feature.alert_below, feature.default)))
+        zlib.crc32(msgspec.msgpack.encode((feature.alert_at_percent, feature.alert_below, record.default)))
         or 1
     )
 

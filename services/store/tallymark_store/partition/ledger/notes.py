@@ -11,6 +11,7 @@ import msgspec
 
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import UNLIMITED
+from tallymark_store.partition.ledger_changes import Carried
 
 
 class _Note(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -54,7 +55,14 @@ class SealedMonth(_Note, frozen=True, tag="sealed"):
     hard: int
 
 
-Note = FormerTerms | Revised | KeptWindow | SealedMonth
+class Rollover(_Note, frozen=True, tag="rollover"):
+    """What earlier months have left to the window that a plan grant's row has."""
+
+    grant: int  # its key
+    carried: Carried
+
+
+Note = FormerTerms | Revised | KeptWindow | SealedMonth | Rollover
 N = TypeVar("N", FormerTerms, Revised, KeptWindow, SealedMonth)
 
 
@@ -81,6 +89,11 @@ class Notes:
     def of(self, account: int, place: int, kind: type[N]) -> list[N]:
         """Return an account's notes of one kind about a feature, the oldest first."""
         return [note for note in self._by_chain.get((account, place), ()) if isinstance(note, kind)]
+
+    def carried(self, account: int, place: int, grant: int) -> Carried:
+        """Return what the latest `Rollover` of a grant has."""
+        notes = reversed(self._by_chain.get((account, place), ()))
+        return next((one.carried for one in notes if isinstance(one, Rollover) and one.grant == grant), ())
 
     def former_terms(self, account: int, place: int) -> list[FormerTerms]:
         """Return the former terms of an account's grants, as revised, the oldest first."""

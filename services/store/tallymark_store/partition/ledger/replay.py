@@ -23,8 +23,15 @@ from tallymark_store.partition.ledger.tables import number_of
 from tallymark_store.partition.ledger.terms import DEFAULT, AccountTerms, Counter, Source
 from tallymark_store.partition.ledger.usage_rows import FREE, UsageRow, usage_rows
 from tallymark_store.partition.ledger.versions import BEFORE_BOOKS, OWN, UNMEASURED
-from tallymark_store.partition.ledger.windows import NOTHING
-from tallymark_store.partition.ledger_changes import AccountRecount, GrantUse, MonthUse, RowUse, WindowUse
+from tallymark_store.partition.ledger.windows import NOTHING, plan_state
+from tallymark_store.partition.ledger_changes import (
+    AccountRecount,
+    GrantUse,
+    MonthUse,
+    PlanUse,
+    RowUse,
+    WindowUse,
+)
 
 if TYPE_CHECKING:
     from tallymark_store.partition.ledger.state import Ledger
@@ -183,8 +190,8 @@ class _Replayer:
         if cost < 0:
             return _give_back([counter for _, counter, _ in windows], -cost, month)
         over = cost
-        for _, counter, (amount, _, _) in windows:
-            amount = amount if counter.amount is None else counter.amount
+        for source, counter, _ in windows:
+            amount = source.amount_in(counter, time_ns)
             part = over if amount == UNLIMITED else min(over, max(amount - counter.used, 0))
             counter.used += part
             over -= part
@@ -218,8 +225,9 @@ class _Replayer:
             return None
         return GrantUse(
             source.offset,
-            _window_use(source, present, now_ns),
+            _window_use(source, present, now_ns if source.plan is None else time_ns),
             None if past is None else _window_use(source, past, now_ns),
+            None if source.plan is None else PlanUse(*plan_state(source.plan, present.carried, time_ns)),
         )
 
     def _has_default_row(self) -> bool:
@@ -310,7 +318,7 @@ def _give_back(counters: list[Counter], amount: int, month: _Month) -> int:
 
 
 def _window_use(source: Source, counter: Counter, now_ns: int) -> WindowUse:
-    amount = source.at(min(counter.end_ns - 1, now_ns)).amount if counter.amount is None else counter.amount
+    amount = source.amount_in(counter, min(counter.end_ns - 1, now_ns))
     return WindowUse(
         counter.start_ns, counter.end_ns, amount, *map(int128.to_bytes, (counter.used, counter.beyond))
     )

@@ -29,6 +29,7 @@ from tallymark_protocol.definitions.features import (
     hold_of,
     terms_of,
 )
+from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.periods.boundaries import Period, month_of
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
@@ -54,14 +55,24 @@ from tallymark_store.partition.ledger.grant_events import GrantEvents, read_gran
 from tallymark_store.partition.ledger.metric_uses import MetricUses, Sources, Uses, loads_of
 from tallymark_store.partition.ledger.notes import FormerTerms, KeptWindow, Notes, Revised, revised_amount
 from tallymark_store.partition.ledger.openings import Openings
+from tallymark_store.partition.ledger.plan_grants import PlanGrant, features_of, grants_of, grants_of_group
+from tallymark_store.partition.ledger.plan_rows import PlanRows, same_rows
 from tallymark_store.partition.ledger.postings import PRODUCER, Postings
 from tallymark_store.partition.ledger.reservations import Held, Reservations
+from tallymark_store.partition.ledger.subscriptions import Subscriptions, phases_from
 from tallymark_store.partition.ledger.tables import HARD, Tables, number_of
 from tallymark_store.partition.ledger.terms import DEFAULT
 from tallymark_store.partition.ledger.usage_rows import make_usage_row, take_recount, usage_rows
 from tallymark_store.partition.ledger.versions import OWN, Beginning, Charge, Usage, UsageSlot, Versions
-from tallymark_store.partition.ledger.windows import GrantWindows
-from tallymark_store.partition.ledger_changes import LedgerChange, Recount, Review, SetBilling
+from tallymark_store.partition.ledger.windows import AccountPlans, GrantWindows
+from tallymark_store.partition.ledger_changes import (
+    LedgerChange,
+    Recount,
+    Review,
+    SetBilling,
+    SubscriptionChanges,
+    TimelineChange,
+)
 from tallymark_store.partition.prepared import Bytes, Ints
 
 
@@ -82,6 +93,7 @@ class Ledger:
         urgent: the accounts and features whose recounts the leader writes right behind the last record.
         reservations: of the accounts.
         billings: of the accounts.
+        subscriptions: of the accounts.
         tables: grants, months and postings; from the first feature on, as `postings`.
         postings: says which postings the leader has yet to store.
         is_unreviewed: whether some account may lack a review by the present marks; the leader clears it.
@@ -98,10 +110,12 @@ class Ledger:
         self.urgent: dict[tuple[int, int], None] = {}
         self.reservations = Reservations()
         self.billings = Billings(salt)
+        self.subscriptions = Subscriptions()
         self.tables: Tables
         self.postings: Postings
         self.is_unreviewed = False
         self._salt = salt
+        self._places: dict[int, int] = {}  # of the features, by uid
         self._rows = FeatureRows([], self.versions)
         self._metrics = MetricUses()
         self._room: Ints = np.zeros(4, np.int64)  # what the core writes about one account
@@ -115,7 +129,7 @@ class Ledger:
 
     def place_of(self, uid: int) -> int:
         """Return the place of a feature, -1 if the partition has none with this uid."""
-        return next((place for place, known in enumerate(self.features) if known.uid == uid), -1)
+        return self._places.get(uid, -1)
 
     def put_feature(self, record: FeatureRecord, offset: int, append_ns: int, version: int) -> None:
         """Take the FEATURE record at an offset; `version` is that of the log's rules there."""
@@ -157,6 +171,7 @@ class Ledger:
 
     def _use_features(self) -> None:
         self.features = list({record.uid: record for _, record in self.feature_log}.values())
+        self._places = {record.uid: place for place, record in enumerate(self.features)}
         self.versions = Versions(self.feature_log, self.feature_times, self.beginnings)
         self._rows = FeatureRows(self.features, self.versions)
         self.tables.use(features=self._rows.array, billings=self.billings.native)
@@ -278,7 +293,16 @@ class Ledger:
 
     def windows(self, account: int, place: int) -> GrantWindows:
         """Return the windows of an account's grants of a feature."""
-        return GrantWindows(self.features[place], self.billings.months_of(account))
+        plans = None
+        if self.subscriptions.of(account):
+            plans = AccountPlans(
+                lambda key: self.plan_grants(account, place)[key], partial(self.notes.carried, account, place)
+            )
+        return GrantWindows(self.features[place], self.billings.months_of(account), plans)
+
+    def plan_grants(self, account: int, place: int) -> dict[int, PlanGrant]:
+        """Return by key the grants of a feature that follow from an account's subscriptions."""
+        return grants_of(self.subscriptions.of(account), self.subscriptions.plans, self.features[place].uid)
 
     def month_of(self, account: int, place: int, time_ns: int) -> Period:
         """Return an account's month that has an instant, as the books of a feature have it."""
@@ -422,6 +446,8 @@ class Ledger:
         self._rows.move_to(append_ns)
         if isinstance(change, SetBilling):
             self._set_billing(change, offset, append_ns)
+        elif isinstance(change, SubscriptionChanges):
+            self._take_subscriptions(change, offset, append_ns)
         elif isinstance(change, Recount):
             if (place := self.place_of(change.feature)) in self.versions.beginnings:
                 for recount in change.accounts:
@@ -515,6 +541,67 @@ class Ledger:
             if is_first:
                 self._review([account], place, offset, append_ns)
 
+    def end_subscriptions(self, accounts: Iterable[int], offset: int, append_ns: int) -> None:
+        """End the subscriptions of the accounts that the record at an offset erases."""
+        changes = [
+            change for account in accounts for change in self.subscriptions.endings(account, append_ns + 1)
+        ]
+        if changes:
+            self.take_change(SubscriptionChanges(changes), offset, append_ns)
+
+    def _take_subscriptions(self, record: SubscriptionChanges, offset: int, append_ns: int) -> None:
+        self.urgent = {}
+        if record.billing is not None:
+            self._set_billing(record.billing, offset, append_ns)
+        if record.plan is not None:
+            self.subscriptions.add_plan(record.plan, offset)
+        plans = self.subscriptions.plans
+        for change in record.changes:
+            if any(phase.plan and (phase.plan, phase.version) not in plans for phase in change.phases):
+                raise RemoteProtocolError(
+                    f"the subscription at offset {offset} names a plan that isn't in the log"
+                )
+            account, group = change.account, change.group
+            before = self.subscriptions.of(account).get(group, ())
+            phases = [*phases_from(before, change.from_ns - 1), *change.phases]
+            uids = sorted({uid for phase in phases for uid in features_of(phase, plans)})
+            places = [
+                place for place in map(self.place_of, uids) if place >= 0 and not self.features[place].deleted
+            ]
+            for place in places:
+                self._review([account], place, offset, append_ns)
+            self.subscriptions.change(change, offset)
+            after = self.subscriptions.of(account)[group]
+            for place in places:
+                old, new = (
+                    grants_of_group(group, one, plans, self.features[place].uid) for one in (before, after)
+                )
+                if old != new:
+                    self._follow_plans(change, place, old, new, offset, append_ns)
+
+    def _follow_plans(
+        self,
+        change: TimelineChange,
+        place: int,
+        old: list[PlanGrant],
+        new: list[PlanGrant],
+        offset: int,
+        append_ns: int,
+    ) -> None:
+        """Change an account's plan grants of a feature. A recount is due unless only their terms change, from now on."""
+        account, tables = change.account, self.tables
+        had_rows = core.first_grant(tables.native, account, place) >= 0
+        PlanRows(tables, self.notes, account, place, offset).follow(
+            old, new, change.from_ns, GrantWindows(self.features[place])
+        )
+        beginning = self.versions.beginnings.get(place)
+        if beginning is not None and (change.from_ns < append_ns or (had_rows and not same_rows(old, new))):
+            first = core.first_grant(tables.native, account, place)
+            if change.from_ns < append_ns or beginning.has_opening or tables.annexes[first]["usage"]:
+                self._make_stale(first, offset)
+                return  # the recount reviews the account
+        self._review([account], place, offset, append_ns)
+
     def _note_windows(self, rows: Iterable[int], from_ns: int, offset: int) -> None:
         """Note the windows of some grants that have kept their ends, though the account's first billing begins before these."""
         for grant in map(self.tables.grant, rows):
@@ -588,11 +675,13 @@ class Ledger:
 
     def _renew(self, row: int, offset: int, append_ns: int) -> None:
         """Begin the window of a grant that contains a record's append time; with books the last one, if the grant has expired."""
-        grant = self.tables.keep_grant(offset, row)
-        place = int(grant["feature"])
-        windows = self.windows(int(grant["account"]), place)
+        grant = self.tables.grant(row)
+        account, place = int(grant["account"]), int(grant["feature"])
+        windows = self.windows(account, place)
         renewed = windows.renewed if self.features[place].books is None else windows.latest
-        windows.write(grant, renewed(grant, append_ns))
+        PlanRows(self.tables, self.notes, account, place, offset).write(
+            row, windows, renewed(grant, append_ns)
+        )
 
     def _make_grants(
         self,
@@ -750,6 +839,7 @@ class Ledger:
 
     def settle(self, end_offset: int, append_ns: int) -> None:
         """Forget the rows as they were before the committed records below an offset; the last one was appended at `append_ns`."""
+        self.subscriptions.settle(end_offset)
         if self.feature_log:
             self.reservations.settle(end_offset, append_ns)
             self.tables.settle(end_offset)
@@ -758,6 +848,7 @@ class Ledger:
     def take_back(self, applied: int) -> None:
         """Take back the changes of the records from an offset on."""
         self.billings.take_back(applied)
+        self.subscriptions.take_back(applied)
         if not self.feature_log:
             return
         self.reservations.take_back(applied)

@@ -46,11 +46,12 @@ ANNEX: Final = np.dtype(
         *_fields("<u4", "percent percent_high marks month"),
         *_fields("<i8", "changed_ns measured_ns"),
         *_fields("<u4", "usage is_stale"),
+        ("turns_ns", "<i8"),
     ]
 )
 WHOLE_GRANT: Final = np.dtype([*GRANT.descr, *ANNEX.descr])
 KEPT_ANNEX: Final = np.dtype([("row", "<i8"), *ANNEX.descr])  # checkpoints have the annexes that aren't 0
-EARLIER_ANNEX: Final = np.dtype(KEPT_ANNEX.descr[:-4])  # of a ledger that recounts no feature
+EARLIER_ANNEX: Final = np.dtype(KEPT_ANNEX.descr[:-5])  # of a ledger that recounts no feature
 MONTH: Final = np.dtype(
     [
         ("account", "<u8"),
@@ -78,6 +79,9 @@ POSTING: Final = np.dtype(
     ]
 )
 
+UNUSED: Final = -(
+    2**62
+)  # the offset in a row whose plan grant was withdrawn; the next plan grant takes the row
 HARD: Final = "prepaid"  # the field of a month that has `hard` once its feature is recounted
 
 _ANNEX_FIELDS: Final = list(ANNEX.names or ())

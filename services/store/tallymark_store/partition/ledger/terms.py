@@ -7,12 +7,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from tallymark_protocol.definitions.features import EVERY_ADDED, EVERY_DEFAULT
+from tallymark_protocol.definitions.features import EVERY_DEFAULT, EVERY_PLAN, replaces_default
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.partition.ledger.notes import KeptWindow
+from tallymark_store.partition.ledger.plan_grants import PlanGrant
 from tallymark_store.partition.ledger.tables import Row, Rows, number_of
 from tallymark_store.partition.ledger.windows import NOTHING, GrantWindows
+from tallymark_store.partition.ledger_changes import Carried
 
 if TYPE_CHECKING:
     from tallymark_store.partition.ledger.state import Ledger
@@ -39,6 +41,8 @@ class Counter(msgspec.Struct):
     is_remembered: bool = (
         True  # False: the opening balance has forgotten the window, and `used` is an upper bound
     )
+    carried: Carried = ()  # of a plan grant, like the next field
+    kept: int = 0  # the part of `used` that the grants have covered which this one replaces
 
 
 class Source(msgspec.Struct):
@@ -50,10 +54,17 @@ class Source(msgspec.Struct):
     terms: list[tuple[int, Terms]]  # each until an instant, in the order of time
     counters: list[Counter] = []
     rule: int = 0  # of the default allowance: `DefaultAllowance.rule` of its counters
+    plan: PlanGrant | None = None
 
     def at(self, time_ns: int) -> Terms:
         """Return the terms at an instant."""
         return next(terms for until_ns, terms in self.terms if time_ns < until_ns)
+
+    def amount_in(self, counter: Counter, time_ns: int) -> int:
+        """Return the amount of a window at one of its instants."""
+        if self.plan is not None:
+            return self.plan.amount_at(time_ns, counter.start_ns, counter.carried)
+        return self.at(time_ns).amount if counter.amount is None else counter.amount
 
 
 class AccountTerms:
@@ -70,7 +81,7 @@ class AccountTerms:
         self._months = ledger.billings.months_of(account)
         self._windows = GrantWindows(ledger.features[place], self._months)
         self._beginning = ledger.versions.beginnings[place]
-        self.sources = [*self._grants(), self._default()]
+        self.sources = [*self._grants(), *self._plan_grants(), self._default()]
         starts = [source.starts_ns for source in self.sources[:-1]]
         self.applies_ns = 0 if self._beginning.has_opening else min([self._beginning.append_ns, *starts])
         self._instants = {self.applies_ns, *starts}
@@ -89,7 +100,7 @@ class AccountTerms:
         tables, former = self._ledger.tables, self._ledger.notes.former_terms(self._account, self._place)
         for row in tables.chain(self._account, self._place):
             *_, amount, starts_ns, expires_ns, _, _, offset, _, _, every, _ = tables.grants[row].item()
-            if every != EVERY_DEFAULT:
+            if every != EVERY_DEFAULT and not every & EVERY_PLAN:
                 terms = [
                     (one.until_ns, Terms(one.amount, one.overage_max, one.expires_ns))
                     for one in former
@@ -97,6 +108,12 @@ class AccountTerms:
                 ]
                 present = Terms(amount, int(tables.annexes[row]["overage_max"]), expires_ns)
                 yield Source(offset, every, starts_ns, [*terms, (TIME_END_NS, present)])
+
+    def _plan_grants(self) -> Iterator[Source]:
+        for plan in self._ledger.plan_grants(self._account, self._place).values():
+            ends = [*(start_ns for start_ns, _, _ in plan.steps[1:]), TIME_END_NS]
+            terms = [Terms(one.amount, one.overage_max, plan.expires_ns) for _, _, one in plan.steps]
+            yield Source(plan.key, plan.every, plan.starts_ns, list(zip(ends, terms, strict=True)), plan=plan)
 
     def _default(self) -> Source:
         versions = self._ledger.versions.allowances(self._place)
@@ -109,7 +126,9 @@ class AccountTerms:
         """Give the sources the windows that the opening balance has, and those that have kept their ends. Return the opened grants."""
         by_offset, opened = {source.offset: source for source in self.sources}, set()
         first = GrantWindows(self._ledger.versions.allowance_at(self._place, 0), self._months)
-        for grant in grants:
+        for grant in grants[
+            grants["every"] & EVERY_PLAN == 0
+        ]:  # a plan's feature had no usage before its books
             source = by_offset[DEFAULT if grant["every"] == EVERY_DEFAULT else int(grant["offset"])]
             opened.add(source.offset)
             present, past = first.stored(grant)
@@ -157,7 +176,7 @@ class AccountTerms:
         """Return what an event of some time can draw on."""
         *grants, default = self.sources
         found = [one for one in grants if one.starts_ns <= time_ns < one.at(time_ns).expires_ns]
-        if all(one.every == EVERY_ADDED for one in found) and default.at(time_ns).amount != NOTHING:
+        if not any(replaces_default(one.every) for one in found) and default.at(time_ns).amount != NOTHING:
             found.append(default)
         return found
 
@@ -170,6 +189,8 @@ class AccountTerms:
         for known in reversed(source.counters):
             if known.start_ns <= time_ns < known.end_ns:
                 return known
+        if source.plan is not None:
+            return self._plan_counter(source, source.plan, time_ns)
         period = self._period_at(source, time_ns)
         floors = (
             [one.end_ns for one in source.counters if one.end_ns <= time_ns] if self._months.billings else []
@@ -179,6 +200,38 @@ class AccountTerms:
             made.used, made.is_remembered = self._forgotten_use(made), False
         source.counters.append(made)
         return made
+
+    def _plan_counter(self, source: Source, plan: PlanGrant, time_ns: int) -> Counter:
+        """Make a plan grant's window that has an instant. With a rollover, each window before it is made first."""
+        counters = source.counters
+        while True:
+            last = counters[-1] if counters and plan.rolls_over else None
+            period = self._period_at(
+                source, (last.end_ns if last else plan.starts_ns) if plan.rolls_over else time_ns
+            )
+            made = Counter(max(period.start_ns, plan.starts_ns), period.end_ns)
+            if last is not None:
+                made.carried = self._windows.carried_from(
+                    plan, Period(last.start_ns, last.end_ns), last.carried, last.used
+                )
+            if plan.keeps_usage and period.start_ns < plan.starts_ns:
+                made.used = made.kept = self._replaced_use(plan, period.start_ns)
+            counters.append(made)
+            if time_ns < made.end_ns:
+                return made
+
+    def _replaced_use(self, plan: PlanGrant, since_ns: int) -> int:
+        """Return what the group's earlier grants and the default allowance have covered in the windows that began from an instant on."""
+        replaced = [
+            one
+            for one in self.sources
+            if one.plan is not None and one.plan.group == plan.group and one.starts_ns < plan.starts_ns
+        ]
+        if replaces_default(plan.every):
+            replaced += [one for one in self.in_force(plan.starts_ns - 1) if one.offset == DEFAULT]
+        return sum(
+            one.used - one.kept for source in replaced for one in source.counters if one.start_ns >= since_ns
+        )
 
     def has_rule_at(self, source: Source, time_ns: int) -> bool:
         """Return whether a source's windows followed each other at an instant as its last counter does."""

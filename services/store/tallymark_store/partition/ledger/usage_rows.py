@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import msgspec
+
 from tallymark_core.library import core
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import EVERY_DEFAULT
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.partition.ledger.notes import SealedMonth
+from tallymark_store.partition.ledger.plan_rows import PlanRows
 from tallymark_store.partition.ledger.tables import HARD, Tables, number_of
 from tallymark_store.partition.ledger.terms import DEFAULT, AccountTerms
-from tallymark_store.partition.ledger.windows import Window, Windows
+from tallymark_store.partition.ledger.windows import PlanState, Window, Windows
 from tallymark_store.partition.ledger_changes import AccountRecount, GrantUse, MonthUse, RowUse, WindowUse
 
 if TYPE_CHECKING:
@@ -75,13 +78,13 @@ def take_recount(ledger: Ledger, place: int, recount: AccountRecount, offset: in
     }
     if not rows or any(use.grant not in rows and use.grant != DEFAULT for use in recount.grants):
         raise RemoteProtocolError(f"the recount at offset {offset} names a grant that isn't in the log")
-    first = next(iter(rows.values()))
-    windows = ledger.windows(account, place)
+    first = next(tables.chain(account, place))
+    windows, writer = ledger.windows(account, place), PlanRows(tables, ledger.notes, account, place, offset)
     for use in recount.grants:
         row = (
             rows[use.grant] if use.grant in rows else core.add_default(tables.ready(), account, place, offset)
         )
-        windows.write(tables.keep_grant(offset, row), _windows_of(use))
+        writer.write(row, windows, _windows_of(use))
     _take_rows(tables, first, recount.row_count, recount.rows, offset)
     for month in recount.months:
         _take_month(ledger, first, month, offset)
@@ -124,8 +127,8 @@ def _take_month(ledger: Ledger, first: int, month: MonthUse, offset: int) -> Non
 
 def _windows_of(use: GrantUse) -> Windows:
     def window(one: WindowUse) -> Window:
-        return Window(
-            Period(one.start_ns, one.end_ns), one.amount, *map(int128.from_bytes, (one.used, one.beyond))
-        )
+        used, beyond = map(int128.from_bytes, (one.used, one.beyond))
+        return Window(Period(one.start_ns, one.end_ns), one.amount, used, beyond)
 
-    return Windows(window(use.present), None if use.past is None else window(use.past))
+    plan = None if use.plan is None else PlanState(*msgspec.structs.astuple(use.plan))
+    return Windows(window(use.present)._replace(plan=plan), None if use.past is None else window(use.past))

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from tallymark_protocol import limits
-from tallymark_protocol.definitions.features import FeatureRecord
+from tallymark_protocol.definitions.features import DefaultPlan, FeatureRecord
 from tallymark_protocol.messages import EventRecord
 from tallymark_protocol.model import Draw
 from tallymark_store.partition.ledger.draws import event_cost
@@ -85,6 +85,23 @@ class UsageSlot(NamedTuple):
         )
 
 
+def _default_plans(
+    log: Sequence[tuple[int, FeatureRecord]], times: Mapping[int, int]
+) -> list[tuple[int, DefaultPlan | None]]:
+    """Return when the default plan changed. The first record of a change stands for all its records."""
+    found: list[tuple[int, DefaultPlan | None]] = []
+    plans: dict[int, DefaultPlan] = {}  # by feature; the latest record comes last
+    for offset, record in log:
+        plans.pop(record.uid, None)
+        if record.plan is not None and not record.deleted:
+            plans[record.uid] = record.plan
+        newest = next(reversed(plans.values()), None)
+        names = [one and (one.code, one.version) for one in (newest, found[-1][1] if found else None)]
+        if names[0] != names[1]:
+            found.append((times[offset], newest))
+    return found
+
+
 class Versions:
     """The versions at one point of the log. They never change, so a thread may use them.
 
@@ -96,6 +113,7 @@ class Versions:
     Attributes:
         beginnings: by the place of each feature that is recounted, and not deleted.
         rates: by the uid of each metric that has drawn on such a feature, in the order of time.
+        default_plans: each from an instant on; None: there is none.
     """
 
     def __init__(
@@ -105,6 +123,7 @@ class Versions:
         beginnings: Mapping[int, Beginning] = {},
     ) -> None:
         self._log = list(log)
+        self.default_plans = _default_plans(log, times)
         newest = {record.uid: record for _, record in log}
         self._places = {uid: place for place, uid in enumerate(newest)}
         self.beginnings = {
@@ -128,7 +147,7 @@ class Versions:
         ]
         for _, place, since_ns, record in sorted([*firsts, *later], key=lambda change: change[:2]):
             self._add_rates(place, since_ns, record)
-            if record.feature.default != self._records[place][-1][1].feature.default:
+            if record.default != self._records[place][-1][1].default:
                 self._records[place].append((since_ns, record))
 
     def _add_rates(self, place: int, since_ns: int, record: FeatureRecord) -> None:

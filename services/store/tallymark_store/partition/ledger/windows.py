@@ -6,6 +6,7 @@ windows without changing the row.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -13,6 +14,7 @@ from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import (
     EVERY,
     EVERY_DEFAULT,
+    EVERY_PLAN,
     UNLIMITED,
     FeatureRecord,
     overage_max_of,
@@ -21,11 +23,29 @@ from tallymark_protocol.model import Every, PeriodType
 from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths, Base
 from tallymark_protocol.periods.boundaries import ALL_TIME, Period, period_of, window_of
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.partition.ledger.plan_grants import PlanGrant
 from tallymark_store.partition.ledger.tables import Row, number_of
+from tallymark_store.partition.ledger_changes import Carried
 
 NOTHING: Final = -2  # the amount of a feature without a default allowance
 
 _PERIODS: Final = {"day": PeriodType.DAY, "month": PeriodType.CALENDAR, "year": PeriodType.YEAR}
+
+
+class PlanState(NamedTuple):
+    """What a plan grant has in its current window besides its amount."""
+
+    carried: Carried  # from earlier months; a part of the amount
+    overage_max: int
+    changed_ns: int  # when these terms began to hold
+    turns_ns: int  # when the next terms begin; 0: never
+
+
+class AccountPlans(NamedTuple):
+    """Looks up an account's plan grants of a feature by key."""
+
+    grant: Callable[[int], PlanGrant]
+    carried: Callable[[int], Carried]  # into the window that the grant's row has
 
 
 class Window(NamedTuple):
@@ -35,6 +55,7 @@ class Window(NamedTuple):
     amount: int  # UNLIMITED
     used: int = 0
     beyond: int = 0  # usage for which no grant had anything left
+    plan: PlanState | None = None  # of a plan grant's current window
 
 
 class Windows(NamedTuple):
@@ -58,7 +79,7 @@ class DefaultAllowance(NamedTuple):
     @classmethod
     def of(cls, record: FeatureRecord) -> DefaultAllowance:
         """Return the allowance of a feature; a deleted feature has none."""
-        default = record.feature.default
+        default = record.default
         if default is None or record.deleted:
             return cls()
         amount = UNLIMITED if default.amount is None else default.amount
@@ -76,12 +97,16 @@ class GrantWindows:
     Args:
         record: the feature.
         months: of the account. They move daily and monthly windows of a feature with books.
+        plans: of the account, if it has ever subscribed.
 
     Attributes:
         default: the feature's allowance.
     """
 
-    def __init__(self, record: FeatureRecord, months: AccountMonths = NO_BILLINGS) -> None:
+    def __init__(
+        self, record: FeatureRecord, months: AccountMonths = NO_BILLINGS, plans: AccountPlans | None = None
+    ) -> None:
+        self._plans = plans
         self.default = DefaultAllowance.of(record)
         self._zone = record.zone
         self._has_books = record.books is not None
@@ -97,6 +122,7 @@ class GrantWindows:
         every = int(grant["every"])
         if every == EVERY_DEFAULT:
             return self.default.every
+        every %= EVERY_PLAN
         found: Every | None = EVERY[every - 1] if 1 <= every <= len(EVERY) else None
         return found
 
@@ -108,6 +134,8 @@ class GrantWindows:
             if every is None:
                 return Period(starts_ns, TIME_END_NS)
             base = partial(window_of, starts_ns, every, zone=self._zone)
+            if grant["every"] & EVERY_PLAN and every != "year":  # as the bill does, before a billing day
+                base = partial(period_of, period_type=_PERIODS[every], billing_cycle_day=1, zone=self._zone)
         if every == "month":
             return self._months.month_at(time_ns, base)
         return self._months.day_at(time_ns, base) if every == "day" else base(time_ns)
@@ -135,6 +163,8 @@ class GrantWindows:
 
     def renewed(self, grant: Row, now_ns: int) -> Windows:
         """Return a grant's windows at an instant of its term that isn't before the row's window."""
+        if grant["every"] & EVERY_PLAN:
+            return self._of_plan(grant, now_ns)
         known, past = self.stored(grant)
         amount = self.default.amount if grant["every"] == EVERY_DEFAULT else known.amount
         if self.is_running(grant, now_ns):
@@ -156,6 +186,42 @@ class GrantWindows:
             return Windows(present, known)
         return Windows(present, unused(present.period.start_ns - 1))
 
+    def _of_plan(self, grant: Row, now_ns: int) -> Windows:
+        """Return `renewed` of a plan grant. What each window leaves goes into the next one."""
+        assert self._plans is not None, "the account has subscribed"
+        (known, past), key = self.stored(grant), int(grant["offset"])
+        carried, turns_ns = self._plans.carried(key), int(grant["turns_ns"])
+        if now_ns < min(known.period.end_ns, turns_ns or TIME_END_NS):
+            return Windows(
+                known._replace(plan=PlanState(carried, int(grant["overage_max"]), 0, turns_ns)), past
+            )
+        plan = self._plans.grant(key)
+        while (end_ns := known.period.end_ns) <= now_ns:
+            has_begun = known.period.start_ns < end_ns
+            past = (
+                known._replace(amount=plan.amount_at(end_ns - 1, known.period.start_ns, carried))
+                if has_begun
+                else None
+            )
+            carried = self.carried_from(plan, known.period, carried, known.used) if has_begun else ()
+            period = self.window_at(grant, end_ns)
+            if not plan.rolls_over and period.end_ns <= now_ns:  # only the last two windows matter
+                period = self.window_at(grant, self.window_at(grant, now_ns).start_ns - 1)
+            known = Window(Period(max(period.start_ns, end_ns), period.end_ns), 0)
+        amount = plan.amount_at(now_ns, known.period.start_ns, carried)
+        return Windows(
+            known._replace(amount=amount, plan=plan_state(plan, carried, now_ns)),
+            past if self._has_books else None,
+        )
+
+    def carried_from(self, plan: PlanGrant, window: Period, carried: Carried, used: int) -> Carried:
+        """Return what a window of a plan grant leaves to the next one."""
+        if not plan.rolls_over:
+            return ()
+        starts = (billing.from_ns for billing in self._months.billings[1:])
+        is_cut = window.end_ns in starts and self._months.is_restart(window.end_ns)
+        return plan.carried_from(window, carried, used, is_whole_month=not is_cut)
+
     def latest(self, grant: Row, now_ns: int) -> Windows:
         """Return a grant's windows at any instant: an expired grant stays in its last window, and a future one has its first."""
         return self.renewed(grant, max(min(now_ns, int(grant["expires_ns"]) - 1), int(grant["starts_ns"])))
@@ -172,6 +238,14 @@ class GrantWindows:
         grant["past_used"], grant["past_beyond"] = int128.to_words(past.used), int128.to_words(past.beyond)
         if grant["every"] == EVERY_DEFAULT:
             grant["amount"], grant["terms"] = present.amount, self.default.rule
+
+
+def plan_state(plan: PlanGrant, carried: Carried, time_ns: int) -> PlanState:
+    """Return the state of a plan grant at an instant of its term."""
+    start_ns, _, included = plan.step_at(time_ns)
+    return PlanState(
+        carried, included.overage_max, start_ns * (start_ns > plan.starts_ns), plan.turns_after(time_ns)
+    )
 
 
 def _period_of(grant: Row) -> Period:

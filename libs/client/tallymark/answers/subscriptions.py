@@ -1,0 +1,84 @@
+"""The result types for subscriptions and migrations, and their conversion from wire messages."""
+
+from __future__ import annotations
+
+import datetime as dt
+
+import msgspec
+
+from tallymark_protocol import messages
+from tallymark_protocol.model import Allowance, PlanKind
+from tallymark_protocol.periods.instants import from_ns
+
+
+class ScheduledChange(msgspec.Struct, frozen=True, kw_only=True):
+    """The next change of a subscription: a downgrade, a cancellation, a migration or the end of a trial."""
+
+    at: dt.datetime
+    plan: str | None  # None: the subscription ends
+    version: int | None
+    quantity: int | None
+
+
+class Subscription(msgspec.Struct, frozen=True, kw_only=True):
+    """An account's subscription to a plan."""
+
+    account_id: int
+    account: str  # the account's name, or its number as text
+    plan: str  # the plan's code
+    version: int
+    kind: PlanKind
+    # "scheduled" hasn't started yet. "default" is the default plan, which needs no subscription.
+    state: messages.SubscriptionState
+    quantity: int
+    overrides: dict[str, Allowance]  # by feature, the allowances that replace the plan's
+    started_at: dt.datetime  # since when the account has been on the plan
+    trial_ends_at: dt.datetime | None  # None unless this is a trial
+    ends_at: dt.datetime | None  # when the account leaves the plan; None if that isn't scheduled
+    next: ScheduledChange | None
+    source: str  # who manages the subscription, such as "stripe"; "" if nobody was named
+
+
+class AllowanceChange(msgspec.Struct, frozen=True, kw_only=True):
+    """How a feature's allowance differs between two versions of a plan."""
+
+    from_version: int
+    feature: str
+    before: Allowance | None  # None: the former version lacks the feature
+    after: Allowance | None
+
+
+class Migration(msgspec.Struct, frozen=True, kw_only=True):
+    """What a migration changes, or would change."""
+
+    plan: str
+    version: int  # that the accounts get
+    at_once: dict[int, int]  # by former version, the number of accounts that change immediately
+    scheduled: dict[int, int]  # the same for accounts that change later, mostly at their month's end
+    changes: list[AllowanceChange]
+
+    @property
+    def accounts(self) -> int:
+        """The number of accounts that are migrated."""
+        return sum(self.at_once.values()) + sum(self.scheduled.values())
+
+
+def subscription_of(info: messages.SubscriptionInfo) -> Subscription:
+    """Read a subscription from a message."""
+    change, following = info.following, None
+    if change is not None:
+        following = ScheduledChange(
+            at=from_ns(change.at_ns),
+            plan=change.plan or None,
+            version=change.version if change.plan else None,
+            quantity=change.quantity if change.plan else None,
+        )
+    same = ("account_id", "plan", "version", "kind", "state", "quantity", "overrides", "source")
+    return Subscription(
+        **{field: getattr(info, field) for field in same},
+        account=info.account or str(info.account_id),
+        started_at=from_ns(info.since_ns),
+        trial_ends_at=from_ns(info.trial_ends_ns) if info.trial_ends_ns else None,
+        ends_at=from_ns(info.ends_ns) if info.ends_ns else None,
+        next=following,
+    )

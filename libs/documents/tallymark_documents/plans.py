@@ -1,0 +1,241 @@
+"""The JSON documents for plans, subscriptions and migrations. Their amounts are in units."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import UNSET, Meta, UnsetType
+
+from tallymark import Allowance, InvalidRequestError, Migration, NotFoundError, Plan, Rollover, Subscription
+from tallymark_documents import values
+from tallymark_protocol.messages import SubscriptionState
+from tallymark_protocol.model import Every, Limit, PlanKind
+from tallymark_protocol.periods.instants import rfc3339, to_ns
+
+Decimals = Mapping[str, int | None]  # of the amounts of each feature, by code
+
+AMOUNT = Meta(
+    description="In units. Null: unlimited.", extra_json_schema={"type": ["number", "string", "null"]}
+)
+LIMIT = Meta(
+    description="When nothing is left, a hard limit (the default) refuses further usage, and a soft limit allows it as overage."
+)
+MAX_OVERAGE = Meta(
+    description="The maximum overage of a soft limit per window, in units. Null: no maximum.",
+    extra_json_schema=AMOUNT.extra_json_schema,
+)
+
+
+class AllowanceDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """How much of a feature an account may use: per day, month or year, or (null) one-time."""
+
+    amount: Annotated[Any, AMOUNT]
+    every: Every | None = "month"
+    limit: Annotated[Limit, LIMIT] | UnsetType = UNSET
+    max_overage: Annotated[Any, MAX_OVERAGE] | UnsetType = UNSET
+
+
+class RolloverDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Carries what a month leaves into the following months."""
+
+    max: Annotated[
+        Any,
+        Meta(
+            description="The cap on all that is carried, in units. Null: no cap.",
+            extra_json_schema=AMOUNT.extra_json_schema,
+        ),
+    ] = None
+    months: Annotated[
+        int | None, Meta(description="For how many months a carried amount lasts. Null: for ever.")
+    ] = None
+
+
+class PlanAllowanceDocument(AllowanceDocument, frozen=True):
+    """How much of a feature a plan includes."""
+
+    per_seat: (
+        Annotated[bool, Meta(description="Whether the subscription's quantity multiplies the amount.")]
+        | UnsetType
+    ) = UNSET
+    rollover: RolloverDocument | UnsetType | None = UNSET
+
+
+class PlanDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """A plan: a named set of allowances."""
+
+    code: str
+    name: str = ""
+    description: str = ""
+    kind: Annotated[
+        PlanKind,
+        Meta(
+            description="A base plan replaces default allowances, an add-on adds to them, and a Stripe checkout grants a pack once."
+        ),
+    ] = "base"
+    group: Annotated[str, Meta(description="Plans of one kind and group replace each other.")] = ""
+    default: Annotated[
+        bool, Meta(description="Whether the plan holds for accounts without a subscription.")
+    ] = False
+    features: dict[str, PlanAllowanceDocument] = {}
+    stripe_prices: Annotated[
+        list[str], Meta(description="The ids or lookup keys of the plan's Stripe prices.")
+    ] = []
+    valid_days: Annotated[int | None, Meta(description="After how many days a pack's credits expire.")] = None
+    version: Annotated[
+        int, Meta(description="Set by the server. In a change, the version that it is based on; 0: any.")
+    ] = 0
+
+
+class ScheduledChangeDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """The next change of a subscription."""
+
+    at: str
+    plan: Annotated[str | None, Meta(description="Null: the subscription ends.")]
+    version: int | None
+    quantity: int | None
+
+
+class SubscriptionDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """An account's subscription to a plan."""
+
+    account: str
+    plan: str
+    version: int
+    kind: PlanKind
+    state: SubscriptionState
+    quantity: int
+    overrides: dict[str, PlanAllowanceDocument]
+    started_at: str
+    trial_ends_at: str | None
+    ends_at: Annotated[
+        str | None, Meta(description="When the account leaves the plan; null: that isn't scheduled.")
+    ]
+    next: ScheduledChangeDocument | None
+    source: Annotated[str, Meta(description="Who manages the subscription, such as `stripe`.")]
+
+
+class AllowanceChangeDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """How a feature's allowance differs between two versions. Null: the version lacks the feature."""
+
+    from_version: int
+    feature: str
+    before: PlanAllowanceDocument | None
+    after: PlanAllowanceDocument | None
+
+
+class MigrationDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """What a migration changes, or would change."""
+
+    plan: str
+    version: int
+    accounts: int
+    at_once: Annotated[
+        dict[int, int], Meta(description="By former version, the accounts that change immediately.")
+    ]
+    scheduled: Annotated[
+        dict[int, int], Meta(description="By former version, the accounts that change later.")
+    ]
+    changes: list[AllowanceChangeDocument]
+
+
+def amount_of(given: Any, decimals: int | None) -> int | None:
+    """Return an amount in units as a stored whole number; None means no limit."""
+    if given is None:
+        return None
+    if isinstance(given, bool) or not isinstance(given, values.NUMBERS):
+        raise InvalidRequestError("an amount must be a number, or null")
+    return values.number_of(given, decimals)
+
+
+def allowance_of(document: AllowanceDocument, decimals: int | None) -> Allowance:
+    """Return the allowance that a document describes. Raises InvalidRequestError."""
+    most = None if document.max_overage is UNSET else amount_of(document.max_overage, decimals)
+    found = Allowance(amount_of(document.amount, decimals), document.every, document.limit or "hard", most)
+    if not isinstance(document, PlanAllowanceDocument):
+        return found
+    rollover = (
+        Rollover(amount_of(given.max, decimals), given.months) if (given := document.rollover) else None
+    )
+    return msgspec.structs.replace(found, per_seat=document.per_seat or False, rollover=rollover)
+
+
+def allowance_document(allowance: Allowance, decimals: int | None) -> PlanAllowanceDocument:
+    """Return an allowance for JSON, without the fields that don't apply."""
+    is_soft, rollover = allowance.limit == "soft", allowance.rollover
+    return PlanAllowanceDocument(
+        values.shown_amount(allowance.amount, decimals),
+        allowance.every,
+        "soft" if is_soft else UNSET,
+        values.shown_amount(allowance.max_overage, decimals) if is_soft else UNSET,
+        allowance.per_seat or UNSET,
+        UNSET
+        if rollover is None
+        else RolloverDocument(values.shown_amount(rollover.max, decimals), rollover.months),
+    )
+
+
+def allowances_of(documents: Mapping[str, PlanAllowanceDocument], decimals: Decimals) -> dict[str, Allowance]:
+    """Return allowances by feature. Raises InvalidRequestError, and NotFoundError for a feature that `decimals` lacks."""
+    found = {}
+    for code, document in documents.items():
+        if code not in decimals:
+            raise NotFoundError(f"there is no feature {code!r:.80}")
+        try:
+            found[code] = allowance_of(document, decimals[code])
+        except InvalidRequestError as error:
+            raise InvalidRequestError(f"{code!r}: {error.message}") from None
+    return found
+
+
+def _allowance_documents(
+    allowances: Mapping[str, Allowance], decimals: Decimals
+) -> dict[str, PlanAllowanceDocument]:
+    return {code: allowance_document(one, decimals.get(code)) for code, one in allowances.items()}
+
+
+def plan_of(document: PlanDocument, decimals: Decimals) -> Plan:
+    """Return the plan that a document describes. Raises as `allowances_of`."""
+    return Plan(
+        **{**msgspec.structs.asdict(document), "features": allowances_of(document.features, decimals)}
+    )
+
+
+def plan_document(plan: Plan, decimals: Decimals) -> PlanDocument:
+    """Return a plan for JSON."""
+    return PlanDocument(
+        **{**msgspec.structs.asdict(plan), "features": _allowance_documents(plan.features, decimals)}
+    )
+
+
+def subscription_document(found: Subscription, decimals: Decimals) -> SubscriptionDocument:
+    """Return a subscription for JSON."""
+    change, same = found.next, ("account", "plan", "version", "kind", "state", "quantity", "source")
+    return SubscriptionDocument(
+        **{field: getattr(found, field) for field in same},
+        overrides=_allowance_documents(found.overrides, decimals),
+        started_at=rfc3339(to_ns(found.started_at)),
+        trial_ends_at=values.shown_instant(found.trial_ends_at),
+        ends_at=values.shown_instant(found.ends_at),
+        next=None
+        if change is None
+        else ScheduledChangeDocument(
+            at=rfc3339(to_ns(change.at)), plan=change.plan, version=change.version, quantity=change.quantity
+        ),
+    )
+
+
+def migration_document(found: Migration, decimals: Decimals) -> MigrationDocument:
+    """Return a migration for JSON."""
+    changes = [
+        AllowanceChangeDocument(
+            from_version=one.from_version,
+            feature=one.feature,
+            before=None if one.before is None else allowance_document(one.before, decimals.get(one.feature)),
+            after=None if one.after is None else allowance_document(one.after, decimals.get(one.feature)),
+        )
+        for one in found.changes
+    ]
+    same = ("plan", "version", "accounts", "at_once", "scheduled")
+    return MigrationDocument(**{field: getattr(found, field) for field in same}, changes=changes)

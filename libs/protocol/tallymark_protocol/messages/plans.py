@@ -1,0 +1,202 @@
+"""Messages that manage plans and subscriptions (ADR 37)."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from tallymark_protocol.definitions.plans import PlanRecord
+from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.features import EntitlementResult
+from tallymark_protocol.messages.single_changes import CallOrder
+from tallymark_protocol.model import Allowance, Plan, PlanKind
+
+# When a change takes effect; a number is an instant. None: a downgrade waits for the month's end, and other changes don't.
+When = Literal["now", "month_end"] | int | None
+# What an account gets for the month in which it changes its plan.
+FirstMonth = Literal["whole", "prorated", "new"]
+AfterTrial = Literal["end", "continue"]
+SubscriptionState = Literal["active", "trial", "scheduled", "default", "ended"]
+
+
+class PlanCreate(Message, frozen=True, tag="plan_create"):
+    """Create a plan. The answer is a PlansResult, as for the next four calls."""
+
+    plan: Plan
+
+
+class PlanUpdate(Message, frozen=True, tag="plan_update"):
+    """Store a new version of a plan, unless the current version has the same definition."""
+
+    plan: Plan  # with the version that it replaces
+
+
+class PlanPreview(Message, frozen=True, tag="plan_preview"):
+    """Check a plan as PlanCreate or PlanUpdate would, and store nothing."""
+
+    plan: Plan
+
+
+class PlanDelete(Message, frozen=True, tag="plan_delete"):
+    """Delete a plan that has no subscribers."""
+
+    code: str
+    version: int  # the current one
+
+
+class PlanList(Message, frozen=True, tag="plan_list"):
+    """Ask for the current version of each plan, or for all versions of one plan."""
+
+    code: str = ""
+
+
+class PlansResult(Message, frozen=True):
+    """Plans, each with its version."""
+
+    plans: list[Plan]
+
+
+class SubscriberCount(Message, frozen=True, tag="subscriber_count"):
+    """Count the accounts that are on each plan, or are scheduled to be. The answer is a SubscriberCounts."""
+
+
+class SubscriberCounts(Message, frozen=True):
+    """By plan and version, the number of accounts."""
+
+    counts: dict[str, dict[int, int]]
+
+
+class Subscribe(Message, frozen=True, tag="subscribe"):
+    """Put an account on a plan. The answer is a SubscriptionsResult, as for the next four calls."""
+
+    account_id: int
+    plan: str
+    version: int | None = None  # None: the account's version if it is on the plan, else the current version
+    quantity: int | None = None  # None: it stays
+    overrides: dict[str, Allowance] | None = None  # None: they stay if the plan does
+    when: When = None
+    first_month: FirstMonth = "whole"
+    trial_days: int | None = None
+    trial_ends_ns: int | None = None
+    after_trial: AfterTrial = "end"
+    ends_ns: int | None = None
+    zone: str | None = None  # for an account without a billing day
+    source: str | None = None  # None: it stays if the plan does
+    order: CallOrder = CallOrder()
+
+
+class SubscriptionCancel(Message, frozen=True, tag="cancel"):
+    """End one of an account's subscriptions, or all of them."""
+
+    account_id: int
+    plan: str = ""
+    when: When = None
+    order: CallOrder = CallOrder()
+
+
+class SubscriptionWithdraw(Message, frozen=True, tag="withdraw_change"):
+    """Withdraw the scheduled changes of one of an account's subscriptions, or of all of them."""
+
+    account_id: int
+    plan: str = ""
+    order: CallOrder = CallOrder()
+
+
+class SubscriptionList(Message, frozen=True, tag="subscription_list"):
+    """Ask for an account's subscriptions."""
+
+    account_id: int
+
+
+class SubscriberList(Message, frozen=True, tag="subscriber_list"):
+    """Ask for a page of a partition's subscriptions, to one plan or to all."""
+
+    partition: int
+    plan: str = ""
+    cursor: int = 0
+
+
+class ScheduledChange(Message, frozen=True):
+    """The next change of a subscription."""
+
+    at_ns: int
+    plan: str  # "": the subscription ends
+    version: int
+    quantity: int
+
+
+class SubscriptionInfo(Message, frozen=True):
+    """An account's subscription to a plan."""
+
+    account_id: int
+    account: str
+    plan: str
+    version: int
+    kind: PlanKind
+    state: SubscriptionState
+    since_ns: int
+    quantity: int = 1
+    overrides: dict[str, Allowance] = {}
+    trial_ends_ns: int = 0  # 0: it is no trial
+    ends_ns: int = 0  # when the account leaves the plan; 0: that isn't scheduled
+    source: str = ""
+    following: ScheduledChange | None = None
+
+
+class SubscriptionsResult(Message, frozen=True):
+    """Subscriptions."""
+
+    subscriptions: list[SubscriptionInfo]
+    subject: SubscriptionInfo | None = None  # of a Subscribe: the subscription in the plan's group
+    is_new: bool = False  # whether the call, or an earlier attempt at it, has changed something
+    cursor: int = -1  # of the next page; -1: there is none
+
+
+class MigrationStep(Message, frozen=True, tag="migration_step"):
+    """Migrate some of a partition's subscribers to a version of their plan. The answer is a MigrationResult."""
+
+    partition: int
+    plan: str
+    version: int
+    from_version: int | None = None  # None: every earlier version
+    when: Literal["now", "month_end"] | None = None
+    cursor: int = 0
+    is_preview: bool = False
+
+
+class MigrationResult(Message, frozen=True):
+    """What a migration, or one of its steps, changes."""
+
+    version: int
+    at_once: dict[int, int] = {}  # by former version, the number of accounts
+    scheduled: dict[int, int] = {}
+    cursor: int = -1  # of the next step; -1: there is none
+    size: int = 0  # the partition's highest cursor
+
+
+class EntitlementList(Message, frozen=True, tag="entitlement_list"):
+    """Ask what an account may use of every feature. The answer is an EntitlementsResult."""
+
+    account_id: int
+
+
+class EntitlementsResult(Message, frozen=True):
+    """By feature, an account's grants."""
+
+    features: dict[str, EntitlementResult]
+
+
+PlanCall = PlanCreate | PlanUpdate | PlanPreview | PlanDelete | PlanList
+SubscriptionChange = Subscribe | SubscriptionCancel | SubscriptionWithdraw
+SubscriptionCall = (
+    SubscriptionChange | SubscriptionList | SubscriberList | SubscriberCount | MigrationStep | EntitlementList
+)
+
+
+class StoreSubscriptions(Message, frozen=True, tag="store_subscriptions"):
+    """Pass a call on to the leader of a partition."""
+
+    partition: int
+    call: SubscriptionCall
+    plan: PlanRecord | None = (
+        None  # the version that a Subscribe or a MigrationStep names, or the current version
+    )

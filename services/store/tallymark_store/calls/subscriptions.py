@@ -1,0 +1,333 @@
+"""Changes, lists and migrates subscriptions at the partition's leader (ADR 37)."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime as dt
+from collections import Counter
+from contextlib import nullcontext
+from typing import Final
+
+from tallymark_protocol.definitions.plans import PlanRecord, check_fits, group_of
+from tallymark_protocol.errors import (
+    ErrorCode,
+    InvalidRequestError,
+    NotFoundError,
+    UnavailableError,
+)
+from tallymark_protocol.messages import (
+    Message,
+    MigrationResult,
+    MigrationStep,
+    StoreSubscriptions,
+    Subscribe,
+    SubscriberCounts,
+    SubscriberList,
+    SubscriptionCancel,
+    SubscriptionChange,
+    SubscriptionInfo,
+    SubscriptionList,
+    SubscriptionsResult,
+)
+from tallymark_protocol.model import Allowance
+from tallymark_protocol.periods.boundaries import DAY_NS, date_of
+from tallymark_protocol.periods.instants import rfc3339
+from tallymark_protocol.periods.zones import ZoneTable
+from tallymark_runtime.cluster.late_changes import changed
+from tallymark_store.calls.billing_days import checked_billing, zone_of
+from tallymark_store.calls.bills.adjustments import last_closed
+from tallymark_store.calls.call_orders import LatestCalls
+from tallymark_store.calls.partition_reads import PartitionReads
+from tallymark_store.corrections.calls import CorrectionCalls
+from tallymark_store.corrections.ledger_recounts import LedgerRecounts
+from tallymark_store.engine.store import Store
+from tallymark_store.fold.rules import BILLS
+from tallymark_store.partition.ledger.plan_grants import Plans, features_of
+from tallymark_store.partition.ledger.subscriptions import phases_from
+from tallymark_store.partition.ledger_changes import SetBilling, SubscriptionChanges, TimelineChange
+from tallymark_store.partition.ledger_records import next_microsecond
+from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.subscription_changes import Schedule, plans_with
+from tallymark_store.partition.subscription_states import (
+    default_subscription,
+    subscription_in,
+    subscriptions_of,
+)
+from tallymark_store.partition.takes import raw_events_ns
+
+_MIGRATED_A_TURN: Final = 25  # accounts: a few milliseconds of the loop's time, as are the next two
+_LISTED_A_TURN: Final = 500
+_COUNTED_A_TURN: Final = 2_000
+_STEP_S: Final = 0.5  # after which a step of a migration answers
+
+
+class SubscriptionCalls:
+    """Answers calls about subscriptions as of the log's end. The arguments are those of `EntitlementCalls`."""
+
+    def __init__(
+        self, store: Store, recounts: LedgerRecounts, reads: PartitionReads, corrections: CorrectionCalls
+    ) -> None:
+        self._store = store
+        self._recounts = recounts
+        self._reads = reads
+        self._corrections = corrections
+        self._latest = LatestCalls()
+
+    async def answer(self, partition: Partition, asked: StoreSubscriptions) -> Message:
+        """Answer a call. Raises as `EntitlementCalls.answer`."""
+        match call := asked.call:
+            case SubscriptionList():
+                return SubscriptionsResult(self._listed(partition, call.account_id))
+            case SubscriberList():
+                return self._page(partition, call)
+            case MigrationStep() if asked.plan is not None:
+                return await self._migrate(partition, call, asked.plan)
+            case _ if isinstance(call, SubscriptionChange):
+                return await self._change(partition, call, asked.plan)
+            case _:
+                return await self._count(partition)
+
+    def _now_ns(self, partition: Partition) -> int:
+        return partition.judged.stamp(self._store.appends.wall_ns(partition.partition))
+
+    # ------------------------------------------------------------ reading
+
+    def _listed(self, partition: Partition, account: int) -> list[SubscriptionInfo]:
+        now_ns = self._now_ns(partition)
+        return default_subscription(partition, account, now_ns) + subscriptions_of(partition, account, now_ns)
+
+    def _page(self, partition: Partition, call: SubscriberList) -> SubscriptionsResult:
+        accounts, now_ns = partition.judged.ledger.subscriptions.accounts, self._now_ns(partition)
+        end = call.cursor + _LISTED_A_TURN
+        found = [
+            one
+            for account in accounts[call.cursor : end]
+            for one in subscriptions_of(partition, account, now_ns)
+            if call.plan in {"", one.plan, one.following and one.following.plan}
+        ]
+        return SubscriptionsResult(found, cursor=end if end < len(accounts) else -1)
+
+    async def _count(self, partition: Partition) -> SubscriberCounts:
+        """Count each account once for each plan that it has or will have, under the version that comes first."""
+        counts: dict[str, dict[int, int]] = {}
+        now_ns = self._now_ns(partition)
+        for done, account in enumerate(partition.judged.ledger.subscriptions.accounts, 1):
+            for timeline in partition.judged.ledger.subscriptions.of(account).values():
+                for plan, version in {
+                    one.plan: one.version for one in reversed(phases_from(timeline, now_ns))
+                }.items():
+                    versions = counts.setdefault(plan, {})
+                    versions[version] = versions.get(version, 0) + 1
+            if not done % _COUNTED_A_TURN:
+                await asyncio.sleep(0)
+        counts.pop("", None)
+        return SubscriberCounts(counts)
+
+    # ------------------------------------------------------------ changing
+
+    async def _prepare(self, partition: Partition, record: PlanRecord | None) -> None:
+        """Have the log know subscriptions, and the features of a plan."""
+        store = self._store
+        if record is not None and any(
+            partition.judged.ledger.place_of(uid) < 0 for uid in record.uids.values()
+        ):
+            await store.features.catch_up()
+            partition.schemas_stale = True
+        store.raise_rules(self._leading(partition))
+        if partition.judged.rules.version < BILLS:
+            raise UnavailableError("a store in the cluster doesn't support plans yet: finish the upgrade")
+        if partition.schemas_stale:
+            store.control_records.refresh_schemas(partition)
+
+    def _leading(self, partition: Partition) -> Partition:
+        if self._store.appends.leading(partition.partition) is not partition:
+            raise UnavailableError("the partition's replica was replaced", code=ErrorCode.NOT_LEADER)
+        return partition
+
+    async def _change(
+        self, partition: Partition, call: SubscriptionChange, record: PlanRecord | None
+    ) -> SubscriptionsResult:
+        account, ledger = call.account_id, partition.judged.ledger
+        overrides = await self._overrides(partition, call)
+        await self._prepare(partition, record)
+        await self._recounts.catch_up(partition, [(account, place) for place in range(len(ledger.features))])
+        is_dated = isinstance(call, Subscribe | SubscriptionCancel) and isinstance(call.when, int)
+        async with (
+            self._corrections.turn(partition) if is_dated else nullcontext()
+        ):  # no bill is closed meanwhile
+            await self._store.wait_applied(partition)
+            if self._leading(partition).judged.erased.offset_of(account) >= 0:
+                raise InvalidRequestError(
+                    f"account {account} was erased, so it has no subscriptions",
+                    code=ErrorCode.EVENTS_DROPPED,
+                    details={"erased_account": account},
+                )
+            if self._latest.note(call.order, account, 0)[0] > call.order.sequence:
+                raise changed("the account's subscriptions", "were changed by a later call of this client")
+            is_new = self._write_change(partition, call, record, overrides)
+        # The audit log needs an entry also where the answer to an earlier attempt was lost.
+        sequence, was_new = self._latest.note(call.order, (account, "changed"), is_new)
+        timeline = (
+            ()
+            if record is None
+            else partition.judged.ledger.subscriptions.of(account).get(group_of(record.plan), ())
+        )
+        return SubscriptionsResult(
+            self._listed(partition, account),
+            subscription_in(partition, account, timeline, self._now_ns(partition)),
+            is_new or (sequence == call.order.sequence and bool(was_new)),
+        )
+
+    async def _overrides(self, partition: Partition, call: SubscriptionChange) -> dict[int, Allowance] | None:
+        if not isinstance(call, Subscribe) or call.overrides is None:
+            return None
+        found = {}
+        for code, allowance in call.overrides.items():
+            feature = await self._store.features.fetch(code)
+            if feature is None:
+                raise NotFoundError(f"there is no feature {code!r:.80}")
+            check_fits(allowance, feature)
+            found[feature.uid] = allowance
+            partition.schemas_stale |= partition.judged.ledger.place_of(feature.uid) < 0
+        return dict(sorted(found.items()))
+
+    def _write_change(
+        self,
+        partition: Partition,
+        call: SubscriptionChange,
+        record: PlanRecord | None,
+        overrides: dict[int, Allowance] | None,
+    ) -> bool:
+        """Write what a call changes; return whether there is anything."""
+        ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
+        plans, billing = plans_with(ledger, record), None
+        zone = zone_of((call.zone if isinstance(call, Subscribe) else None) or "UTC")
+        schedule = Schedule(ledger, call.account_id, plans, next_microsecond(now_ns), zone)
+        if isinstance(call, Subscribe):
+            if record is None:
+                raise InvalidRequestError("the call lacks its plan")
+            change = schedule.subscribe(call, record, overrides)
+            changes = [] if change is None else [change]
+            billing = self._billing(partition, call, change, zone, now_ns)
+        elif isinstance(call, SubscriptionCancel):
+            changes = schedule.cancel(call.plan, call.when)
+        else:
+            changes = schedule.withdraw(call.plan)
+        for change in changes:
+            if change.from_ns <= now_ns:
+                _check_backdated(partition, change, plans, now_ns)
+        self._write(partition, record, changes, billing, now_ns)
+        return bool(changes)
+
+    def _billing(
+        self,
+        partition: Partition,
+        call: Subscribe,
+        change: TimelineChange | None,
+        zone: ZoneTable,
+        now_ns: int,
+    ) -> SetBilling | None:
+        """Return the billing day that comes with a subscription: the account's first one, or one that begins a new month."""
+        billings = partition.judged.ledger.billings.months_of(call.account_id).billings
+        if billings and call.zone not in {None, billings[-1].zone.name}:
+            raise InvalidRequestError(
+                f"the account's billing months are in {billings[-1].zone.name}: set its billing day to change the time zone"
+            )
+        if change is None or (billings and call.first_month != "new"):
+            return None
+        zone = billings[-1].zone if billings else zone
+        day = (dt.date(1970, 1, 1) + dt.timedelta(days=date_of(change.from_ns, zone) // DAY_NS)).day
+        since_ns = now_ns if billings else change.from_ns if change.from_ns <= now_ns else None
+        sealing_ns = self._store.control_records.sealing_ns(partition)
+        try:
+            return checked_billing(
+                partition,
+                self._reads,
+                call.account_id,
+                day,
+                zone,
+                since_ns=since_ns,
+                now_ns=now_ns,
+                sealing_ns=sealing_ns,
+            )
+        except InvalidRequestError as error:
+            if "`since`" not in error.message:
+                raise
+            raise InvalidRequestError(
+                "the account has no billing day, and its billing months can't start at that time, because they would move usage that "
+                "has been counted: let the subscription start now, or set a billing day first"
+            ) from None
+
+    def _write(
+        self,
+        partition: Partition,
+        record: PlanRecord | None,
+        changes: list[TimelineChange],
+        billing: SetBilling | None,
+        now_ns: int,
+    ) -> None:
+        if not changes:
+            return
+        ledger = partition.judged.ledger
+        is_known = record is None or (record.plan.code, record.plan.version) in ledger.subscriptions.plans
+        self._store.control_records.append_ledger_change(
+            partition,
+            SubscriptionChanges(changes, None if is_known else record, billing),
+            next_microsecond(now_ns),
+        )
+        if ledger.features:
+            due = list(ledger.urgent)
+            self._store.bookkeeper.post(partition)
+            self._store.bookkeeper.recount(
+                partition, due
+            )  # no take may see a new grant without the month's usage
+
+    async def _migrate(
+        self, partition: Partition, step: MigrationStep, record: PlanRecord
+    ) -> MigrationResult:
+        await self._prepare(partition, record)
+        loop, generation = asyncio.get_running_loop(), self._store.generation(partition.partition)
+        ledger, group, until_s = partition.judged.ledger, group_of(record.plan), loop.time() + _STEP_S
+        at_once, scheduled, cursor = Counter[int](), Counter[int](), step.cursor
+        while accounts := ledger.subscriptions.accounts[cursor : cursor + _MIGRATED_A_TURN]:
+            if loop.time() > until_s or self._store.generation(partition.partition) != generation:
+                break
+            now_ns, plans, changes = self._now_ns(self._leading(partition)), plans_with(ledger, record), []
+            at_ns = next_microsecond(now_ns)
+            for account in accounts:
+                if found := Schedule(ledger, account, plans, at_ns).migrate(step, group):
+                    (at_once if found[1].from_ns == at_ns else scheduled)[found[0]] += 1
+                    changes.append(found[1])
+            if not step.is_preview:
+                self._write(partition, record, changes, None, now_ns)
+            cursor += len(accounts)
+            await asyncio.sleep(0)
+        size = len(ledger.subscriptions.accounts)
+        return MigrationResult(
+            step.version, dict(at_once), dict(scheduled), cursor if cursor < size else -1, size
+        )
+
+
+def _check_backdated(partition: Partition, change: TimelineChange, plans: Plans, now_ns: int) -> None:
+    """Refuse a change in the past that a closed bill or dropped raw events rule out. Raises InvalidRequestError."""
+    ledger, account = partition.judged.ledger, change.account
+    closed = last_closed(partition.fold, account, ledger.billings.months_of(account))
+    if closed is not None and change.from_ns < closed.end_ns:
+        raise InvalidRequestError(
+            f"the account's bills are closed until {rfc3339(closed.end_ns)}: a subscription can't change earlier"
+        )
+    phases = [
+        *change.phases,
+        *phases_from(ledger.subscriptions.of(account).get(change.group, ()), change.from_ns),
+    ]
+    ledger.learn(partition.judged.schemas)
+    for uid in sorted({uid for phase in phases for uid in features_of(phase, plans)}):
+        if (place := ledger.place_of(uid)) not in ledger.versions.beginnings:
+            continue
+        kept_ns = raw_events_ns(ledger, partition.judged.schemas, place, now_ns)
+        starts = [change.from_ns, *(phase.start_ns for phase in change.phases)]
+        if any(one < kept_ns and ledger.needs_raw_events(account, place, one) for one in starts):
+            raise InvalidRequestError(
+                f"the raw events of the feature {ledger.features[place].feature.code!r} are kept from {rfc3339(kept_ns)} on: "
+                "a subscription can't change earlier"
+            )
