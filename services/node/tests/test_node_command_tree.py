@@ -23,6 +23,7 @@ EARLIER = {
     "export": "bills export",
     "grant": "grants create",
     "move": "cluster move",
+    "operations": "cluster operations",
     "recount": "check total",
     "restore": "cluster restore",
     "statement create": "bills statement",

@@ -135,6 +135,10 @@ def _show(found: Bill, zone: ZoneTable | None) -> None:
     output.line(
         output.printable(f"{found.account}, {found.month}: {_span(found.period, zone)}, {_state(found)}")
     )
+    for plan in found.plans:
+        notes = ", trial" * plan.is_trial + ", by default" * plan.is_default
+        part = f": {_span(plan.period, zone)}" * (plan.period != found.period)
+        output.line(f"plan {plan.plan}, version {plan.version}, quantity {plan.quantity:,}{notes}{part}")
     if found.usage:
         rows = [row for line in found.usage for row in _usage_rows(line, zone)]
         output.table(("metric", "period", "total", "events"), rows, numbers={2, 3})
@@ -151,7 +155,7 @@ def _show(found: Bill, zone: ZoneTable | None) -> None:
         rows = [row for one in found.adjustments for row in _adjustment_rows(one, zone)]
         output.table(("adjustment of", "period", "difference", "cause"), rows, numbers={2})
     if not (found.usage or found.features or found.adjustments):
-        output.line("the bill has no lines")
+        output.line("the bill has no usage" if found.plans else "the bill has no lines")
 
 
 def _label(group: dict[str, object]) -> str:

@@ -1,33 +1,45 @@
-"""`tallymark entitlement`: shows how much of a feature an account has left."""
+"""`tallymark entitlement`: shows how much of a feature, or of every feature, an account has left."""
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING, Any
+
 import click
 
+from tallymark_node.cli.allowances import UNLIMITED, feature_decimals
 from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected
 from tallymark_node.cli.feature_usage import known_refusals, refusals_json, show_months, show_refusals
-from tallymark_node.cli.features import UNLIMITED, feature_decimals
+from tallymark_node.cli.subscriptions import show_subscriptions, subscriptions_json
+
+if TYPE_CHECKING:
+    from tallymark import Entitlement
 
 
 @click.command()
 @click.argument("account", type=ACCOUNT)
-@click.argument("feature")
+@click.argument("feature", required=False)
 @click.option(
     "--period",
     metavar="[current|last|2026-11]",
     help="Show the used, included and overage amounts for this billing month instead.",
 )
 @client_command
-async def entitlement(options: Options, account: int | str, feature: str, period: str | None) -> int:
-    """Show how much of a feature an account has left.
+async def entitlement(options: Options, account: int | str, feature: str | None, period: str | None) -> int:
+    """Show what an account has left of its features.
 
-    Also lists ACCOUNT's grants of FEATURE and its latest refusals.
+    Without FEATURE, shows all features and the subscriptions of ACCOUNT. With FEATURE, also lists its grants and the latest
+    refusals.
 
-    Exit status: 1 if the account may not use the feature.
+    Exit status: 1 if the account may not use FEATURE.
     """
     from tallymark_node import output
     from tallymark_protocol.periods.instants import to_ns
 
+    if feature is None:
+        if period is not None:
+            raise click.UsageError("--period requires FEATURE; for all features, run `tallymark bills show`")
+        await _show_all(options, account)
+        return 0
     async with connected(options) as client:
         decimals = (await feature_decimals(client)).get(feature) or 0
         if period is not None:
@@ -40,19 +52,7 @@ async def entitlement(options: Options, account: int | str, feature: str, period
         refusals = await known_refusals(client, account, feature)
     resets_ns = None if found.resets_at is None else to_ns(found.resets_at)
     if options.as_json:
-        output.document(
-            {
-                "allowed": found.allowed,
-                **output.exact(left=found.left, used=found.used, held=found.held, overage=found.overage),
-                "resets_at": output.iso(resets_ns),
-                **(
-                    {"limit": "soft", **output.exact(max_overage=found.max_overage)}
-                    if found.limit == "soft"
-                    else {}
-                ),
-                **refusals_json(refusals),
-            }
-        )
+        output.document({**_json(found), **refusals_json(refusals)})
         return 0 if found.allowed else 1
 
     def shown(amount: int | None) -> str:
@@ -62,6 +62,7 @@ async def entitlement(options: Options, account: int | str, feature: str, period
         [
             ("left", shown(found.left)),
             ("used", shown(found.used)),
+            *([("rolled over", shown(found.rolled_over))] if found.rolled_over else []),
             *([("reserved", shown(found.held))] if found.held else []),
             *([("overage", shown(found.overage))] if found.overage else []),
             *([("maximum overage", shown(found.max_overage))] if found.limit == "soft" else []),
@@ -85,3 +86,55 @@ async def entitlement(options: Options, account: int | str, feature: str, period
         output.table(("grant", "amount", "left", "since", "until"), rows)
     show_refusals(refusals, decimals)
     return 0 if found.allowed else 1
+
+
+def _json(found: Entitlement) -> dict[str, Any]:
+    from tallymark_node import output
+    from tallymark_protocol.periods.instants import to_ns
+
+    return {
+        "allowed": found.allowed,
+        **output.exact(left=found.left, used=found.used, held=found.held, overage=found.overage),
+        "resets_at": None if found.resets_at is None else output.iso(to_ns(found.resets_at)),
+        **({"limit": "soft", **output.exact(max_overage=found.max_overage)} if found.limit == "soft" else {}),
+        **(output.exact(rolled_over=found.rolled_over) if found.rolled_over else {}),
+    }
+
+
+async def _show_all(options: Options, account: int | str) -> None:
+    from tallymark_node import output
+    from tallymark_protocol.periods.instants import to_ns
+
+    async with connected(options) as client:
+        decimals = await feature_decimals(client)
+        found, subscriptions = await client.entitlements(account), await client.subscriptions(account)
+    if options.as_json:
+        output.document(
+            {
+                "entitlements": {code: _json(one) for code, one in found.items()},
+                "subscriptions": subscriptions_json(subscriptions, decimals),
+            }
+        )
+        return
+    if subscriptions:
+        show_subscriptions(subscriptions, decimals)
+        output.line()
+    if not found:
+        output.line("there are no features yet; create one with `tallymark features create CODE`")
+        return
+    rows = [
+        (
+            code,
+            "yes" if one.allowed else "no",
+            *(
+                UNLIMITED if amount is None else output.number(amount, decimals.get(code) or 0)
+                for amount in (one.left, one.used, one.overage)
+            ),
+            one.limit,
+            "never" if one.resets_at is None else output.moment(to_ns(one.resets_at)),
+        )
+        for code, one in sorted(found.items())
+    ]
+    output.table(
+        ("feature", "allowed", "left", "used", "overage", "limit", "resets"), rows, numbers={2, 3, 4}
+    )

@@ -7,16 +7,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tallymark_node.cli import parse
+from tallymark_node.cli.allowances import EVERY, allowance_text, feature_decimals, limit_terms, parse_amount
 from tallymark_node.cli.common import Options, client_command, confirm, connected
-from tallymark_protocol.metric_kinds import MetricKind, kind_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from tallymark import AsyncClient, Draw, Feature
-
-EVERY = ("day", "month", "year")
-UNLIMITED = "unlimited"
+    from tallymark import AsyncClient, Draw, Feature, Plan
 
 
 @click.group(short_help="Define the features that accounts may use.")
@@ -113,11 +110,6 @@ async def _defined(
     )
 
 
-def limit_terms(overage: str | None, decimals: int | None) -> dict[str, Any]:
-    """Return the terms of an allowance or a grant that --overage means."""
-    return {} if overage is None else {"limit": "soft", "max_overage": parse_amount(overage, decimals)}
-
-
 def _report(options: Options, feature: Feature, text: str) -> None:
     from tallymark_node import output
 
@@ -168,6 +160,7 @@ async def list_(options: Options) -> None:
     async with connected(options) as client:
         found = await client.features.list()
         decimals = await feature_decimals(client)
+        default_plan = None if options.as_json else await _default_plan(client)
     if options.as_json:
         output.document([_feature_json(feature) for feature in found])
     elif not found:
@@ -179,7 +172,7 @@ async def list_(options: Options) -> None:
                 (
                     feature.code,
                     "; ".join(map(_draw_text, feature.draws)),
-                    _default(feature, decimals.get(feature.code)),
+                    _default(feature, default_plan, decimals.get(feature.code)),
                     _alert_thresholds(feature, decimals.get(feature.code)),
                     feature.time_zone,
                     feature.description,
@@ -254,39 +247,23 @@ def _draw_text(draw: Draw) -> str:
     return f"{draw.metric} by {draw.by} ({rates}others x {draw.otherwise})"
 
 
-async def feature_decimals(client: AsyncClient) -> dict[str, int | None]:
-    """Return by feature the decimals of its amounts."""
-    return {
-        MetricKind.GRANTS.name_in(schema.code): schema.decimals
-        for schema in await client.metrics.list()
-        if kind_of(schema.code) is MetricKind.GRANTS
-    }
+async def _default_plan(client: AsyncClient) -> Plan | None:
+    """Return the default plan; None also if the server's release has no plans."""
+    from tallymark import InvalidRequestError
+    from tallymark.answers.feature_usage import is_unknown_call
+
+    try:
+        return next((plan for plan in await client.plans.list() if plan.default), None)
+    except InvalidRequestError as error:
+        if is_unknown_call(error):
+            return None
+        raise
 
 
-def parse_amount(text: str, decimals: int | None) -> int | None:
-    """Return an amount of a feature as a stored whole number; None for `unlimited`."""
-    if text == UNLIMITED:
-        return None
-    if not decimals and "." in text:
-        raise click.UsageError(
-            f"{text}: amounts of this feature are whole numbers, because its metrics have no decimals"
-        )
-    return parse.amount(text, decimals or 0)
-
-
-def _default(feature: Feature, decimals: int | None) -> str:
-    from tallymark_node import output
-
-    default = feature.default
-    if default is None:
-        return "nothing"
-    amount = UNLIMITED if default.amount is None else output.number(default.amount, decimals or 0)
-    text = f"{amount} per {default.every}" if default.every else amount
-    if default.limit == "hard":
-        return text
-    return f"{text}, and overage" + (
-        "" if default.max_overage is None else f" of {output.number(default.max_overage, decimals or 0)}"
-    )
+def _default(feature: Feature, plan: Plan | None, decimals: int | None) -> str:
+    if plan is None or feature.code not in plan.features:
+        return allowance_text(feature.default, decimals)
+    return f"{allowance_text(plan.features[feature.code], decimals)} (plan {plan.code})"
 
 
 def _alert_thresholds(feature: Feature, decimals: int | None) -> str:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from tallymark_node.cli.allowances import feature_decimals
 from tallymark_node.cli.common import (
     ACCOUNT,
     INSTANT,
@@ -16,7 +17,6 @@ from tallymark_node.cli.common import (
     connected,
     metric,
 )
-from tallymark_node.cli.features import feature_decimals
 
 if TYPE_CHECKING:
     from tallymark import AsyncClient, Receipt, Taken

@@ -1,6 +1,6 @@
 """The command tree: which group each command belongs to, and the sections of `tallymark --help`.
 
-Some commands also have a hidden alias at the top level, so that scripts written for earlier releases keep working.
+Some commands also have a hidden alias at the top level: a short spelling, or one that scripts written for earlier releases use.
 """
 
 from __future__ import annotations
@@ -30,12 +30,14 @@ from tallymark_node.cli.loads import loads
 from tallymark_node.cli.metrics import metrics
 from tallymark_node.cli.move import move
 from tallymark_node.cli.operations import operations
+from tallymark_node.cli.plans import plans
 from tallymark_node.cli.recount import recount
 from tallymark_node.cli.send import level, send
 from tallymark_node.cli.senders import senders
 from tallymark_node.cli.serve import bench, demo, dev, run
 from tallymark_node.cli.statements import statement
 from tallymark_node.cli.status import status
+from tallymark_node.cli.subscriptions import subscribe, subscriptions
 from tallymark_node.cli.tls import tls
 from tallymark_node.cli.usage import top, usage
 from tallymark_node.cli.verify import verify
@@ -47,12 +49,13 @@ _CHECK: Final = click.Group("check", help="Verify stored data, totals and statem
 
 SECTIONS: Final[dict[str, list[click.Command]]] = {
     "Run": [dev, run, demo],
-    "Define": [metrics, features, _GRANTS, accounts],
+    "Define": [metrics, features, plans],
+    "Customers": [subscriptions, _GRANTS, accounts],
     "Record": [send, ingest],
     "Query": [usage, events, entitlement, alerts],
     "Bill": [bills, senders],
     "Correct": [corrections, loads],
-    "Operate": [status, cluster, _CHECK, keys, webhooks, operations],
+    "Operate": [status, cluster, _CHECK, keys, webhooks],
 }
 
 # Commands that are defined apart from their group: by group, each with its name there.
@@ -69,12 +72,21 @@ _PLACED: Final[dict[click.Group, dict[str, click.Command]]] = {
     },
     corrections: {"void": void, "amend": amend, "voided": voided},
     _CHECK: {"data": verify, "total": recount, "file": compare, "statement": statement.commands["verify"]},
-    cluster: {"backup": backup, "restore": restore, "move": move, "certificates": tls.commands["init"]},
+    cluster: {
+        "operations": operations,
+        "backup": backup,
+        "restore": restore,
+        "move": move,
+        "certificates": tls.commands["init"],
+    },
 }
+
+# Aliases at the top level that `tallymark --help` names, each with the command that it stands for.
+SHORT: Final[dict[click.Command, str]] = {subscribe: "subscriptions create"}
 
 _HIDDEN: Final = (
     *(amend, backup, bench, bill, compare, explain, export, grants.grant, level, move, recount, restore),
-    *(statement, tls, top, verify, void, voided),
+    *(operations, statement, tls, top, verify, void, voided),
 )
 
 
@@ -87,6 +99,8 @@ class RootCommand(click.Group):
         for title, section in SECTIONS.items():
             with formatter.section(title):
                 formatter.write_dl([(f"{one.name:{width}}", one.get_short_help_str(100)) for one in section])
+        with formatter.section("Short spellings"):
+            formatter.write_dl([(f"{one.name:{width}}", f"tallymark {path}") for one, path in SHORT.items()])
 
 
 def assemble(root: click.Group) -> None:
@@ -100,7 +114,7 @@ def assemble(root: click.Group) -> None:
     for path, command in visible_commands(root):
         if command is not root:
             command.epilog = "\b\nExample:\n" + "\n".join(f"  {line}" for line in examples_of(path, command))
-    for command in _HIDDEN:
+    for command in (*SHORT, *_HIDDEN):
         alias = copy.copy(command)
         alias.hidden = True
         root.add_command(alias)

@@ -1,0 +1,227 @@
+"""`tallymark subscriptions`: subscribe accounts to plans, cancel, withdraw a scheduled change, and list."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from tallymark_node.cli import allowances, parse
+from tallymark_node.cli.allowances import allowances_text, feature_decimals
+from tallymark_node.cli.common import ACCOUNT, INSTANT, Instant, Options, client_command, connected
+
+if TYPE_CHECKING:
+    import datetime as dt
+    from collections.abc import Sequence
+
+    from tallymark import Subscription
+    from tallymark_documents.plans import Decimals
+
+
+class _When(click.ParamType[int | str]):
+    """When a change takes effect: `now`, `month_end`, or an instant."""
+
+    name = "when"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int | str:
+        """Read it."""
+        if value in {"now", "month_end"}:
+            return str(value)
+        return Instant(f"now, month_end, or {parse.INSTANT_HELP}").convert(value, param, ctx)
+
+
+@click.group(short_help="Subscribe accounts to plans; change and cancel subscriptions.")
+def subscriptions() -> None:
+    """Subscribe accounts to plans, and change or cancel their subscriptions."""
+
+
+@click.command(short_help="Put an account on a plan.")
+@click.argument("account", type=ACCOUNT)
+@click.argument("plan")
+@click.option(
+    "--quantity", type=int, metavar="N", help="Number of seats or add-ons. [default: unchanged, or 1]"
+)
+@click.option(
+    "--override",
+    "overrides",
+    multiple=True,
+    metavar=allowances.METAVAR,
+    help="Allowance that replaces the plan's for this account, written as in `plans create --feature`; repeatable.",
+)
+@click.option("--no-overrides", is_flag=True, help="Remove the account's overrides.")
+@click.option(
+    "--when",
+    type=_When(),
+    metavar="[now|month_end|WHEN]",
+    help="When the change takes effect. [default: now, but a downgrade waits for the end of the account's month]",
+)
+@click.option(
+    "--first-month",
+    type=click.Choice(("whole", "prorated", "new")),
+    default="whole",
+    show_default=True,
+    help="Allowance for the month of the change: the plan's whole amount, a prorated amount, or a new billing month.",
+)
+@click.option("--trial-days", type=int, metavar="DAYS", help="Make the subscription a trial of this length.")
+@click.option(
+    "--trial-ends",
+    "trial_ends_at",
+    type=INSTANT,
+    metavar="WHEN",
+    help="Make the subscription a trial until this time.",
+)
+@click.option(
+    "--after-trial",
+    type=click.Choice(("end", "continue")),
+    default="end",
+    show_default=True,
+    help="Whether the account returns to its former plan after the trial, or stays on this plan.",
+)
+@click.option(
+    "--ends", "ends_at", type=INSTANT, metavar="WHEN", help="When the subscription ends. [default: never]"
+)
+@click.option(
+    "--version",
+    type=int,
+    metavar="N",
+    help="The plan's version. [default: a subscriber's own, or the current one]",
+)
+@click.option(
+    "--zone",
+    "time_zone",
+    metavar="ZONE",
+    help="IANA time zone of the billing months of an account without a billing day. [default: UTC]",
+)
+@click.option("--source", metavar="LABEL", help="Label for the system that manages the subscription.")
+@client_command
+async def subscribe(
+    options: Options,
+    account: int | str,
+    plan: str,
+    overrides: tuple[str, ...],
+    no_overrides: bool,
+    **terms: Any,
+) -> None:
+    """Put ACCOUNT on PLAN, in place of any other plan of the same group. Short: `tallymark subscribe`.
+
+    An upgrade takes effect immediately and keeps the month's usage. A downgrade waits for the end of the account's month.
+    """
+    from tallymark_node import output
+
+    if overrides and no_overrides:
+        raise click.UsageError("--no-overrides excludes --override")
+    async with connected(options) as client:
+        decimals = await feature_decimals(client)
+        own = allowances.parse_allowances(overrides, decimals) if overrides or no_overrides else None
+        found = await client.subscribe(account, plan, overrides=own, **terms)
+    if options.as_json:
+        output.document(subscriptions_json([found], decimals)[0])
+        return
+    what = plan_text(found.plan, found.version, found.quantity)
+    state = f"is on {what}" + " as a trial" * (found.state == "trial")
+    if found.state == "scheduled":
+        state = f"will be on {what} from {_moment(found.started_at)}"
+    output.line(output.printable(f"{found.account} {state}" + f"; {_next(found)}" * bool(found.next)))
+
+
+subscriptions.add_command(subscribe, "create")
+
+
+@subscriptions.command(short_help="End an account's subscription.")
+@click.argument("account", type=ACCOUNT)
+@click.argument("plan", required=False)
+@click.option(
+    "--when",
+    type=_When(),
+    metavar="[now|month_end|WHEN]",
+    help="When the subscription ends. [default: at the end of the account's month, or of its trial]",
+)
+@client_command
+async def cancel(options: Options, account: int | str, plan: str | None, when: Any) -> None:
+    """End the subscription of ACCOUNT to PLAN, or all its subscriptions.
+
+    The default plan holds afterwards, and the account's other grants stay.
+    """
+    async with connected(options) as client:
+        _report(options, await client.cancel(account, plan, when=when), await feature_decimals(client))
+
+
+@subscriptions.command(short_help="Withdraw a scheduled downgrade or cancellation.")
+@click.argument("account", type=ACCOUNT)
+@click.argument("plan", required=False)
+@client_command
+async def withdraw(options: Options, account: int | str, plan: str | None) -> None:
+    """Withdraw a scheduled downgrade or cancellation of ACCOUNT, for PLAN or for all its plans."""
+    async with connected(options) as client:
+        _report(options, await client.withdraw_change(account, plan), await feature_decimals(client))
+
+
+@subscriptions.command("list", short_help="List an account's subscriptions.")
+@click.argument("account", type=ACCOUNT)
+@client_command
+async def list_(options: Options, account: int | str) -> None:
+    """List the current and scheduled subscriptions of ACCOUNT, including the default plan if it holds."""
+    async with connected(options) as client:
+        _report(options, await client.subscriptions(account), await feature_decimals(client))
+
+
+def _report(options: Options, found: Sequence[Subscription], decimals: Decimals) -> None:
+    from tallymark_node import output
+
+    if options.as_json:
+        output.document(subscriptions_json(found, decimals))
+    elif found:
+        show_subscriptions(found, decimals)
+    else:
+        output.line("the account has no subscriptions")
+
+
+def subscriptions_json(found: Sequence[Subscription], decimals: Decimals) -> list[Any]:
+    """Return subscriptions for JSON."""
+    import msgspec
+
+    from tallymark_documents.plans import subscription_document
+
+    return [msgspec.to_builtins(subscription_document(one, decimals)) for one in found]
+
+
+def show_subscriptions(
+    found: Sequence[Subscription], decimals: Decimals, *, with_accounts: bool = False
+) -> None:
+    """Draw a table of subscriptions, without the columns that are empty."""
+    from tallymark_node import output
+
+    columns = {
+        "account": [one.account * with_accounts for one in found],
+        "plan": [one.plan for one in found],
+        "version": [str(one.version) for one in found],
+        "quantity": [f"{one.quantity:,}" for one in found],
+        "state": [one.state for one in found],
+        "since": ["" if one.state == "default" else _moment(one.started_at) for one in found],
+        "trial until": [_moment(one.trial_ends_at) if one.trial_ends_at else "" for one in found],
+        "next": [_next(one) for one in found],
+        "overrides": [allowances_text(one.overrides, decimals) for one in found],
+        "source": [one.source for one in found],
+    }
+    shown = {heading: cells for heading, cells in columns.items() if any(cells)}
+    output.table([*shown], zip(*shown.values(), strict=True))
+
+
+def plan_text(plan: str, version: int | None, quantity: int | None) -> str:
+    """Return a plan with its version, and its quantity unless that is 1."""
+    return f"{plan} (version {version}" + (")" if quantity == 1 else f", quantity {quantity:,})")
+
+
+def _next(found: Subscription) -> str:
+    if (change := found.next) is None:
+        return ""
+    if change.plan is None:
+        return f"ends on {_moment(change.at)}"
+    return f"{plan_text(change.plan, change.version, change.quantity)} from {_moment(change.at)}"
+
+
+def _moment(instant: dt.datetime) -> str:
+    from tallymark_node import output
+    from tallymark_protocol.periods.instants import to_ns
+
+    return f"{output.moment(to_ns(instant.replace(second=0, microsecond=0)))} UTC"
