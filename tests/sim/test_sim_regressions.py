@@ -40,9 +40,9 @@ def test_sim_a_statement_right_after_the_grace_time_is_set() -> None:
 
 def test_sim_moved_credits_after_all_gateways_restart() -> None:
     """A restarted gateway waited a minute before it first compared moved credits with their source."""
-    bills.PROFILE.check([1_118])
+    bills.PROFILE.check([1_118], bills.Options(plans=False))
 
 
 def test_sim_a_sender_with_usage_of_an_erased_account() -> None:
     """The report log refused the entries of an erased account because they named the payer, so the sender failed for ever."""
-    bills.PROFILE.check([1_344])
+    bills.PROFILE.check([1_344], bills.Options(plans=False))

@@ -21,6 +21,7 @@ from tallymark import (
     MetricSchema,
     NotAllowedError,
     NotFoundError,
+    Plan,
     TallymarkError,
     last_billing_period,
 )
@@ -107,6 +108,33 @@ RULES = {
         {"account": "acme", "month": "2025-01"},
         lambda c: c.close_bills("2025-01", account="acme"),
     ),
+    "GET /v1/plans": Rule("rmc", "aA", "", None, lambda c: c.plans.list()),
+    "POST /v1/plans": Rule("m", "", "", {"code": "pro"}, lambda c: c.plans.create(Plan("pro"))),
+    "GET /v1/plans/{code}": Rule("rmc", "aA", "/v1/plans/pro", None, lambda c: c.plans.get("pro")),
+    "PUT /v1/plans/{code}": Rule(
+        "m", "", "/v1/plans/pro", {"code": "pro"}, lambda c: c.plans.update(Plan("pro"))
+    ),
+    "DELETE /v1/plans/{code}": Rule("m", "", "/v1/plans/gone"),
+    "GET /v1/plans/{code}/versions": Rule(
+        "rmc", "aA", "/v1/plans/pro/versions", None, lambda c: c.plans.versions("pro")
+    ),
+    "POST /v1/plans/{code}/preview": Rule(
+        "m", "", "/v1/plans/pro/preview", {"code": "pro"}, lambda c: c.plans.preview(Plan("pro"))
+    ),
+    "POST /v1/plans/{code}/migrate": Rule(
+        "m+c", "", "/v1/plans/pro/migrate", {}, lambda c: c.plans.migrate("pro")
+    ),
+    "GET /v1/subscriber-counts": Rule("rm", "", "", None, lambda c: c.plans.subscriber_counts()),
+    "GET /v1/subscribers": Rule("r", "", "", None, lambda c: c.plans._page(None, "", None)),
+    "POST /v1/subscriptions": Rule(
+        "c", "a", "", {"account": "acme", "plan": "pro"}, lambda c: c.subscribe("acme", "pro")
+    ),
+    "POST /v1/subscriptions/cancel": Rule("c", "a", "", {"account": "acme"}, lambda c: c.cancel("acme")),
+    "POST /v1/subscriptions/withdraw": Rule(
+        "c", "a", "", {"account": "acme"}, lambda c: c.withdraw_change("acme")
+    ),
+    "GET /v1/subscriptions": Rule("rc", "ac", "?account=acme", None, lambda c: c.subscriptions("acme")),
+    "GET /v1/entitlements/all": Rule("r", "amMc", "?account=acme", None, lambda c: c.entitlements("acme")),
     "GET /v1/export": Rule("r", "m", "?metric=gb&period=2026-11"),
     "GET /v1/alerts/latest": Rule("r", "", "", None, lambda c: c.latest_alerts()),
     "GET /v1/alerts": Rule(

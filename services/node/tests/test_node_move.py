@@ -22,6 +22,7 @@ from click.testing import CliRunner
 from tallymark import (
     AggType,
     AlertThreshold,
+    Allowance,
     AsyncClient,
     BackpressureError,
     DimensionFilter,
@@ -34,6 +35,8 @@ from tallymark import (
     OperationType,
     Period,
     PeriodType,
+    Plan,
+    Rollover,
     TallymarkError,
     UnavailableError,
     UniqueType,
@@ -177,7 +180,8 @@ async def act(client: AsyncClient, rng: random.Random, step: int) -> object:
     )
     days = (FIRST + dt.timedelta(days=(first := rng.randrange(90))), FIRST + dt.timedelta(days=first + 20))
     kind = rng.choice(
-        ["ingest"] * 4 + ["void", "amend", "correct", "revert", "grant", "take", "hold", "billing"]
+        ["ingest"] * 4
+        + ["void", "amend", "correct", "revert", "grant", "take", "hold", "billing", "subscribe", "subscribe"]
     )
     if kind in {"take", "hold"}:  # a read waits for the recount that is due, and a take doesn't
         await client.entitlement(account, "credits")
@@ -200,6 +204,8 @@ async def act(client: AsyncClient, rng: random.Random, step: int) -> object:
             return (await client.corrections.revert("seconds", rng.choice(names or ["none"]))).events
         case "grant":
             return bool(await client.grant(account, "credits", 300, id=f"grant-{step}", starts_at=FIRST))
+        case "subscribe":
+            return (await client.subscribe(account, "team", quantity=rng.randint(1, 3), when="now")).quantity
         case "take":
             return bool(
                 await client.take(account, "seconds", 40, id=f"take-{step % 20}", properties={"team": "all"})
@@ -231,6 +237,7 @@ async def answers(client: AsyncClient) -> dict[object, object]:
         found[account, "groups"] = sorted((str(row.group), row.value.sum) for row in rows)
         left = await client.entitlement(account, "credits")  # first: it makes the recount that is due
         found[account, "credits"] = left.left, left.used, left.overage
+        found[account, "plans"] = [(one.plan, one.quantity) for one in await client.subscriptions(account)]
         events = [one async for one in client.list_events(account, 0, 2**62)]
         # A step of a correction nets overage otherwise where it has fewer accounts.
         overage = [one for one in events if one.metric_code.startswith("tallymark.overage.")]
@@ -259,6 +266,9 @@ async def test_a_moved_server_answers_like_a_twin_that_has_stayed(seed: int, tmp
             for schema in SCHEMAS:
                 await client.metrics.create(schema)
             await client.features.create(Feature("credits", [Draw("seconds")], alert_at_percent=[50]))
+            await client.plans.create(
+                Plan("team", {"credits": Allowance(30, per_seat=True, rollover=Rollover())})
+            )
         failed = 0
         for step in range(120):
             if step in {20, 70}:

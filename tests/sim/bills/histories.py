@@ -13,6 +13,8 @@ from tallymark import AsyncClient, Event, OutcomeUnknownError, TallymarkError
 
 from ..world.loop import SimulationError
 from .model import FIRST, METRICS, NEVER, Facts, Grant, Move, Span, Usage
+from .plan_model import Version
+from .plan_steps import Subscriber
 
 DAY, HOUR, MINUTE = dt.timedelta(days=1), dt.timedelta(hours=1), dt.timedelta(minutes=1)
 ZONES = ("UTC", "Asia/Kolkata", "Pacific/Auckland", "America/Los_Angeles")
@@ -53,6 +55,7 @@ class History:
         self.undoable: list[
             tuple[str, str, list[Usage], list[Usage]]
         ] = []  # a metric, a name, the old events and the new
+        self.subscribers: dict[str, Subscriber] = {}
         self._rng = rng
         self._start = start
         self._trace = trace
@@ -61,8 +64,8 @@ class History:
         self._metrics = ["sum", "sum", *rng.sample(metrics, 3)]
         self._names = (f"{number}.{count}" for count in range(10**6))
 
-    async def prepare(self) -> None:
-        """Give the accounts billing days and plans."""
+    async def prepare(self, plans: dict[str, Version]) -> None:
+        """Give the accounts billing days, and recurring grants or some of the plans."""
         rng = self._rng
         for account in self.facts.accounts:
             if rng.random() < 0.5:
@@ -70,7 +73,9 @@ class History:
                 await done(
                     self.client.accounts.set_billing, account, day=day, time_zone=zone, since="2023-10-01"
                 )
-            if rng.random() < 0.8:
+            if plans and rng.random() < 0.7:
+                await self._add_subscriber(account, plans)
+            elif rng.random() < 0.8:
                 await self._add_grant(
                     Grant(
                         account,
@@ -79,6 +84,15 @@ class History:
                         every="month",
                     )
                 )
+
+    async def _add_subscriber(self, account: str, plans: dict[str, Version]) -> None:
+        facts = self.facts
+        subscriber = self.subscribers[account] = Subscriber(account, facts, self._rng, plans, done)
+        if account not in facts.billing or self._rng.random() < 0.7:
+            _, zone = facts.billing.setdefault(
+                account, (self._rng.choice((1, 9, 17)), self._rng.choice(ZONES))
+            )
+            await subscriber.begin(self.client, facts.month(account, self._start)[0], zone)
 
     async def step(self, *, may_join: bool) -> None:
         """Make a step, or none."""
@@ -90,7 +104,9 @@ class History:
             self._undo,
             self._undo,
         ]
-        step = self._rng.choice(steps + [self._move] * may_join)
+        step = self._rng.choice(
+            steps + [self._move] * may_join + [self._subscribe] * 4 * bool(self.subscribers)
+        )
         if not self.is_erased and await step() is not False:
             self.counts[step.__name__.lstrip("_")] += 1
 
@@ -114,6 +130,8 @@ class History:
         self.is_erased = True
         self.counts["erase"] += 1
         await done(self.client.accounts.erase, self.facts.accounts[1])
+        if subscriber := self.subscribers.pop(self.facts.accounts[1], None):
+            subscriber.erase(self.now)
 
     # ------------------------------------------------------------ events
 
@@ -260,6 +278,19 @@ class History:
         self._trace(grant.account, "gets %s", grant)
         self.facts.grants.append(grant)
 
+    async def _subscribe(self) -> None:
+        account = self._rng.choice(sorted(self.subscribers))
+        past = self._time(account).replace(minute=12, second=len(self.counts))
+        is_open = all(end <= past for _, end in self.closed[account]) and past > self.facts.rates[0][0]
+        kind = await self.subscribers[account].step(self.client, self.now, past if is_open else None)
+        self._trace(
+            account,
+            "%s: %s",
+            kind,
+            {key[1]: terms for key, terms in self.facts.terms.items() if key[0] == account},
+        )
+        self.counts[kind] += 1
+
     async def _move(self) -> bool:
         facts, (payer, trial) = self.facts, self.facts.accounts
         if len(facts.moves) == 2 or (facts.moves and facts.moves[0].time == self.now):
@@ -271,7 +302,11 @@ class History:
         if move.is_join:
             usable = replay.usable(trial, self.now)
             move.grants = [
-                place for place in usable if not facts.grants[place].every and replay.left(place, self.now)
+                place
+                for place in usable
+                if place < len(facts.grants)
+                and not facts.grants[place].every
+                and replay.left(place, self.now)
             ]
             await done(self.client.accounts.join, trial, into=payer)
         else:

@@ -6,15 +6,16 @@ import calendar
 import datetime as dt
 from dataclasses import dataclass, field
 from fractions import Fraction
+from functools import partial
 from itertools import pairwise
 from zoneinfo import ZoneInfo
 
+from .plan_model import NEVER, TICK, Pool, Span, Term, pools_of, term_at
+
 FIRST = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
-NEVER = dt.datetime(2200, 1, 1, tzinfo=dt.UTC)
 FEATURE = "credits"  # draws on the metric `sum`, at a rate for each model
 COPY = "copy"  # counts the events of `sum` that are in no load
 METRICS = ("count", "sum", "max", "min", "latest", "average", "count_unique", "time_sum", "time_average")
-Span = tuple[dt.datetime, dt.datetime]
 
 
 @dataclass
@@ -64,6 +65,10 @@ class Facts:
     events: list[Usage] = field(default_factory=list)
     grants: list[Grant] = field(default_factory=list)
     moves: list[Move] = field(default_factory=list)
+    terms: dict[tuple[str, str], list[Term]] = field(default_factory=dict)  # by account and group of plans
+    default: int = (
+        0  # the monthly amount of the default plan, from the feature's creation on; 0: there is none
+    )
 
     def month(self, account: str, time: dt.datetime) -> Span:
         """Return the account's month that has an instant."""
@@ -140,6 +145,20 @@ class Facts:
         replay = self.replay(now)[1]
         return sum(replay.left(place, now) for place in replay.usable(account, now))
 
+    def pools(self, account: str) -> list[Pool]:
+        """Return what an account's subscriptions include."""
+        return [
+            pool
+            for (own, group), terms in self.terms.items()
+            if own == account
+            for pool in pools_of(group, terms)
+        ]
+
+    def plans(self, account: str, time: dt.datetime) -> set[tuple[str, int, int]]:
+        """Return an account's subscriptions of an instant, each with its version and its quantity."""
+        found = (term_at(terms, time) for (own, _), terms in self.terms.items() if own == account)
+        return {(one.version.plan, one.version.number, one.quantity) for one in found if one.version}
+
     def replay(self, now: dt.datetime) -> tuple[list[tuple[Usage, int, int]], Replay]:
         """Return each event with its cost and its overage, and the grants after all of them."""
         replay, found = Replay(self), []
@@ -149,7 +168,11 @@ class Facts:
             if isinstance(step, Move):
                 replay.move(step)
             elif step.time >= min(
-                [self.rates[0][0], *(one.starts for one in self.grants if one.account == step.account)]
+                [
+                    self.rates[0][0],
+                    *(one.starts for one in self.grants if one.account == step.account),
+                    *(one.starts for one in self.pools(step.account)),
+                ]
             ):
                 rates = next(
                     (rates for since, rates in reversed(self.rates) if since <= step.time), self.rates[0][1]
@@ -167,6 +190,18 @@ class Replay:
         self._grants = dict(enumerate(Grant(**vars(one)) for one in facts.grants))
         self._used: dict[tuple[int, dt.datetime], int] = {}  # by grant and end of its window
         self._moved: list[int] = []
+        self._draws: list[tuple[int, dt.datetime, int]] = []  # a grant, a time and an amount
+        self._pools: dict[int, Pool] = {}
+        self._defaults: dict[str, int] = {}  # by account, the place of its default allowance
+        for account in facts.accounts:
+            for pool in facts.pools(account):
+                self._pools[place := len(self._grants)] = pool
+                self._grants[place] = Grant(account, 0, pool.starts, pool.expires, "month")
+            if facts.default:
+                self._defaults[account] = len(self._grants)
+                self._grants[len(self._grants)] = Grant(
+                    account, facts.default, facts.rates[0][0], every="month"
+                )
 
     def _end(self, place: int, time: dt.datetime) -> dt.datetime:
         grant = self._grants[place]
@@ -181,17 +216,58 @@ class Replay:
             for place, one in self._grants.items()
             if one.account == account and one.starts <= time < one.expires
         ]
-        return sorted(own, key=lambda place: self._end(place, time))
+        default, add_ons = (
+            self._defaults.get(account),
+            [place for place, pool in self._pools.items() if pool.group],
+        )
+        if any(self._grants[place].every and place not in {default, *add_ons} for place in own):
+            own = [place for place in own if place != default]
+        # Only a recurring grant ends together with another one.
+        return sorted(
+            own,
+            key=lambda place: (
+                self._end(place, time),
+                FIRST if place == default or not self._grants[place].every else self._grants[place].starts,
+            ),
+        )
+
+    def _drawn(self, places: list[int], span: Span) -> int:
+        return sum(
+            amount for place, time, amount in self._draws if place in places and span[0] <= time < span[1]
+        )
+
+    def _used_of_pool(self, place: int, month: Span) -> int:
+        """Return what is used of a pool in a month, with the usage that the pool has kept."""
+        pool, account, replaced = self._pools[place], self._grants[place].account, []
+        if not pool.terms[0].was_scheduled and month[0] < pool.starts:
+            replaced = [
+                other
+                for other, one in self._pools.items()
+                if (self._grants[other].account, one.group) == (account, pool.group)
+            ]
+            if not pool.group and self._defaults.get(account) in self.usable(account, pool.starts - TICK):
+                replaced.append(self._defaults[account])
+        return self._drawn([place], month) + self._drawn(replaced, (month[0], pool.starts))
 
     def left(self, place: int, time: dt.datetime) -> int:
         """Return what a grant has left."""
-        return max(self._grants[place].amount - self._used.get((place, self._end(place, time)), 0), 0)
+        if (pool := self._pools.get(place)) is None:
+            return max(self._grants[place].amount - self._used.get((place, self._end(place, time)), 0), 0)
+        month_of, used = (
+            partial(self._facts.month, self._grants[place].account),
+            partial(self._used_of_pool, place),
+        )
+        month, default = month_of(time), 0 if pool.group else self._facts.default
+        return max(
+            pool.own(month, time, default) + pool.carried(month, month_of, used, default) - used(month), 0
+        )
 
     def draw(self, account: str, time: dt.datetime, cost: int) -> int:
         """Draw a cost, and return what no grant has covered."""
         for place in self.usable(account, time):
             share, key = min(cost, self.left(place, time)), (place, self._end(place, time))
             self._used[key] = self._used.get(key, 0) + share
+            self._draws.append((place, time, share))
             cost -= share
         return cost
 

@@ -13,6 +13,9 @@ from tallymark_store.calls.bills.pages import BillsPage
 from tallymark_store.corrections.metrics import Concerned
 from tallymark_store.fold import fold
 from tallymark_store.fold.bills import Bills
+from tallymark_store.partition.ledger.plan_grants import PlanGrant
+from tallymark_store.partition.ledger.terms import AccountTerms
+from tallymark_store.partition.subscription_changes import Schedule
 
 from ..mutation import Mutation, Patch
 from .simulation import Options
@@ -58,6 +61,34 @@ def _keep_moved_credits() -> list[Patch]:
     return [(join_credits, "rebalance", rebalance)]
 
 
+def _cap_only_the_newest_remainder() -> list[Patch]:
+    original = PlanGrant.carried_from
+
+    def carried_from(self: Any, window: Any, carried: Any, used: int, **options: Any) -> Any:
+        older = [(months - 1, amount) for months, amount in carried if months > 1 and not used]
+        return tuple(sorted([*older, *original(self, window, () if older else carried, used, **options)]))
+
+    return [(PlanGrant, "carried_from", carried_from)]
+
+
+def _drop_rollover_on_a_change() -> list[Patch]:
+    original = PlanGrant.amount_at
+
+    def amount_at(self: Any, time_ns: int, start_ns: int, carried: Any) -> int:
+        return original(self, time_ns, start_ns, () if self.step_at(time_ns)[0] > start_ns else carried)
+
+    return [(PlanGrant, "amount_at", amount_at)]
+
+
+def _migrate_with_each_change() -> list[Patch]:
+    original = Schedule.subscribe
+
+    def subscribe(self: Any, call: Any, record: Any, overrides: Any) -> Any:
+        return original(self, replace(call, version=record.plan.version), record, overrides)
+
+    return [(Schedule, "subscribe", subscribe)]
+
+
 _SMALL = Options(count=3, faults=False)
 
 ALL = [
@@ -77,4 +108,11 @@ ALL = [
     Mutation(
         "leave_backfills_uncorrected", "BILL-", _SMALL, lambda: [(Concerned, "backfills", lambda *_: [])]
     ),
+    Mutation("cap_only_the_newest_remainder", "BILL-", _SMALL, _cap_only_the_newest_remainder),
+    Mutation("drop_rollover_on_a_change", "BILL-", _SMALL, _drop_rollover_on_a_change),
+    Mutation("migrate_with_each_change", "BILL-", _SMALL, _migrate_with_each_change),
+    Mutation(
+        "forget_the_months_usage", "BILL-", _SMALL, lambda: [(AccountTerms, "_replaced_use", lambda *_: 0)]
+    ),
+    Mutation("downgrade_at_once", "BILL-", _SMALL, lambda: [(Schedule, "_is_downgrade", lambda *_: False)]),
 ]

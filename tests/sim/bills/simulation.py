@@ -6,6 +6,7 @@ BILL-3  a closed line and its adjustments add up to the model's line
 BILL-4  the SDK, HTTP and the export have the same figures, and each adjustment is on one bill, unless a sender has it
 BILL-5  a sender's reports and the adjustments that it hasn't settled add up to the model's usage
 BILL-6  what is left of the grants is the model's
+BILL-7  a bill ends with the model's plans
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import msgspec
 
 from tallymark import (
     AggType,
+    Allowance,
     AsyncClient,
     Bill,
     DimensionFilter,
@@ -29,6 +31,7 @@ from tallymark import (
     Feature,
     MetricSchema,
     PeriodType,
+    Plan,
 )
 from tallymark_alerts.senders.metrics import Corrections
 from tallymark_alerts.senders.records import Sender
@@ -45,8 +48,10 @@ from ..profile import Profile
 from ..world.clock import EPOCH_NS
 from ..world.coordination import SimCoordinator
 from ..world.loop import MILLISECOND, SECOND, SimulationError
-from .histories import DAY, MODELS, History, done
+from .histories import DAY, MINUTE, MODELS, History, done
 from .model import COPY, FEATURE, METRICS
+from .plan_model import TICK, Version
+from .plan_steps import ADD_ON, BASE_PLANS, draw_version, plan_of
 from .readers import Figures, Receiver, by_http, exported, of_bills
 
 _SENDER_ID = "snd_0123456789abcdef"
@@ -61,6 +66,7 @@ class Options(calls.Options, kw_only=True):
     count: int = 5  # of histories
     rounds: int = 6  # some weeks apart
     steps: int = 5  # of a history in each round
+    plans: bool = True  # whether accounts subscribe
 
 
 class BillSimulation(CallSimulation):
@@ -81,6 +87,8 @@ class BillSimulation(CallSimulation):
             tuple[str, dt.datetime], Figures
         ] = {}  # the lines of each bill, when it was first seen closed
         self._receiver = Receiver()
+        self._plans: dict[str, Version] = {}  # the current versions
+        self._default = self.rng.choice((0, 30, 80)) if options.plans else 0
         self._counts = Counter[str]()
 
     def figures(self) -> Counter[str]:
@@ -162,6 +170,11 @@ class BillSimulation(CallSimulation):
         for code in METRICS:
             await self._create(code, code, **({"time_unit": "hour"} if code == "time_sum" else {}))
         await client.features.create(self._feature())
+        if self._default:
+            await client.plans.create(Plan("free", {FEATURE: Allowance(self._default)}, default=True))
+        for code in (*BASE_PLANS, ADD_ON) if self.options.plans else ():
+            self._plans[code] = draw_version(self.rng, code, 1)
+            await client.plans.create(plan_of(self._plans[code]))
         await client.metrics.create(report_log_schema(_SENDER_ID, await client.metrics.get("sum")))
         coordinator = SimCoordinator(self.etcd, "auditor", self.cluster.auditor.loop)
         self._sender = Sender(
@@ -173,7 +186,21 @@ class BillSimulation(CallSimulation):
         for history in self._histories:
             for account in history.facts.accounts:
                 self._numbers[account] = str(await client.account_number(account, registers=True))
-            await history.prepare()
+            history.facts.default = self._default
+            await history.prepare(self._plans)
+
+    async def _change_plan(self) -> None:
+        """Make a new version of a plan, and perhaps migrate the subscribers."""
+        client, rng = self._client, self.rng
+        code = rng.choice(sorted(self._plans))
+        version = self._plans[code] = draw_version(rng, code, self._plans[code].number + 1)
+        await done(client.plans.update, plan_of(version))
+        if when := rng.choice((None, "now", "now", "month_end")):
+            self._counts["migrated"] += (await done(client.plans.migrate, code, when=when)).accounts
+            self.trace("finance", "migrates to %s %s", version, when)
+            for history in self._histories:
+                for subscriber in history.subscribers.values():
+                    subscriber.migrate(version, self._now, waits=when == "month_end")
 
     async def _round(self, number: int) -> None:
         client, rng = self._client, self.rng
@@ -190,6 +217,9 @@ class BillSimulation(CallSimulation):
         if number and rng.random() < 0.3:
             self._rates.append((self._now, self._draw_rates()))
             await done(client.features.update, self._feature())
+
+        if number and self._plans:
+            await self._change_plan()
 
         async def steps(history: History) -> None:
             for _ in range(self.options.steps):
@@ -262,7 +292,7 @@ class BillSimulation(CallSimulation):
         for history in self._histories:
             for account in history.facts.accounts[: 2 - history.is_erased]:
                 left = (await done(self._client.entitlement, account, FEATURE)).left
-                if left != (expected := history.facts.left(account, self._now)):
+                if left != (expected := history.facts.left(account, self._now + MINUTE)):
                     raise SimulationError(f"BILL-6: {account} has {left} left, not {expected}")
 
     def _expected(self, history: History, account: str, month: Any) -> Figures:
@@ -309,6 +339,7 @@ class BillSimulation(CallSimulation):
                         month[0],
                     ):
                         raise SimulationError(f"BILL-1: {account} has {bill} for {month}")
+                    _check_plans(account, bill, history.facts.plans(account, month[1] - TICK))
                     if is_closed and self._closed.setdefault(key, Figures(lines)) != lines:
                         raise SimulationError(
                             f"BILL-2: the closed bill {key} of {account} was {self._closed[key]}, and is {lines}"
@@ -403,6 +434,16 @@ def _add(figures: Figures, subject: str, one: Any, sign: int = 1) -> None:
     account, end = str(one.change.account_id), from_ns(one.change.end_ns)
     figures.add(account, subject, end, sign * Fraction(after - before, unit))
     figures.add(account, "included", end, sign * included)
+
+
+def _check_plans(account: str, bill: Bill | None, expected: set[tuple[str, int, int]]) -> None:
+    lines = (
+        []
+        if bill is None
+        else [one for one in bill.plans if one.period.end == bill.period.end and not one.is_default]
+    )
+    if {(one.plan, one.version, one.quantity) for one in lines} != expected:
+        raise SimulationError(f"BILL-7: {account} has {bill}, which doesn't end with {expected}")
 
 
 def _compare(rule: str, what: str, found: Figures, expected: Figures) -> None:
