@@ -2,20 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
-
-import msgspec
+from typing import Final
 
 from tallymark import (
-    AggType,
-    AlertThreshold,
     AlreadyExistsError,
-    DimensionFilter,
-    EventSource,
     InvalidRequestError,
     MetricSchema,
-    PeriodType,
-    UniqueType,
 )
 from tallymark_api import limits
 from tallymark_api.requests.route import (
@@ -28,102 +20,10 @@ from tallymark_api.requests.route import (
     metric_in_path,
     nothing,
 )
-from tallymark_documents import values
-from tallymark_documents.usage import Dimension, Metric, Metrics, PeriodName, Source, Threshold
+from tallymark_documents.metrics import document_of, schema_of
+from tallymark_documents.usage import Metric, Metrics
 from tallymark_protocol.rules.access import Right, check_source
 from tallymark_runtime.auth.delegation import with_right_to_read
-
-_PERIODS: Final[dict[PeriodName, PeriodType]] = {
-    "30-days": PeriodType.FIXED_30_DAYS,
-    "calendar": PeriodType.CALENDAR,
-    "day": PeriodType.DAY,
-    "year": PeriodType.YEAR,
-    "lifetime": PeriodType.LIFETIME,
-}
-_PERIOD_NAMES: Final = {kind: name for name, kind in _PERIODS.items()}
-
-
-def schema_of(metric: Metric) -> MetricSchema:
-    """Return a metric's document as a schema. Raises InvalidRequestError for thresholds that are no numbers."""
-    places = None if metric.aggregation == "count" else metric.decimals
-    return MetricSchema(
-        code=metric.code,
-        agg_type=AggType[metric.aggregation.upper()],
-        filters=[DimensionFilter(key=item.key, values=item.values) for item in metric.dimensions],
-        thresholds=[
-            AlertThreshold(
-                code=item.code,
-                value=_threshold(item.value, places),
-                recurring=item.recurring,
-                retired=item.retired is True,
-            )
-            for item in metric.thresholds
-        ],
-        period_type=_PERIODS[metric.period],
-        billing_cycle_day=metric.billing_cycle_day,
-        time_zone=metric.time_zone,
-        unique_type=UniqueType[metric.unique_type.upper()],
-        grace_seconds=metric.grace_seconds,
-        description=metric.description,
-        retain_raw_days=metric.retain_raw_days,
-        decimals=metric.decimals,
-        source=None
-        if metric.source is None
-        else EventSource(
-            type=metric.source.type,
-            value=metric.source.value,
-            dimensions=metric.source.dimensions,
-            account=metric.source.account or "",
-            where=metric.source.where or {},
-            metric=metric.source.metric,
-        ),
-        time_unit=None if metric.time_unit is msgspec.UNSET else metric.time_unit,
-        ends_with_period=metric.ends_with_period is True,
-    )
-
-
-def _threshold(given: Any, decimals: int | None) -> int:
-    if isinstance(given, bool) or not isinstance(given, values.NUMBERS):
-        raise InvalidRequestError("a threshold's value must be a number")
-    return values.number_of(given, decimals)
-
-
-def document_of(schema: MetricSchema) -> Metric:
-    """Return a schema as a document."""
-    names: Any = {"aggregation": schema.aggregation.name, "unique_type": schema.unique_type.name.lower()}
-    return Metric(
-        code=schema.code,
-        decimals=schema.decimals,
-        dimensions=[Dimension(item.key, list(item.values)) for item in schema.filters],
-        thresholds=[
-            Threshold(
-                item.code,
-                values.shown(item.value, schema.places),
-                item.recurring,
-                item.retired or msgspec.UNSET,
-            )
-            for item in schema.thresholds
-        ],
-        period=_PERIOD_NAMES[schema.period_type],
-        billing_cycle_day=schema.billing_cycle_day,
-        time_zone=schema.time_zone,
-        grace_seconds=schema.grace_seconds,
-        retain_raw_days=schema.retain_raw_days,
-        description=schema.description,
-        source=None
-        if schema.source is None
-        else Source(
-            schema.source.type,
-            schema.source.value,
-            schema.source.dimensions,
-            schema.source.metric,
-            schema.source.account or msgspec.UNSET,
-            schema.source.where or msgspec.UNSET,
-        ),
-        time_unit=schema.time_unit or msgspec.UNSET,
-        ends_with_period=schema.ends_with_period or msgspec.UNSET,
-        **names,
-    )
 
 
 async def create_metric(context: ApiContext, call: Call) -> Answer:

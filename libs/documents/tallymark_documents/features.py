@@ -1,0 +1,87 @@
+"""The JSON document for a feature. Its amounts are in units."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+from msgspec import UNSET, Meta, UnsetType
+
+from tallymark import Draw, Feature
+from tallymark_documents import values
+from tallymark_documents.plans import AMOUNT, AllowanceDocument, allowance_document, allowance_of, amount_of
+
+
+class DrawDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A metric that draws on a feature. Each event of a COUNT, or each unit of a SUM, uses `rate` of the feature."""
+
+    metric: str
+    rate: int = 1
+    by: Annotated[str, Meta(description="The dimension on which the rate depends.")] | UnsetType = UNSET
+    rates: (
+        Annotated[dict[str, int], Meta(description="The rate for each value of that dimension; 0: free.")]
+        | UnsetType
+    ) = UNSET
+    otherwise: (
+        Annotated[
+            int, Meta(description="The rate for events with any other value, or without the dimension.")
+        ]
+        | UnsetType
+    ) = UNSET
+
+
+D = TypeVar("D", Draw, DrawDocument)
+
+
+class FeatureDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """A feature: something that accounts may use."""
+
+    code: str
+    draws: list[DrawDocument] = []
+    default: AllowanceDocument | None = None
+    time_zone: str = "UTC"
+    description: str = ""
+    alert_at_percent: (
+        Annotated[
+            list[int], Meta(description="Alert thresholds, as percentages of an account's recurring grants.")
+        ]
+        | UnsetType
+    ) = UNSET
+    alert_below: (
+        Annotated[
+            list[Annotated[Any, AMOUNT]],
+            Meta(description="Alert thresholds, as amounts that an account has left."),
+        ]
+        | UnsetType
+    ) = UNSET
+
+
+def _as(kind: type[D], draw: Draw | DrawDocument) -> D:
+    """Return a draw as the SDK or as a document has it: both leave out the fields that aren't given."""
+    return msgspec.convert(msgspec.to_builtins(draw), kind)
+
+
+def feature_of(document: FeatureDocument, decimals: int | None) -> Feature:
+    """Return the feature that a document describes. Raises InvalidRequestError."""
+    return Feature(
+        code=document.code,
+        draws=[_as(Draw, draw) for draw in document.draws],
+        default=None if document.default is None else allowance_of(document.default, decimals),
+        time_zone=document.time_zone,
+        description=document.description,
+        alert_at_percent=document.alert_at_percent or [],
+        alert_below=[amount_of(mark, decimals) or 0 for mark in document.alert_below or []],
+    )
+
+
+def feature_document(feature: Feature, decimals: int | None) -> FeatureDocument:
+    """Return a feature for JSON."""
+    return FeatureDocument(
+        code=feature.code,
+        draws=[_as(DrawDocument, draw) for draw in feature.draws],
+        default=None if feature.default is None else allowance_document(feature.default, decimals),
+        time_zone=feature.time_zone,
+        description=feature.description,
+        alert_at_percent=feature.alert_at_percent or UNSET,
+        alert_below=[values.shown(mark, decimals) for mark in feature.alert_below] or UNSET,
+    )
