@@ -30,9 +30,20 @@ type Bill struct {
 	State       BillState
 	ClosedAt    time.Time `json:"closed_at"`
 	IsChanging  bool      `json:"is_changing"` // an operation or a recount is under way: read the bill again
+	Plans       []PlanLine
 	Usage       []UsageLine
 	Features    []FeatureLine
 	Adjustments []AdjustmentLine
+}
+
+// PlanLine is a part of a bill's period in which the account was on a plan.
+type PlanLine struct {
+	Plan      string
+	Version   int
+	Period    Period
+	Quantity  int64
+	IsTrial   bool `json:"is_trial"`
+	IsDefault bool `json:"is_default"` // the account had no subscription, so the default plan held
 }
 
 // GroupTotal is a total for some dimension values. A value is a string, nil for a missing property, or {"other": true}.

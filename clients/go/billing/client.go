@@ -51,7 +51,7 @@ func (e *Error) Error() string { return e.Detail }
 // Unwrap lets errors.Is find the kind of the error.
 func (e *Error) Unwrap() error { return e.kind }
 
-// WriteError says that no server has answered a void, an amendment, a correction or a revert in time. The write may have happened:
+// WriteError says that no server has answered a write, such as a void, a correction or a subscription, in time. The write may have happened:
 // repeat the call with this IdempotencyKey within a day, and both calls have the effect of one.
 type WriteError struct {
 	IdempotencyKey string
@@ -65,10 +65,12 @@ func (e *WriteError) Unwrap() error { return e.cause }
 
 // Client talks to a cluster. All goroutines may share one.
 type Client struct {
-	Metrics     *Metrics
-	Alerts      *Alerts
-	Corrections *Corrections
-	Bills       *Bills
+	Metrics       *Metrics
+	Alerts        *Alerts
+	Corrections   *Corrections
+	Bills         *Bills
+	Plans         *Plans
+	Subscriptions *Subscriptions
 
 	addresses []string
 	next      atomic.Uint32 // the address that answered last
@@ -114,6 +116,8 @@ func New(addresses []string, options ...Option) (*Client, error) {
 	client.Alerts = &Alerts{client}
 	client.Corrections = &Corrections{client}
 	client.Bills = &Bills{client}
+	client.Plans = &Plans{client}
+	client.Subscriptions = &Subscriptions{client}
 	return client, nil
 }
 

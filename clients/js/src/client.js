@@ -47,6 +47,7 @@ function segment(text, kind) {
   return encodeURIComponent(text);
 }
 
+const planPath = (code) => `/v1/plans/${segment(code, "code")}`;
 const correctionsPath = (metric) => `/v1/metrics/${segment(metric, "code")}/corrections`;
 
 /** Returns the document that chooses the events of a correction. JSON would drop a condition that is undefined, and so choose more events. */
@@ -84,6 +85,12 @@ export class Client {
 
   #get = (path, query) => this.request("GET", path, { query });
   #post = (path, document) => this.request("POST", path, { document });
+
+  /** Posts a write with the options of its caller. */
+  #write(path, content, { timeoutMs, signal, idempotencyKey, ...others }) {
+    checkNone(others);
+    return this.request("POST", path, { ...content, timeoutMs, signal, idempotencyKey });
+  }
 
   /** Posts a document that has an id. An error gets the id, because the write may have happened and its repeat needs the id. */
   #postWithId = (path, document) => this.#post(path, document).catch((error) => Promise.reject(Object.assign(error, { id: document.id })));
@@ -155,6 +162,10 @@ export class Client {
     return this.#get("/v1/entitlements", { account: named(account), feature });
   }
 
+  async entitlements(account) {
+    return (await this.#get("/v1/entitlements/all", { account: named(account) })).entitlements;
+  }
+
   async grant(account, feature, amount, options = {}) {
     await this.#postWithId("/v1/grants", { ...options, id: options.id ?? newId(), account, feature, amount });
   }
@@ -198,13 +209,44 @@ export class Client {
     }
   }
 
-  // Corrections
+  // Plans and subscriptions
 
-  /** Posts a write with the options of its caller. */
-  #write(path, content, { timeoutMs, signal, idempotencyKey, ...others }) {
-    checkNone(others);
-    return this.request("POST", path, { ...content, timeoutMs, signal, idempotencyKey });
+  async subscribe(account, plan, { quantity, overrides, when, firstMonth, trialDays, trialEndsAt, afterTrial, endsAt, version, timeZone, source, ...options } = {}) {
+    const terms = { quantity, overrides, when, firstMonth, trialDays, trialEndsAt, afterTrial, endsAt, version, timeZone, source };
+    return this.#write("/v1/subscriptions", { document: { account: accountText(account), plan, ...terms } }, options);
   }
+
+  async cancel(account, plan, { when, ...options } = {}) {
+    return (await this.#write("/v1/subscriptions/cancel", { document: { account: accountText(account), plan, when } }, options)).subscriptions;
+  }
+
+  async withdrawChange(account, plan, options = {}) {
+    return (await this.#write("/v1/subscriptions/withdraw", { document: { account: accountText(account), plan } }, options)).subscriptions;
+  }
+
+  async subscriptions(account) {
+    return (await this.#get("/v1/subscriptions", { account: named(account) })).subscriptions;
+  }
+
+  plans = {
+    ...this.#definitions("plans"),
+    preview: async (plan) => this.#post(`${planPath(plan.code)}/preview`, plan),
+    versions: async (code) => (await this.#get(`${planPath(code)}/versions`)).plans,
+    subscriberCounts: async () => (await this.#get("/v1/subscriber-counts")).subscribers,
+    subscribers: (code) => this.#subscribers(code),
+    migrate: async (code, { version, fromVersion, when, preview, ...options } = {}) => this.#write(`${planPath(code)}/migrate`, { document: { version, fromVersion, when, preview } }, options),
+  };
+
+  async* #subscribers(plan) {
+    let cursor;
+    do {
+      const page = await this.#get("/v1/subscribers", { plan, cursor });
+      yield* page.subscriptions;
+      cursor = page.next;
+    } while (cursor);
+  }
+
+  // Corrections
 
   async void(account, metric, { id, place, reason, ...options } = {}) {
     return this.#write("/v1/events/void", { document: { account: accountText(account), metric, id, place, reason } }, options);
@@ -290,7 +332,10 @@ export class Client {
     const pathOf = (code) => `/v1/${kind}/${segment(code, "code")}`;
     return {
       create: async (definition) => this.#post(`/v1/${kind}`, definition),
-      get: async (code) => this.#get(pathOf(code)),
+      get: async (code, options = {}) => {
+        checkNone(options); // such as the version of a plan
+        return this.#get(pathOf(code));
+      },
       list: async () => (await this.#get(`/v1/${kind}`))[kind],
       update: async (definition) => this.request("PUT", pathOf(definition.code), { document: definition }),
       delete: async (code) => void await this.request("DELETE", pathOf(code)),

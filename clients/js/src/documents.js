@@ -3,6 +3,7 @@
 import { invalid } from "./errors.js";
 
 const OF_USERS = new Set(["properties", "group", "rates", "used", "dimensions", "where", "unanswered"]); // fields whose keys are texts of users
+const BY_CODE = new Set(["features", "overrides", "entitlements", "subscribers"]); // fields whose keys are codes, and whose values are documents
 
 /** Returns whether a value has entries by name. */
 export const isObject = (value) => value !== null && typeof value === "object" && !Array.isArray(value);
@@ -13,11 +14,15 @@ export const entriesOf = (value) => (value instanceof Map ? [...value] : Object.
 function renamed(value, rename, leaf) {
   if (Array.isArray(value)) return value.map((one) => renamed(one, rename, leaf));
   if (value === null || typeof value !== "object" || value instanceof Date) return leaf(value);
-  const ofUser = (inner) => (isObject(inner) ? renamedNot(inner, leaf) : renamed(inner, rename, leaf));
-  return Object.fromEntries(Object.entries(value).map(([name, inner]) => [rename(name), OF_USERS.has(name) ? ofUser(inner) : renamed(inner, rename, leaf)]));
+  const nested = (inner) => renamed(inner, rename, leaf);
+  const field = (name, inner) => {
+    if (isObject(inner) && OF_USERS.has(name)) return withSameKeys(inner, leaf);
+    return isObject(inner) && BY_CODE.has(name) ? withSameKeys(inner, nested) : nested(inner);
+  };
+  return Object.fromEntries(Object.entries(value).map(([name, inner]) => [rename(name), field(name, inner)]));
 }
 
-const renamedNot = (value, leaf) => Object.fromEntries(entriesOf(value).map(([name, inner]) => [name, leaf(inner)]));
+const withSameKeys = (value, convert) => Object.fromEntries(entriesOf(value).map(([name, inner]) => [name, convert(inner)]));
 
 /** Returns a value that JSON can hold exactly. */
 export function exact(value) {

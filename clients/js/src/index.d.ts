@@ -132,6 +132,118 @@ export interface Entitlement {
   asOf: string;
   limit: Limit;
   maxOverage: Exact | null;
+  /** The amount that earlier months have carried into this month, used or not. */
+  rolledOver: Exact;
+}
+
+/** How much of a feature a plan includes. */
+export interface Allowance<A = Amount> {
+  /** Null is unlimited, or access to an on/off feature. */
+  amount: A | null;
+  /** Default: "month". Null makes it a one-time allowance. */
+  every?: Every | null | undefined;
+  /** Default: "hard". */
+  limit?: Limit | undefined;
+  /** The maximum overage of a soft limit per window. Default: no maximum. */
+  maxOverage?: A | null | undefined;
+  /** Whether the subscription's quantity multiplies the amount and the rollover's cap. */
+  perSeat?: boolean | undefined;
+  /** Carries what a month leaves into the following `months` (default: for ever), up to `max` in all (default: no cap). */
+  rollover?: { max?: A | null | undefined; months?: number | null | undefined } | null | undefined;
+}
+
+export type PlanKind = "base" | "add_on" | "pack";
+
+/** A named set of allowances to which accounts subscribe. */
+export interface Plan {
+  code: string;
+  /** By the feature's code, exactly as it is spelt. */
+  features?: Record<string, Allowance> | undefined;
+  name?: string | undefined;
+  description?: string | undefined;
+  /** A "base" plan (the default) replaces default allowances, and an "add_on" adds to them. A Stripe checkout grants a "pack" once. */
+  kind?: PlanKind | undefined;
+  /** Plans of one kind and group replace each other. An add-on without a group replaces nothing. */
+  group?: string | undefined;
+  /** Whether the plan holds for accounts without a subscription. */
+  default?: boolean | undefined;
+  /** The ids or lookup keys of the plan's Stripe prices. */
+  stripePrices?: string[] | undefined;
+  /** After how many days a pack's credits expire. */
+  validDays?: number | null | undefined;
+  /** Set by the server. An update that names a version is refused unless that is still the current version. */
+  version?: number | undefined;
+}
+
+/** One version of a plan, as the server returns it. */
+export type PlanVersion = { [K in Exclude<keyof Plan, "features">]-?: Exclude<Plan[K], undefined> } & { features: Record<string, Allowance<Exact>> };
+
+/** When a change takes effect. An instant may be in the past or the future. */
+export type When = "now" | "month_end" | Date | (string & {});
+
+export interface SubscribeOptions extends WriteOptions {
+  /** The number of seats, or of add-ons. Default: the account's quantity, or 1. */
+  quantity?: number | undefined;
+  /** By feature, allowances that replace the plan's for this account. Default: they stay if the plan stays. */
+  overrides?: Record<string, Allowance> | undefined;
+  /** Default: now, but a downgrade waits for the end of the account's month. */
+  when?: When | undefined;
+  /** The allowance for the month of the change: the "whole" amount (the default), a "prorated" amount, or a "new" billing month from now. */
+  firstMonth?: "whole" | "prorated" | "new" | undefined;
+  trialDays?: number | undefined;
+  trialEndsAt?: Instant | undefined;
+  /** "end" (the default) returns the account to its former plan, and "continue" keeps it on this plan. */
+  afterTrial?: "end" | "continue" | undefined;
+  endsAt?: Instant | undefined;
+  /** Default: a subscriber's own version, and otherwise the current version. */
+  version?: number | undefined;
+  /** The time zone of the billing months of an account that has no billing day. Default: UTC. */
+  timeZone?: string | undefined;
+  /** A label for the system that manages the subscription. */
+  source?: string | undefined;
+}
+
+/** An account's subscription to a plan. */
+export interface Subscription {
+  account: string;
+  plan: string;
+  version: number;
+  kind: PlanKind;
+  /** "default" is the default plan, which needs no subscription. */
+  state: "active" | "trial" | "scheduled" | "ended" | "default";
+  quantity: number;
+  overrides: Record<string, Allowance<Exact>>;
+  startedAt: string;
+  trialEndsAt: string | null;
+  /** When the account leaves the plan; null if that isn't scheduled. */
+  endsAt: string | null;
+  /** The next scheduled change. Its `plan` is null if the subscription ends. */
+  next: { at: string; plan: string | null; version: number | null; quantity: number | null } | null;
+  source: string;
+}
+
+export interface MigrateOptions extends WriteOptions {
+  /** The version that the subscribers get. Default: the current version. */
+  version?: number | undefined;
+  /** Migrate only the subscribers of this version. Default: those of every earlier version. */
+  fromVersion?: number | undefined;
+  /** Default: now, but a downgrade waits for the end of each account's month. */
+  when?: "now" | "month_end" | undefined;
+  /** Only return what would change. */
+  preview?: boolean | undefined;
+}
+
+/** What a migration changes, or would change. */
+export interface Migration {
+  plan: string;
+  version: number;
+  accounts: number;
+  /** By former version, the number of accounts that change immediately. */
+  atOnce: Record<string, number>;
+  /** By former version, the number of accounts that change later. */
+  scheduled: Record<string, number>;
+  /** Null means that the version lacks the feature. */
+  changes: { fromVersion: number; feature: string; before: Allowance<Exact> | null; after: Allowance<Exact> | null }[];
 }
 
 export interface HoldOptions {
@@ -289,6 +401,8 @@ export interface Bill {
   closedAt: string | null;
   /** True while an operation or a recount is in progress: read the bill again. */
   isChanging: boolean;
+  /** Each part of the period in which the account was on a plan. `isDefault` means that it had no subscription. */
+  plans: { plan: string; version: number; period: Period; quantity: number; isTrial: boolean; isDefault: boolean }[];
   usage: { metric: string; period: Period; total: Exact | null; count: number; groups: GroupTotal[] | null;
     accounts: { account: string; total: Exact | null; count: number }[] }[];
   features: (FeatureShare & { feature: string; overHardLimit: Exact; accounts: FeatureShare[] })[];
@@ -378,7 +492,7 @@ export interface Feature {
   code: string;
   /** The metrics whose events draw on the feature. */
   draws?: { metric: string; rate?: number | undefined; by?: string | undefined; rates?: Record<string, number> | undefined; otherwise?: number | undefined }[] | undefined;
-  /** The default allowance, for accounts without a recurring grant. A null amount is unlimited. */
+  /** The default allowance, for accounts that have the feature neither by a plan nor by a recurring grant. A null amount is unlimited. */
   default?: { amount: Amount | null; every?: Every | null | undefined; limit?: Limit | undefined; maxOverage?: Amount | null | undefined } | null | undefined;
   timeZone?: string | undefined;
   description?: string | undefined;
@@ -386,13 +500,27 @@ export interface Feature {
   alertBelow?: Amount[] | undefined;
 }
 
-export interface Definitions<T> {
+export interface Definitions<T, Stored = T> {
   /** Creates the definition. Creating an identical definition again is not an error. */
-  create(definition: T): Promise<T>;
-  get(code: string): Promise<T>;
-  list(): Promise<T[]>;
-  update(definition: T): Promise<T>;
+  create(definition: T): Promise<Stored>;
+  get(code: string): Promise<Stored>;
+  list(): Promise<Stored[]>;
+  update(definition: T): Promise<Stored>;
   delete(code: string): Promise<void>;
+}
+
+/** An `update` stores a new version, and subscribers keep their version until you `migrate` them. A plan with subscribers can't be deleted. */
+export interface Plans extends Definitions<Plan, PlanVersion> {
+  /** Checks a new or changed plan, and returns it with the version that it would get. Stores nothing. */
+  preview(plan: Plan): Promise<PlanVersion>;
+  /** Returns all versions of a plan, the oldest first. */
+  versions(code: string): Promise<PlanVersion[]>;
+  /** Returns, by plan and version, the number of accounts that are subscribed or scheduled to be. */
+  subscriberCounts(): Promise<Record<string, Record<string, number>>>;
+  /** Iterates over the current and scheduled subscriptions to a plan, or to all plans. */
+  subscribers(code?: string | null): AsyncGenerator<Subscription>;
+  /** Moves a plan's subscribers to another version. If the call times out, the server continues in the background, and a retry is safe. */
+  migrate(code: string, options?: MigrateOptions): Promise<Migration>;
 }
 
 /** A client for the HTTP API; one per process is enough. A failed request is retried, at the next address if there are several, and counts only once. */
@@ -424,6 +552,8 @@ export class Client {
   take(account: Account, metric: string, value?: Amount, options?: { id?: string | undefined; time?: Instant | undefined; properties?: Properties | undefined }): Promise<Taken>;
   /** Returns whether an account may use a feature now, and how much is left. Null selects the account of a customer token. */
   entitlement(account: Account | null, feature: string): Promise<Entitlement>;
+  /** Returns an account's entitlement for every feature that the key covers, by the feature's code. */
+  entitlements(account: Account | null): Promise<Record<string, Entitlement>>;
   /** Grants an account an amount, either once or recurring `every` day, month or year. A null amount is unlimited. */
   grant(account: Account, feature: string, amount: Amount | null,
     options?: { id?: string | undefined; every?: Every | undefined; startsAt?: Instant | undefined; expiresAt?: Instant | undefined; limit?: Limit | undefined; maxOverage?: Amount | undefined }): Promise<void>;
@@ -435,6 +565,15 @@ export class Client {
   /** Stores a reservation's actual usage, by metric, and ends the reservation. The call is idempotent. */
   settle(account: Account, feature: string, id: string, used: Record<string, Amount>, options?: { properties?: Properties | undefined }): Promise<void>;
   release(account: Account, feature: string, id: string): Promise<void>;
+
+  /** Puts an account on a plan, in place of any other plan of its group. If a downgrade has to wait, the result has the current plan, with the change in `next`. */
+  subscribe(account: Account, plan: string, options?: SubscribeOptions): Promise<Subscription>;
+  /** Ends the subscription to a plan, or without a plan all subscriptions, by default at the end of the month or trial. Returns the account's subscriptions. */
+  cancel(account: Account, plan?: string | null, options?: WriteOptions & { when?: When | undefined }): Promise<Subscription[]>;
+  /** Withdraws a scheduled downgrade or cancellation, for one plan or for all. Returns the account's subscriptions. */
+  withdrawChange(account: Account, plan?: string | null, options?: WriteOptions): Promise<Subscription[]>;
+  /** Returns an account's current and scheduled subscriptions, base plans first, including the default plan if it holds. */
+  subscriptions(account: Account | null): Promise<Subscription[]>;
 
   /** Removes an event from every total and frees its id. After an UnavailableError, retry with the error's `idempotencyKey`; otherwise the retry could void newer usage with that id. */
   void(account: Account, metric: string, event: VoidOptions): Promise<Voided>;
@@ -472,6 +611,7 @@ export class Client {
 
   readonly metrics: Definitions<Metric>;
   readonly features: Definitions<Feature>;
+  readonly plans: Plans;
   readonly keys: {
     /** Returns a customer token, with which a customer's browser can read one account. `expiresIn` is in seconds; the default is one hour. */
     token(account: Account, options?: { expiresIn?: number | undefined }): Promise<string>;

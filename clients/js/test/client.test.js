@@ -300,3 +300,81 @@ test("a late event is an adjustment on the next bill", async () => {
   assert.equal(april.find((bill) => bill.account === account).adjustments[0].difference, "2");
   await assert.rejects(admin.closeBills(undefined, "2025-04"), { code: "invalid_argument" });
 });
+
+/** Returns the code of a new metric, on which a new feature draws. */
+async function newFeature(code, more) {
+  const metric = await newMetric(more);
+  await admin.features.create({ code, draws: [{ metric }] });
+  return metric;
+}
+
+const statesOf = (subscriptions) => subscriptions.map(({ plan, state, next }) => [plan, state, next && next.plan]);
+
+test("codes of features and plans keep their spelling, and their allowances get the names of JavaScript", async () => {
+  const codes = ["api_calls", "gpuHours", "properties", "features", "__proto__"];
+  for (const code of codes) await newFeature(code, { decimals: 2 });
+  const each = (allowance) => Object.fromEntries(codes.map((code) => [code, allowance]));
+  const plan = await admin.plans.create({ code: "snake_and_Camel", stripePrices: ["price_x"], features: each({ amount: 1.5, limit: "soft", maxOverage: 2n, perSeat: true, rollover: { max: "3" } }) });
+  assert.deepEqual(plan.features, each({ amount: "1.5", every: "month", limit: "soft", maxOverage: "2", perSeat: true, rollover: { max: "3", months: null } }));
+  assert.deepEqual([await admin.plans.update(plan), await admin.plans.get(plan.code), await admin.plans.list()], [plan, plan, [plan]]);
+  const { overrides } = await admin.subscribe("spelt", plan.code, { quantity: 2, overrides: new Map(Object.entries(each({ amount: 4, perSeat: true }))) });
+  assert.deepEqual(overrides, each({ amount: "4", every: "month", perSeat: true }));
+  const entitlements = await admin.entitlements("spelt");
+  assert.deepEqual(codes.map((code) => [entitlements[code].feature, entitlements[code].left, entitlements[code].rolledOver]), codes.map((code) => [code, "8", "0"]));
+  assert.deepEqual(await admin.plans.subscriberCounts(), { snake_and_Camel: { 1: 1 } });
+});
+
+test("a subscription is changed, withdrawn and cancelled, and is on the bill", async () => {
+  const [metric, account] = [await newFeature("tiered"), "subscriber"];
+  await admin.plans.create({ code: "small", features: { tiered: { amount: 10 } } });
+  await admin.plans.create({ code: "large", features: { tiered: { amount: 100, rollover: { max: 30 } } } });
+  const started = await new Client(url, { key, fetch: losing(1) }).subscribe(account, "large", { when: new Date("2025-03-01T00:00:00Z"), trialDays: 14, afterTrial: "continue", source: "shop" });
+  assert.deepEqual([started.state, started.source, new Date(started.startedAt)], ["active", "shop", new Date("2025-03-01T00:00:00Z")]);
+  assert.deepEqual([(await admin.take(account, metric, 5)).left, (await admin.entitlement(account, "tiered")).rolledOver], ["125", "30"]);
+  assert.deepEqual((await admin.bill(account, "2025-03")).plans.map(({ plan, version, isTrial }) => [plan, version, isTrial]), [["large", 1, true], ["large", 1, false]]);
+  assert.deepEqual(statesOf([await admin.subscribe(account, "small")]), [["large", "active", "small"]]);
+  assert.deepEqual(statesOf(await admin.withdrawChange(account)), [["large", "active", null]]);
+  assert.equal((await admin.cancel(account))[0].endsAt, (await admin.bill(account)).period.end);
+  assert.deepEqual([await admin.cancel(account, "large", { when: "now" }), await admin.subscriptions(account)], [[], []]);
+});
+
+test("subscribers keep their version until they are migrated", async () => {
+  await newFeature("versioned");
+  const first = await admin.plans.create({ code: "growing", features: { versioned: { amount: 10 } } });
+  const accounts = ["v1", "v2", "v3", "v4", "v5"];
+  for (const account of accounts) await admin.subscribe(account, "growing");
+  const second = { ...first, features: { versioned: { amount: 20 } } };
+  assert.deepEqual([(await admin.plans.preview(second)).version, await admin.plans.versions("growing")], [2, [first]]);
+  await admin.plans.update(second);
+  const preview = await admin.plans.migrate("growing", { fromVersion: 1, preview: true });
+  assert.deepEqual([preview.atOnce, preview.changes[0].after.amount, (await admin.entitlement("v1", "versioned")).left], [{ 1: 5 }, "20", "10"]);
+  assert.deepEqual(await admin.plans.migrate("growing"), preview);
+  const found = [];
+  for await (const { account, version } of admin.plans.subscribers("growing")) found.push([account, version]);
+  assert.deepEqual(found.sort(), accounts.map((account) => [account, 2]));
+  await assert.rejects(admin.plans.delete("growing"), /has subscribers/);
+  for (const account of accounts) await admin.cancel(account, null, { when: "now" });
+  await admin.plans.delete("growing");
+  await assert.rejects(admin.plans.get("growing"), { status: 404 });
+});
+
+test("a mistake in a subscription is refused, and changes nothing", async () => {
+  await admin.plans.create({ code: "kept" });
+  const kept = await admin.subscribe("careful", "kept");
+  for (const call of [
+    () => admin.subscribe(undefined, "kept"),
+    () => admin.subscribe("careful", "kept", { seats: 5 }),
+    () => admin.withdrawChange("careful", "kept", { when: "now" }),
+    () => admin.plans.migrate("kept", { dryRun: true }),
+    () => admin.plans.get("kept", { version: 1 }),
+    () => admin.plans.versions(".."),
+    () => admin.entitlements(undefined),
+  ]) await assert.rejects(call(), { code: "invalid_argument", status: undefined }, String(call));
+  for (const call of [
+    () => admin.cancel(null),
+    () => admin.cancel("careful", ""),
+    () => admin.cancel("careful", { when: "now" }),
+    () => admin.plans.subscribers("").next(),
+  ]) await assert.rejects(call(), { status: 400 }, String(call));
+  assert.deepEqual(await admin.subscriptions("careful"), [kept]);
+});

@@ -1,0 +1,155 @@
+package billing
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"net/url"
+	"time"
+)
+
+// Subscriptions puts accounts on plans, and takes them off.
+type Subscriptions struct{ client *Client }
+
+// When says when a change takes effect: Now, MonthEnd, or At an instant.
+type When string
+
+// The times of a change that need no instant.
+const (
+	Now      When = "now"
+	MonthEnd When = "month_end" // the end of the account's billing month
+)
+
+// At returns an instant in the past or the future as the time of a change.
+func At(instant time.Time) When { return When(instant.UTC().Format(time.RFC3339Nano)) }
+
+// FirstMonth chooses the allowance for the month of a change.
+type FirstMonth string
+
+// The allowances for the month of a change.
+const (
+	FirstMonthWhole    FirstMonth = "whole"    // the new plan's full amount
+	FirstMonthProrated FirstMonth = "prorated" // the difference is added in proportion to the time left
+	FirstMonthNew      FirstMonth = "new"      // a new billing month starts now
+)
+
+// AfterTrial says what follows a trial.
+type AfterTrial string
+
+// What may follow a trial.
+const (
+	AfterTrialEnd      AfterTrial = "end"      // the account returns to its former plan
+	AfterTrialContinue AfterTrial = "continue" // the account stays on the plan
+)
+
+// SubscriptionState says whether a subscription is in effect.
+type SubscriptionState string
+
+// The states of a subscription.
+const (
+	SubscriptionActive    SubscriptionState = "active"
+	SubscriptionTrial     SubscriptionState = "trial"
+	SubscriptionScheduled SubscriptionState = "scheduled"
+	SubscriptionEnded     SubscriptionState = "ended"
+	SubscriptionDefault   SubscriptionState = "default" // the default plan, which needs no subscription
+)
+
+// Subscription is an account's subscription to a plan.
+type Subscription struct {
+	Account     string
+	Plan        string
+	Version     int
+	Kind        PlanKind
+	State       SubscriptionState
+	Quantity    int64
+	Overrides   map[string]Allowance
+	StartedAt   time.Time        `json:"started_at"`
+	TrialEndsAt time.Time        `json:"trial_ends_at"` // zero: it is no trial
+	EndsAt      time.Time        `json:"ends_at"`       // when the account leaves the plan; zero: that isn't scheduled
+	Next        *ScheduledChange // nil: nothing is scheduled
+	Source      string
+}
+
+// ScheduledChange is the next change of a subscription.
+type ScheduledChange struct {
+	At       time.Time
+	Plan     string // empty: the subscription ends
+	Version  int
+	Quantity int64
+}
+
+// SubscribeRequest names an account and the plan that it gets.
+type SubscribeRequest struct {
+	Account        string               `json:"account"` // a name, or a number as text
+	Plan           string               `json:"plan"`
+	Quantity       int64                `json:"quantity,omitempty"`    // seats or add-ons; 0: the account's quantity, or 1
+	Overrides      map[string]Allowance `json:"overrides"`             // replace the plan's allowances; nil: they stay if the plan does
+	When           When                 `json:"when,omitempty"`        // empty: only a downgrade waits for the month's end
+	FirstMonth     FirstMonth           `json:"first_month,omitempty"` // empty: FirstMonthWhole
+	TrialDays      int                  `json:"trial_days,omitempty"`
+	TrialEndsAt    time.Time            `json:"-"`                     // in place of TrialDays
+	AfterTrial     AfterTrial           `json:"after_trial,omitempty"` // empty: AfterTrialEnd
+	EndsAt         time.Time            `json:"-"`                     // zero: never
+	Version        int                  `json:"version,omitempty"`     // 0: a subscriber's own version, and otherwise the current one
+	TimeZone       string               `json:"time_zone,omitempty"`   // for an account without a billing day; empty: UTC
+	Source         string               `json:"source,omitempty"`      // a label for the system that manages the subscription
+	IdempotencyKey string               `json:"-"`                     // as in VoidRequest
+}
+
+// CancelRequest chooses the subscriptions that end.
+type CancelRequest struct {
+	Account        string `json:"account"`
+	Plan           string `json:"plan,omitempty"` // empty: all plans, including add-ons
+	When           When   `json:"when,omitempty"` // empty: the end of the account's month, or of its trial
+	IdempotencyKey string `json:"-"`              // as in VoidRequest
+}
+
+// WithdrawRequest chooses the subscriptions whose scheduled changes are withdrawn.
+type WithdrawRequest struct {
+	Account        string `json:"account"`
+	Plan           string `json:"plan,omitempty"` // empty: all plans
+	IdempotencyKey string `json:"-"`              // as in VoidRequest
+}
+
+// Subscribe puts an account on a plan, in place of any other plan of its group. If a downgrade has to wait, the result has the current
+// plan, with the change in Next.
+func (s *Subscriptions) Subscribe(ctx context.Context, request SubscribeRequest) (Subscription, error) {
+	document := struct {
+		SubscribeRequest
+		TrialEndsAt *time.Time `json:"trial_ends_at"`
+		EndsAt      *time.Time `json:"ends_at"`
+	}{request, nilIf(request.TrialEndsAt.UTC(), time.Time{}), nilIf(request.EndsAt.UTC(), time.Time{})}
+	var subscription Subscription
+	err := s.client.write(ctx, request.IdempotencyKey, "/v1/subscriptions", nil, document, &subscription)
+	return subscription, err
+}
+
+// Cancel ends subscriptions, and returns the account's subscriptions. The default plan holds afterwards, and other grants stay.
+func (s *Subscriptions) Cancel(ctx context.Context, request CancelRequest) ([]Subscription, error) {
+	var answer struct{ Subscriptions []Subscription }
+	err := s.client.write(ctx, request.IdempotencyKey, "/v1/subscriptions/cancel", nil, request, &answer)
+	return answer.Subscriptions, err
+}
+
+// WithdrawChange withdraws a scheduled downgrade or cancellation, and returns the account's subscriptions.
+func (s *Subscriptions) WithdrawChange(ctx context.Context, request WithdrawRequest) ([]Subscription, error) {
+	var answer struct{ Subscriptions []Subscription }
+	err := s.client.write(ctx, request.IdempotencyKey, "/v1/subscriptions/withdraw", nil, request, &answer)
+	return answer.Subscriptions, err
+}
+
+// List returns an account's current and scheduled subscriptions, base plans first, including the default plan if it holds.
+func (s *Subscriptions) List(ctx context.Context, account string) ([]Subscription, error) {
+	var answer struct{ Subscriptions []Subscription }
+	err := s.client.readAccount(ctx, "/v1/subscriptions", account, &answer)
+	return answer.Subscriptions, err
+}
+
+// readAccount reads what a route has about one account.
+func (c *Client) readAccount(ctx context.Context, path, account string, answer any) error {
+	if account == "" {
+		return fmt.Errorf("%w: the account is empty", ErrInvalid)
+	}
+	_, err := c.call(ctx, http.MethodGet, path, url.Values{"account": {account}}, nil, answer)
+	return err
+}
