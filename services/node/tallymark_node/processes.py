@@ -59,6 +59,7 @@ _CALL_S: Final = 60.0
 class Server(NamedTuple):
     """The running processes."""
 
+    address: str  # of the gateway
     addresses: str  # as the line `ready` has them
     failed: tuple[asyncio.Event, ...]  # when one of these is set, the server must end
     moving: MoveCatalog
@@ -139,7 +140,7 @@ async def running(settings: Settings, count: int, report: Callable[[str], None])
         addresses, *_ = await asyncio.gather(*(worker.ready for worker in workers))
         note_store_count(Path(settings.data_dir), count)
         await _spread(address)
-        yield Server(f"{addresses} processes={count}", (coordinator.failed,), moving)
+        yield Server(address, f"{addresses} processes={count}", (coordinator.failed,), moving)
 
 
 def _check_folders(data_dir: Path) -> None:

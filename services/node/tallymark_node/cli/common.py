@@ -260,8 +260,8 @@ def _silence(stream: Any) -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
-def failure(error: TallymarkError, *, as_json: bool = False, more: str = "") -> Failure:
-    """Return an error of the project's tree as a message for people, with `more` on further lines."""
+def failure(error: TallymarkError, *, as_json: bool = False, text: str = "", more: str = "") -> Failure:
+    """Return an error of the project's tree as a message for people. `text` replaces its words, and `more` has further lines."""
     from tallymark_protocol.errors import (
         BackpressureError,
         ErrorCode,
@@ -279,7 +279,8 @@ def failure(error: TallymarkError, *, as_json: bool = False, more: str = "") -> 
         code = ErrorCode(error.code).name.lower()
     except ValueError:
         code = str(error.code)
-    return Failure(f"{error}\n{more}" if more else str(error), status, as_json=as_json, code=code)
+    text = text or str(error)
+    return Failure(f"{text}\n{more}" if more else text, status, as_json=as_json, code=code)
 
 
 @asynccontextmanager

@@ -20,6 +20,14 @@ def many(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'s' * (count != 1)}"
 
 
+def migration_advice(code: str, subscribers: int) -> str:
+    """Return the sentence on the subscribers who stay on earlier versions of a plan."""
+    return (
+        f"{many(subscribers, 'subscriber')} keep{'s' * (subscribers == 1)} an earlier version until you run "
+        f"`tallymark plans migrate {code}`"
+    )
+
+
 def cause_of(one: Adjustment) -> str:
     """Return what has made an adjustment."""
     return (

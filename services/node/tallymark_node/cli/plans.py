@@ -9,7 +9,7 @@ import click
 from tallymark_node.cli import allowances
 from tallymark_node.cli.allowances import allowance_text, allowances_text, feature_decimals
 from tallymark_node.cli.common import Options, client_command, confirm, connected
-from tallymark_node.cli.effects import many
+from tallymark_node.cli.effects import many, migration_advice
 from tallymark_node.cli.subscriptions import show_subscriptions
 
 if TYPE_CHECKING:
@@ -91,14 +91,6 @@ def _report(options: Options, plan: Plan, decimals: Decimals, text: str) -> None
         output.document(_json(plan, decimals))
     else:
         output.line(text)
-
-
-def migration_advice(code: str, subscribers: int) -> str:
-    """Return the sentence on the subscribers who stay on earlier versions of a plan."""
-    return (
-        f"{many(subscribers, 'subscriber')} keep{'s' * (subscribers == 1)} an earlier version until you run "
-        f"`tallymark plans migrate {code}`"
-    )
 
 
 @plans.command()

@@ -16,12 +16,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tallymark_node.cli.common import current_options, failure, global_options
+from tallymark_node.cli.definitions.commands import apply_at_start, read_file
 from tallymark_node.cli.launcher import print_progress, run_server, until
 from tallymark_protocol.limits import PARTITIONS_MAX
 
 if TYPE_CHECKING:
     import asyncio
 
+    from tallymark_node.cli.definitions.file import DefinitionsFile
     from tallymark_node.config import Settings
     from tallymark_runtime.cluster.move_switch import MoveCatalog, Switch
 
@@ -59,15 +61,28 @@ _LAST_NEWS_S = (
     metavar="FILE",
     help="TOML file with settings.",
 )
-def dev(config: Path | None, **given: Any) -> None:
+@click.option(
+    "--apply",
+    "definitions",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Apply this definitions file before `ready`, without asking. Nothing that the file lacks is deleted.",
+)
+def dev(config: Path | None, definitions: Path | None, **given: Any) -> None:
     """Run a server with all roles on this machine.
 
     Prints a line that starts with `ready` once it accepts requests. SIGTERM or Ctrl-C stops the server. The data stays
     in the data directory for the next start.
     """
+    from tallymark_protocol.errors import TallymarkError
+
     settings = _settings(config, given)
+    try:
+        file = None if definitions is None else read_file(definitions)
+    except TallymarkError as error:
+        raise failure(error) from error
     data_dir = Path(settings.data_dir).resolve()
-    run_server(settings, lambda stop: _dev(settings, data_dir, stop))
+    run_server(settings, lambda stop: _dev(settings, data_dir, file, stop))
 
 
 @click.command()
@@ -185,7 +200,7 @@ def _settings(config: Path | None, overrides: dict[str, Any]) -> Settings:
     return settings
 
 
-async def _dev(settings: Settings, data_dir: Path, stop: asyncio.Event) -> int:
+async def _dev(settings: Settings, data_dir: Path, file: DefinitionsFile | None, stop: asyncio.Event) -> int:
     from tallymark_node import dev as node_module
     from tallymark_node.data_folder import store_count
     from tallymark_runtime.system.process import settle
@@ -195,14 +210,30 @@ async def _dev(settings: Settings, data_dir: Path, stop: asyncio.Event) -> int:
 
         if (count := processes.process_count(settings)) > 1:
             async with processes.running(settings, count, print_progress) as server:
+                await _apply(settings, server.address, file)
                 click.echo(f"ready {server.addresses} data={data_dir}")
                 _end_once_moved(server.moving, print_progress)
                 return await until(stop, server.failed)
     async with node_module.running(settings, print_progress) as node:
+        await _apply(settings, node.address, file)
         settle()
         click.echo(f"ready {node.addresses(settings)} data={data_dir}")
         _end_once_moved(node.moving, print_progress)
         return await until(stop, node.failed)
+
+
+async def _apply(settings: Settings, address: str, file: DefinitionsFile | None) -> None:
+    """Apply a definitions file to the server that this process has started, with the key of an administrator."""
+    from tallymark import AsyncClient
+    from tallymark_framing.addresses import join_address, split_address
+
+    if file is None:
+        return
+    host, port = split_address(address)
+    own = join_address({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port)  # noqa: S104
+    tls = settings.tls_ca if settings.tls_cert else False
+    async with AsyncClient([own], key=settings.admin_key or None, tls=tls) as client:
+        await apply_at_start(client, file, print_progress)
 
 
 async def _role(role: str, settings: Settings, stop: asyncio.Event) -> int:

@@ -191,7 +191,7 @@ def show_subscriptions(
     """Draw a table of subscriptions, without the columns that are empty."""
     from tallymark_node import output
 
-    columns = {
+    columns: dict[str, list[str]] = {
         "account": [one.account * with_accounts for one in found],
         "plan": [one.plan for one in found],
         "version": [str(one.version) for one in found],

@@ -1,0 +1,239 @@
+"""`tallymark init`, `apply` and `pull`: keep metrics, features, plans, senders and webhooks in a file."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from tallymark_node.cli.common import (
+    STATUS_REFUSED,
+    Options,
+    client_command,
+    confirm,
+    connected,
+    failure,
+    tell,
+)
+from tallymark_node.cli.effects import many
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+
+    from tallymark import AsyncClient
+    from tallymark_node.cli.definitions.changes import Change
+    from tallymark_node.cli.definitions.file import DefinitionsFile
+
+TEMPLATES: Final = ("api", "ai", "seats")
+_DEFAULT_FILE: Final = "tallymark.toml"
+_FILE: Final = click.Path(dir_okay=False, path_type=Path)
+_SIGNS: Final = {"create": "+", "update": "~", "delete": "-", "keep": "="}
+
+
+@click.group(short_help="Keep metrics, features and plans in a file: init, apply, pull.")
+def definitions() -> None:
+    """Keep metrics, features, plans, senders and webhooks in the file tallymark.toml."""
+
+
+@definitions.command(short_help="Write a commented tallymark.toml to start from.")
+@click.argument("template", type=click.Choice(TEMPLATES), required=False)
+@click.option("--file", "path", type=_FILE, default=_DEFAULT_FILE, show_default=True, help="File to write.")
+@click.option("--schema", is_flag=True, help="Write only the JSON Schema, replacing an earlier one.")
+@client_command
+async def init(options: Options, template: str | None, path: Path, schema: bool) -> None:
+    """Write a commented definitions file for an API (the default), an AI product or seats. Short: `tallymark init`.
+
+    Also writes tallymark.schema.json, which editors use to complete and check the file. An existing file is never overwritten.
+    """
+    from importlib import resources
+
+    from tallymark_node.cli.definitions.file import SCHEMA_COMMENT
+
+    if schema and template is not None:
+        raise click.UsageError("--schema takes no template")
+    if schema:
+        _report_written(options, _write_schema(path, replaces=True))
+        return
+    text = (
+        resources.files("tallymark_node.cli.definitions") / "templates" / f"{template or 'api'}.toml"
+    ).read_text("utf-8")
+    _write_new(path, SCHEMA_COMMENT + text, "edit it, or choose another name with --file")
+    advice = f"; next: `tallymark dev --apply {path}`, or `tallymark apply` if a server is running"
+    _report_written(options, [path, *_write_schema(path)], advice)
+
+
+@definitions.command(short_help="Write the server's definitions to tallymark.toml.")
+@click.argument(
+    "path",
+    metavar="[FILE]",
+    type=click.Path(dir_okay=False, allow_dash=True, path_type=Path),
+    default=_DEFAULT_FILE,
+)
+@click.option("--force", is_flag=True, help="Overwrite FILE, including its comments.")
+@client_command
+async def pull(options: Options, path: Path, force: bool) -> None:
+    """Write the server's definitions to FILE: tallymark.toml by default, or - for standard output. Short: `tallymark pull`.
+
+    The file has no secrets, only names for the environment variables that hold them.
+    """
+    from tallymark_node.cli.definitions.file import text_of
+    from tallymark_node.cli.definitions.server import read_present
+
+    if options.as_json and str(path) == "-":
+        raise click.UsageError("the file is TOML: omit --json, or name a file")
+    async with connected(options) as client:
+        text = text_of(await read_present(client))
+    if str(path) == "-":
+        click.echo(text, nl=False)
+    else:
+        _write_new(path, text, "give --force to overwrite it, or name another file", replaces=force)
+        _report_written(options, [path, *_write_schema(path)])
+
+
+@definitions.command(short_help="Make the server's definitions equal to tallymark.toml.")
+@click.argument("path", metavar="[FILE]", type=_FILE, default=_DEFAULT_FILE)
+@click.option(
+    "--check", is_flag=True, help="Change nothing, and exit with status 1 if there are changes to make."
+)
+@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
+@client_command
+async def apply(options: Options, path: Path, check: bool, yes: bool) -> int:
+    """Show what FILE (tallymark.toml by default) would change, ask, and make the changes. Short: `tallymark apply`.
+
+    Unused metrics, features and plans that the file lacks are deleted. Anything with usage or subscribers stays, and so do senders
+    and webhooks.
+    """
+    from tallymark_node import output
+    from tallymark_node.cli.definitions.server import find_changes, read_secrets
+
+    if check and yes:
+        raise click.UsageError("--check changes nothing, and excludes --yes")
+    file = read_file(path)
+    async with connected(options) as client:
+        with file.located():
+            changes = await find_changes(client, file.document)
+            steps = [change for change in changes if change.action != "keep"]
+            secrets = {} if check else read_secrets(steps, os.environ)
+        if not options.as_json or (steps and not check and not yes):
+            for line in _lines(changes):
+                (tell if options.as_json else output.line)(line)
+        if steps and not check:
+            if not yes:
+                confirm(f"Make {many(len(steps), 'change')}?")
+            await _make_all(client, file, steps, secrets, as_json=options.as_json)
+    if options.as_json:
+        fields = ("action", "section", "key", "differences", "notes")
+        listed = [{field: getattr(change, field) for field in fields} for change in changes]
+        output.document({"changes": listed, "applied": bool(steps) and not check})
+    elif steps and check:
+        output.line(f"{many(len(steps), 'change')} to make: run `tallymark apply {path}`")
+    else:
+        output.line(_outcome(file, steps))
+    return STATUS_REFUSED if steps and check else 0
+
+
+async def apply_at_start(client: AsyncClient, file: DefinitionsFile, report: Callable[[str], object]) -> None:
+    """Apply a file for `tallymark dev`. Nobody is asked, so nothing that the file lacks is deleted."""
+    from tallymark_node.cli.definitions.server import find_changes, read_secrets
+
+    with file.located():
+        changes = await find_changes(
+            client, file.document, keep_because="it is unused; `tallymark apply` deletes it"
+        )
+        steps = [change for change in changes if change.action != "keep"]
+        secrets = read_secrets(steps, os.environ)
+    for line in _lines(changes):
+        report(line)
+    await _make_all(client, file, steps, secrets)
+    report(_outcome(file, steps))
+
+
+def read_file(path: Path) -> DefinitionsFile:
+    """Read a definitions file. Raises InvalidRequestError."""
+    from tallymark import InvalidRequestError
+    from tallymark_node.cli.definitions.file import FILE_BYTES_MAX, DefinitionsFile
+
+    try:
+        with path.open("rb") as stream:
+            return DefinitionsFile(str(path), stream.read(FILE_BYTES_MAX + 1))
+    except OSError as error:
+        advice = "; write one with `tallymark init` or `tallymark pull`" * isinstance(
+            error, FileNotFoundError
+        )
+        raise InvalidRequestError(f"can't read {path}: {error.strerror}{advice}") from None
+
+
+async def _make_all(
+    client: AsyncClient,
+    file: DefinitionsFile,
+    steps: Sequence[Change],
+    secrets: Mapping[str, str],
+    *,
+    as_json: bool = False,
+) -> None:
+    from tallymark import TallymarkError
+    from tallymark_node.cli.definitions.entries import EntryError
+    from tallymark_node.cli.definitions.server import make
+
+    for done, change in enumerate(steps):
+        try:
+            await make(client, change, secrets)
+        except TallymarkError as error:
+            text = str(error)
+            if change.key in getattr(file.document, change.section):
+                text = file.describe(EntryError((change.section, change.key), text))
+            more = f"made {done} of {many(len(steps), 'change')}; apply the file again for the rest"
+            raise failure(error, as_json=as_json, text=text, more=more) from error
+
+
+def _lines(changes: Sequence[Change]) -> Iterator[str]:
+    from tallymark_node.output import printable
+
+    for change in changes:
+        name = f"{_SIGNS[change.action]} {change.action} {change.section.removesuffix('s')} {change.key}"
+        name += ", which the file lacks" * (change.action == "keep")
+        yield printable(name + (f": {'; '.join(change.notes)}" if change.notes else ""))
+        yield from (printable(f"    {difference}") for difference in change.differences)
+
+
+def _outcome(file: DefinitionsFile, steps: Sequence[Change]) -> str:
+    return (
+        f"made {many(len(steps), 'change')}"
+        if steps
+        else f"no changes: the server has everything in {file.name}"
+    )
+
+
+def _write_new(path: Path, text: str, advice: str, *, replaces: bool = False) -> None:
+    from tallymark import InvalidRequestError
+
+    try:
+        with path.open("w" if replaces else "x", encoding="utf-8") as stream:
+            stream.write(text)
+    except FileExistsError:
+        raise InvalidRequestError(f"{path} already exists: {advice}") from None
+
+
+def _write_schema(beside: Path, *, replaces: bool = False) -> list[Path]:
+    """Write the JSON Schema beside a definitions file, and return its path if it was written."""
+    import json
+
+    from tallymark_node.cli.definitions.file import SCHEMA_NAME
+    from tallymark_node.cli.definitions.spelling import json_schema
+
+    path = beside.parent / SCHEMA_NAME
+    if path.exists() and not replaces:
+        return []
+    path.write_text(json.dumps(json_schema(), indent=2) + "\n", encoding="utf-8")
+    return [path]
+
+
+def _report_written(options: Options, paths: Sequence[Path], advice: str = "") -> None:
+    from tallymark_node import output
+
+    if options.as_json:
+        output.document({"written": [*map(str, paths)]})
+    else:
+        output.line(f"wrote {' and '.join(map(str, paths))}{advice}")

@@ -1,0 +1,219 @@
+"""`tallymark init`, `apply`, `pull` and `dev --apply` against a server. Each test has an empty server."""
+
+import asyncio
+import json
+import re
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from tallymark import AggType, AsyncClient, Client
+from tallymark.cluster.webhooks import secret_of
+from tallymark_node import dev
+from tallymark_node.cli.definitions.commands import TEMPLATES
+from tallymark_node.config import Settings
+from tallymark_node.main import cli
+
+pytestmark = pytest.mark.ci
+
+FILE = Path("tallymark.toml")
+# Nothing is posted: these tests store no usage of the senders' metric, and raise no alert.
+OUTLETS = """
+[metrics.quiet]
+[senders.usage]
+metric = "quiet"
+url = "{url}/usage"
+accounts = ["acme", 7]
+[senders.overage]
+metric = "tallymark.overage.api"
+url = "{url}/overage"
+secret_env = "TOKEN"
+[webhooks.app]
+url = "{url}/alerts"
+metrics = ["quiet"]
+secret_env = "HOOK_SECRET"
+"""
+
+
+@pytest.fixture
+async def address(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    async with dev.running(
+        Settings(port=0, data_dir=str(tmp_path / "data"), webhook_allow_private=True)
+    ) as node:
+        yield node.address
+
+
+@pytest.fixture
+async def client(address):
+    async with AsyncClient(address) as client:
+        yield client
+
+
+@pytest.fixture
+def run(address):
+    async def run(line, status=0):
+        result = await asyncio.to_thread(
+            CliRunner().invoke, cli, [*line.split(), "--server", address], catch_exceptions=False
+        )
+        assert result.exit_code == status, result.output
+        return result.output
+
+    return run
+
+
+@pytest.fixture
+def url():
+    """Return a URL whose port this test holds."""
+    with socket.socket() as held:
+        held.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{held.getsockname()[1]}"
+
+
+def read(path=FILE):
+    return Path(path).read_text()
+
+
+def write(text):
+    FILE.write_text(text)
+
+
+def edit(old, new):
+    assert old in read()
+    write(read().replace(old, new))
+
+
+@pytest.mark.parametrize("template", TEMPLATES)
+async def test_a_template_is_applied_once(run, client, template):
+    await run(f"init {template}")
+    assert "already exists" in await run("init", status=2)
+    assert "definitions" in json.loads(read("tallymark.schema.json"))
+    assert "+ create plan free" in await run("apply --check", status=1)
+    assert "--yes" in await run("apply", status=2)
+    assert await client.metrics.list() == []
+    await run("apply --yes")
+    assert "no changes" in await run("apply")
+    assert "--force" in await run("pull", status=2)
+    await run("pull --force")
+    assert json.loads(await run("apply --check --json")) == {"changes": [], "applied": False}
+    write("")
+    assert "keep plan free" in await run("apply --yes")
+    assert "no changes" in await run("apply --check")
+
+
+async def test_a_changed_plan_is_a_version_and_what_is_used_stays(run, client):
+    await run("init")
+    await run("apply --yes")
+    await client.subscribe("acme", "pro")
+    await run("send acme calls --take")
+    edit("50_000", "80_000")
+    edit("[80, 100]", "[90]")
+    shown = await run("apply --yes")
+    assert "1 subscriber keeps an earlier version until you run `tallymark plans migrate pro`" in shown
+    assert "update feature api: 1 account with usage" in shown
+    assert (await client.entitlement("acme", "api")).left == 49_999
+
+    write("[plans.basic]\ndefault = true\nfeatures.api = 5")
+    shown = await run("apply --yes")
+    assert "keep plan pro, which the file lacks: it has 1 subscriber" in shown
+    assert "keep metric calls, which the file lacks: it has the usage of 1 account" in shown
+    assert [plan.code for plan in await client.plans.list()] == ["basic", "credits", "pro"]
+    assert (await client.entitlement("zoo", "api")).left == 5
+
+
+async def test_old_usage_of_every_aggregation_keeps_its_metric(run, client):
+    names = [kind.name.lower() for kind in AggType]
+    tables = (
+        f'[metrics.{name}]\naggregation = "{name}"\n' + 'time_unit = "hour"\n' * (name == "time_sum")
+        for name in names
+    )
+    write("".join(tables) + "[metrics.unused]\n[metrics.voided]\n[features.sso]\n")
+    await run("apply --yes")
+    for name in names:
+        await run(f"send acme {name} {'5' * (name != 'count')} --time 2021-03-04")
+    await run("send acme voided --id a")
+    await run("corrections void acme voided --id a --yes")
+    await client.grant("acme", "sso", None)
+    write("")
+    assert re.findall("delete .*", await run("apply --yes")) == ["delete metric unused"]
+
+
+async def test_a_refusal_is_found_before_anything_changes(run, client):
+    await run("init")
+    await run("apply --yes")
+    edit("[plans.pro]", '[metrics.more]\n[plans.pro]\ngroup = "other"')
+    assert re.search(
+        r"tallymark.toml:\d+: plans.pro: the kind and the group", await run("apply --yes", status=2)
+    )
+    assert "more" not in [metric.code for metric in await client.metrics.list()]
+
+
+async def test_unused_definitions_are_renamed_and_sources_come_first(run, client):
+    text = """
+[metrics.copy]
+source.metric = "calls"
+[metrics.calls]
+[features.{0}]
+draws = ["calls"]
+[plans.{0}]
+default = true
+stripe_prices = ["p"]
+features.{0} = 5
+"""
+    for code in ("old", "new"):
+        write(text.format(code))
+        await run("apply --yes")
+    assert [*await client.entitlements("acme")] == ["new"]
+    edit('source.metric = "calls"', "")
+    await run("apply --yes")
+    assert "no changes" in await run("apply --check")
+
+
+async def test_senders_and_webhooks_take_secrets_from_the_environment(run, client, url, monkeypatch):
+    await run("init")
+    write(read() + OUTLETS.format(url=url))
+    assert "TOKEN is not set" in await run("apply --yes", status=2)
+    assert await client.metrics.list() == []
+    secrets = {"TOKEN": "token-1", "HOOK_SECRET": secret_of(bytes(32))}
+    for name, secret in secrets.items():
+        monkeypatch.setenv(name, secret)
+    shown = await run("apply --yes")
+    edit('metrics = ["quiet"]', 'metrics = ["quiet", "calls"]')
+    edit('metric = "quiet"', 'metric = "quiet"\nreport_time = "start"')
+    shown += await run("apply --yes")
+    assert [hook.metric_codes for hook in await client.webhooks.list()] == [["calls", "quiet"]]
+    assert sorted(sender.report_time for sender in await client.senders.list()) == ["end", "start"]
+    assert "no changes" in await run("apply --check")
+
+    pulled = await run("pull -")
+    assert not any(secret in shown + pulled for secret in secrets.values())
+    write(pulled)
+    assert await run("apply") == "no changes: the server has everything in tallymark.toml\n"
+    write("")
+    await run("apply --yes")
+    assert (len(await client.senders.list()), len(await client.webhooks.list())) == (2, 1)
+
+
+async def test_a_late_refusal_says_how_far_apply_came(run, url):
+    write(f'[metrics.m]\n[senders.s]\nmetric = "m"\nurl = "{url}"\nname = "{"x" * 999}"')
+    shown = await run("apply --yes", status=2)
+    assert "tallymark.toml:5: senders.s: " in shown
+    assert "made 1 of 2 changes" in shown
+
+
+@pytest.mark.parametrize("processes", ["1", "2"])
+def test_dev_applies_a_file_before_it_is_ready(tmp_path, monkeypatch, processes):
+    monkeypatch.chdir(tmp_path)
+    CliRunner().invoke(cli, ["init"])
+    command = [sys.executable, "-m", "tallymark_node.main", "dev", "--port", "0", "--processes", processes]
+    with subprocess.Popen([*command, "--apply", FILE], stdout=subprocess.PIPE, text=True) as server:
+        try:
+            with Client(re.search(r"^ready gateway=(\S+)", server.stdout.readline())[1]) as client:
+                assert client.entitlement("acme", "api").left == 1000
+        finally:
+            server.terminate()
+    assert server.returncode == 0
