@@ -1,9 +1,8 @@
-"""An API with four plans: ASGI middleware that responds with 429 once a customer's plan is used up.
+"""An API with plans: ASGI middleware that responds with 429 once a customer's plan is used up.
 
 Each request takes one call from the feature `api_calls`. A take records the request and checks the limit in one step,
 so concurrent requests can't exceed the limit together. The middleware is the same for all plans. The free plan is the
-feature's default allowance, a plan with overage is a monthly grant with a soft limit, and prepaid calls are a one-time
-grant. Seats are a separate feature.
+default plan, the team plan has calls for each seat and allows overage, and prepaid calls are a grant.
 
 If Tallymark doesn't respond in time, the middleware serves the request, which is counted later. That avoids refusing
 paying customers. With `otherwise=False` the middleware refuses the request instead.
@@ -23,7 +22,16 @@ from collections.abc import Awaitable, Callable, Coroutine, MutableMapping
 from contextlib import suppress
 from typing import Any
 
-from tallymark import Allowance, AlreadyExistsError, AsyncClient, Draw, Feature, MetricSchema, PeriodType
+from tallymark import (
+    Allowance,
+    AlreadyExistsError,
+    AsyncClient,
+    Draw,
+    Feature,
+    MetricSchema,
+    PeriodType,
+    Plan,
+)
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
@@ -32,10 +40,16 @@ Send = Callable[[Message], Awaitable[None]]
 Application = Callable[[Scope, Receive, Send], Coroutine[Any, Any, None]]
 
 CALLS = MetricSchema(code="api_calls", period_type=PeriodType.CALENDAR)
-PLAN = Feature(
-    code="api_calls", draws=[Draw("api_calls")], default=Allowance(5, "month"), alert_at_percent=[100]
+API = Feature(code="api_calls", draws=[Draw(CALLS.code)], alert_at_percent=[100])
+SEATS = Feature(code="api_seats")
+FREE = Plan("api_free", {API.code: Allowance(5), SEATS.code: Allowance(1)}, default=True)
+TEAM = Plan(
+    "api_team",
+    {
+        API.code: Allowance(5, per_seat=True, limit="soft", max_overage=4),
+        SEATS.code: Allowance(1, per_seat=True),
+    },
 )
-SEATS = Feature(code="api_seats", default=Allowance(1, None))
 
 
 class PlanLimits:
@@ -114,9 +128,12 @@ async def run(address: str) -> dict[str, Any]:
     async with AsyncClient([address]) as client:
         with suppress(AlreadyExistsError):
             await client.metrics.create(CALLS)
-        for feature in (PLAN, SEATS):
+        for feature in (API, SEATS):
             with suppress(AlreadyExistsError):
                 await client.features.create(feature)
+        for plan in (FREE, TEAM):
+            with suppress(AlreadyExistsError):
+                await client.plans.create(plan)
         # The example waits for every response, even on a slow machine.
         app = PlanLimits(hello, client, lambda scope: scope["account"], answer_seconds=30)
 
@@ -137,15 +154,15 @@ async def run(address: str) -> dict[str, Any]:
             return dict(Counter(await asyncio.gather(*(call() for _ in range(count)))))
 
         statuses = {"free plan": await calls(20)}
-        await client.grant(customer, PLAN.code, 3, id="payment-1")
+        await client.grant(customer, API.code, 3, id="payment-1")
         statuses["3 prepaid calls"] = await calls(20)
-        await client.accounts.set_billing(customer, day=17, time_zone="Pacific/Auckland")
-        await client.grant(customer, PLAN.code, 10, every="month", limit="soft", max_overage=4, id="plan-pro")
+        await client.subscribe(customer, TEAM.code, quantity=2)  # the customer's billing month starts now
         statuses["10 included, 4 more billed"] = await calls(20)
-        await client.grant(customer, SEATS.code, 2, id="plan-pro")  # in addition to the default seat
-        month = await client.entitlement(customer, PLAN.code, period="current")
+        bill = await client.bill(customer)
+        (month,) = (line for line in bill.features if line.feature == API.code)
         return {
             "statuses": statuses,
+            "plan": bill.plans[0].plan,
             "invoice": {"used": month.used, "included": month.included, "over": month.over},
             "alerts": [alert.threshold_code for alert in await client.list_alerts(customer)],
             "seats": sum([await may_add_member(client, customer, members) for members in range(5)]),
@@ -159,7 +176,8 @@ def main(address: str) -> dict[str, Any]:
         print(
             f"{when}: {statuses.get(200, 0)} of 20 calls at once are served, {statuses.get(429, 0)} are refused"
         )
-    print("this month:", ", ".join(f"{amount} {name}" for name, amount in found["invoice"].items()))
+    amounts = ", ".join(f"{amount} {name}" for name, amount in found["invoice"].items())
+    print(f"this month, on the plan {found['plan']}: {amounts}")
     print(f"alerts: {', '.join(found['alerts'])}; seats: {found['seats']}")
     return found
 

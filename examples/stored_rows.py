@@ -7,8 +7,8 @@ count, which a bulk delete, a restored backup or a forgotten line of code would 
 - Use a MAX metric to bill the month's highest number, or a LATEST metric to bill the last number. MAX sees only
   reported values, so report often enough to catch the peaks that should count; hourly is typical. To bill the average
   or row-days, use `set_level`.
-- The limit is a grant of a feature that no metric draws on. The application enforces the limit in the inserting
-  transaction, and may cache the limit for a few minutes.
+- The limit is a plan's allowance of a feature that no metric draws on. The application enforces the limit in the
+  inserting transaction, and may cache the limit for a few minutes.
 
 Run it against a server (`tallymark dev`): python examples/stored_rows.py [host:port]
 """
@@ -31,10 +31,12 @@ from tallymark import (
     Feature,
     MetricSchema,
     PeriodType,
+    Plan,
 )
 
 PEAK = MetricSchema(code="rows_peak", agg_type=AggType.MAX, period_type=PeriodType.CALENDAR)
-LIMIT = Feature(code="rows", default=Allowance(3, None))  # the free plan
+LIMIT = Feature(code="rows", default=Allowance(3))  # for accounts without a subscription
+PRO = Plan("rows_pro", {LIMIT.code: Allowance(10)})
 
 
 class Table:
@@ -81,10 +83,12 @@ def main(address: str) -> dict[str, int | None]:
             client.metrics.create(PEAK)
         with suppress(AlreadyExistsError):
             client.features.create(LIMIT)
+        with suppress(AlreadyExistsError):
+            client.plans.create(PRO)
         customer = f"customer-{secrets.token_hex(4)}"  # a new customer for each run
         table = Table(client, customer)
         free = sum(table.insert("text") for _ in range(5))
-        client.grant(customer, LIMIT.code, 10, id="plan-pro")
+        client.subscribe(customer, PRO.code)
         table.read_limit()
         paid = sum(table.insert("text") for _ in range(5))
         month = client.query_realtime(customer, PEAK.code).period.start

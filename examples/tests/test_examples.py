@@ -30,9 +30,10 @@ EXPECTED = {
             "3 prepaid calls": {200: 3, 429: 17},
             "10 included, 4 more billed": {200: 14, 429: 6},
         },
+        "plan": "api_team",
         "invoice": {"used": 14, "included": 10, "over": 4},
         "alerts": ["100%", "100%"],
-        "seats": 3,
+        "seats": 2,
     },
     "stored_rows": {"free": 3, "paid": 5, "peak": 8},
     "request_metering": {
