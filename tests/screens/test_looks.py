@@ -38,6 +38,7 @@ SCREENS = [
     f"accounts/{ACCOUNT}",
 ]
 OF_USAGE = ["metrics/tokens", f"accounts/{ACCOUNT}/tokens", f"events?account={ACCOUNT}"]
+OF_PLANS = ["plans/team", f"accounts/{sample.ACCOUNTS[1]}", f"bills/{sample.ACCOUNTS[1]}"]
 UNFOLD = "document.querySelectorAll('details:not(.arrival), .arrival:first-child').forEach((one) => { one.open = true; })"
 
 
@@ -95,7 +96,7 @@ async def test_every_full_screen_looks_right(world, unused_tcp_port):
     sender = await client.senders.create("tokens", url=nobody, kind="cloudevents")
     async with AsyncClient(node.address, key=(await client.keys.create("site", ["read"])).secret) as site:
         own = f"customer#token={await site.keys.token(ACCOUNT)}&metrics=tokens&features=included_tokens,included_calls"
-    screens = [*SCREENS, *OF_USAGE, f"webhooks/{hook.id}", f"senders/{sender.id}"]
+    screens = [*SCREENS, *OF_USAGE, *OF_PLANS, f"webhooks/{hook.id}", f"senders/{sender.id}"]
     await check_looks(page, node, [*(f"#/{screen}" for screen in screens), own])
 
 

@@ -274,7 +274,8 @@ async def test_plans_are_made_after_a_preview_and_undone(world):
         "Create the metric": "New metric",
         "Change the metric": "Change a metric",
         "Add the threshold": "New threshold",
-        "Set the feature": "New or changed feature",
+        "Create the feature": "New feature",
+        "Change the feature": "Change",
         "Grant the amount": "New grant",
         "Create the sender": "New sender",
     }
@@ -282,13 +283,14 @@ async def test_plans_are_made_after_a_preview_and_undone(world):
     async def submit(text, **values):
         """Close all forms, open one anew, and fill it in."""
         await page.run("document.querySelectorAll('.action').forEach((one) => { one.open = false; })")
+        await page.run("document.querySelector('.opened h3 button')?.click()")
         async with asyncio.timeout(60):
             while await page.run("document.querySelector('.action form') !== null"):
                 await page.settled()
         await page.click(titles[text])
         await page.text_with(text)
         for name, value in values.items():
-            await page.fill(name, value, ".action[open]")
+            await page.fill(name, value, ":is(.action[open], .opened)")
         await page.click(text)
         return await page.text_with(f"Yes, {text.lower()}")
 
@@ -321,16 +323,18 @@ async def test_plans_are_made_after_a_preview_and_undone(world):
         (1_005, True)
     ]
     assert "Already reached this month by 2 of 2 accounts" in await submit(
-        "Set the feature", code="storage", amount="20"
+        "Create the feature", code="storage", includes="amount", amount="20", **{"gb draws": "flat"}
     )
-    await confirm("Set the feature")
+    await confirm("Create the feature")
     await undo()
     await client.features.create(
         Feature("storage", [Draw("gb")], default=Allowance(200, limit="soft", max_overage=70))
     )
-    asked = await submit("Set the feature", code="storage", amount="50", limit="soft")
-    assert "50 each month, soft limit with up to 7 over, instead of 20 each month" in asked
-    await confirm("Set the feature")
+    await page.call("Page.reload")
+    await page.text_with("storage")
+    asked = await submit("Change the feature", amount="50")
+    assert "20 each month, soft limit with up to 7 over → 50 each month, soft limit with up to 7" in asked
+    await confirm("Change the feature")
     assert (await client.entitlement("new", "storage")).left == 500
     await undo()
     await submit("Change the metric", description="Storage")
@@ -346,7 +350,7 @@ async def test_plans_are_made_after_a_preview_and_undone(world):
         "Grant the amount", amount="75", every=""
     )
     assert "default. It has 20 left now, and up to 75 afterwards" in await submit(
-        "Grant the amount", amount="75"
+        "Grant the amount", amount="75", every="month"
     )
     await confirm("Grant the amount")
     await page.text_with("75 left")

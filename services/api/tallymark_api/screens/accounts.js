@@ -1,4 +1,4 @@
-// The account screen: usage, remaining allowances, and the events behind each total.
+// The account screen: usage, remaining allowances, subscriptions, grants, and the events behind each total.
 
 import { adjustments, correctionForm, corrections } from "./adjustments.js";
 import { latestAlerts } from "./alerts.js";
@@ -10,10 +10,11 @@ import { accountLinks } from "./customers.js";
 import { h, link, moment, table } from "./elements.js";
 import { eventList } from "./events.js";
 import { change, day, dayInWords, difference, number, time } from "./format.js";
+import { grantSection } from "./grants.js";
 import { latestEvents } from "./log.js";
-import { act, each, folded, live } from "./parts.js";
-import { grantForm } from "./plans.js";
+import { act, each, live } from "./parts.js";
 import { asked, before, chosen, days, daysLater, later, spanLinks, spanOf, thisMonth } from "./spans.js";
+import { subscriptionSection } from "./subscriptions.js";
 import { breakdowns, course, hasUsage, shownSpan, totals } from "./usage.js";
 
 const [LINES, CURVE_DAYS, MONTHS_DAYS] = [8, 30, 366];
@@ -44,12 +45,6 @@ async function curve(account, { draws, time_zone: zone }, metrics) {
   const courses = await each(draws, ({ metric }) => ask("/v1/usage", { account, metric, from: daysLater(to, -CURVE_DAYS), to, by: "day" }));
   const bars = courses[0].rows.map((_, place) => ({ total: draws.reduce((all, { rate = 1 }, number) => all + rate * Number(courses[number].rows[place]?.total ?? 0), 0) }));
   return [sparkline(bars), h("p", { class: "soft" }, `the last ${CURVE_DAYS} days`)];
-}
-
-/** Returns the days on which an account's months begin, if it has a billing day. */
-function ownMonths(billing) {
-  const isChanged = billing.next_day !== billing.day || billing.next_time_zone !== billing.time_zone;
-  return billing.day && `Billing months start on day ${billing.day}, ${billing.time_zone}${isChanged ? `; after this month on day ${billing.next_day}, ${billing.next_time_zone}` : ""}, so bills differ from these calendar months. `;
 }
 
 /** Returns what an account has used of some features in its last months, the newest first. */
@@ -115,18 +110,20 @@ export async function account([name], settings) {
   const timeOf = (feature) => (instant) => dayInWords(instant, billing.time_zone ?? feature.time_zone);
   const hasNone = isEmpty && !joined.some(Boolean);
   const tiles = features.length > 0 && h("div", { class: "tiles wide", hidden: hasNone }, features.map((one) => allowance(name, one.code, timeOf(one), () => curve(name, one, metrics))));
+  const [subscribed, granted] = await Promise.all([subscriptionSection(name, features), features.length > 0 && grantSection(name, features, billing)]);
   return [name,
-    h("h1", {}, name, h("small", {}, `Usage in ${note} `, ownMonths(billing), link(["bills", name], "Its bill", span.period?.length === 7 && span.period !== thisMonth("UTC") ? { period: span.period } : {}), " · ", link(["events"], "All its events", { account: name, ...span.settings }))),
+    h("h1", {}, name, h("small", {}, `Usage in ${note} `, billing.day && (billing.day !== 1 || billing.time_zone !== "UTC") && "Its bills follow its billing day, not these calendar months. ", link(["bills", name], "Its bill", span.period?.length === 7 && span.period !== thisMonth("UTC") ? { period: span.period } : {}), " · ", link(["events"], "All its events", { account: name, ...span.settings }))),
     hasNone && withoutUsage(name, tiles),
     ...joined,
     tiles,
+    subscribed,
     spanLinks(span, "UTC", ["accounts", name]),
     live("Usage", () => usage(name, new URLSearchParams(span.settings)), { class: "wide" }),
     drawn.length > 0 && live("Refusals", () => refusals(name, drawn, billing), { class: "wide" }),
     live("Alerts", () => latestAlerts({ account: name, limit: LINES }), { class: "wide" }),
     latestEvents("Latest events", { account: name, limit: LINES }),
     drawn.length > 0 && live("Billing months", () => months(name, drawn, billing), { class: "wide" }),
-    features.length > 0 && h("section", { class: "wide line" }, h("div", {}, folded("New grant", async () => grantForm(features, name)))),
+    granted,
     key.get() && ownPage(name, features)];
 }
 

@@ -29,7 +29,7 @@ export const allowance = (account, feature, timeOf, more = () => null) => live(f
     figure(found.left, " left"),
     meter(part, kind),
     h("p", {}, `${number(found.used)} of ${number(included)} used `, Number(found.overage) > 0 && badge(`${number(found.overage)} over`, "warn"), " ", !found.allowed && badge("refused now", "bad")),
-    h("p", { class: "soft" }, [Number(found.held) > 0 && `${number(found.held)} reserved.`, limitOf(found), found.resets_at && `Resets on ${timeOf(found.resets_at)}.`].filter(Boolean).join(" ")),
+    h("p", { class: "soft" }, [Number(found.rolled_over) > 0 && `Includes ${number(found.rolled_over)} rolled over.`, Number(found.held) > 0 && `${number(found.held)} reserved.`, limitOf(found), found.resets_at && `Resets on ${timeOf(found.resets_at)}.`].filter(Boolean).join(" ")),
     end,
   ];
 });

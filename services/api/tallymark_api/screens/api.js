@@ -86,6 +86,34 @@ export function allMetrics() {
 /** Returns the features. */
 export const allFeatures = async () => (await ask("/v1/features")).features;
 
+/** Returns the current version of each plan. */
+export const allPlans = async () => (await ask("/v1/plans")).plans;
+
+/** Returns the path of a definition. */
+export const pathOf = (kind, code) => `/v1/${kind}/${encodeURIComponent(code)}`;
+
+/** Returns all versions of a plan, the oldest first. */
+export const versionsOf = async (code) => (await ask(`${pathOf("plans", code)}/versions`)).plans;
+
+/** Returns a handler that answers with `otherwise` if the key doesn't cover a request. */
+export const ifForbidden = (otherwise) => (error) => (error.status === 403 ? otherwise : Promise.reject(error));
+
+const permitted = new Map(); // by key and request; a key's rights never change
+
+/**
+ * Returns whether the key may use a route. The server checks the key before it validates a request, so an invalid request shows the
+ * key's rights and changes nothing.
+ * @param {object} invalid the body. One with all required fields also shows whether the key covers the accounts and metrics.
+ */
+export async function may(method, path, invalid = {}) {
+  if (!key.get()) return true; // a cluster that serves callers without a key lets them do everything
+  const name = JSON.stringify([key.get(), method, path, invalid]);
+  if (permitted.has(name)) return permitted.get(name);
+  const status = await ask(path, {}, { method, document: invalid }).then(() => 200, (error) => error.status);
+  if ([400, 403, 422].includes(status)) permitted.set(name, status !== 403);
+  return status !== 403;
+}
+
 /** Forgets the metrics, which may have changed. */
 export function forget() {
   metrics = undefined;

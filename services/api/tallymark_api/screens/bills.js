@@ -7,6 +7,7 @@ import { invoices } from "./invoices.js";
 import { linesOf, stateOf } from "./lines.js";
 import { act, changing, live, sure } from "./parts.js";
 import { daysLater, later, nameOf, spanOf, thisMonth } from "./spans.js";
+import { planInWords } from "./terms.js";
 
 const LISTED = 200; // bills, at least
 
@@ -28,10 +29,11 @@ async function listed(period) {
     cursor = page.next;
   } while (cursor && found.length < LISTED);
   const amounts = (bill) => [...bill.usage.map((line) => `${line.metric} ${number(line.total)}`), ...bill.features.filter((line) => Number(line.over)).map((line) => `${line.feature} ${number(line.over)} over`)];
+  const hasPlans = found.some((bill) => bill.plans.length);
   const rows = found.sort((one, other) => one.account.localeCompare(other.account)).map((bill) => [
-    link(["bills", bill.account], bill.account, { period }), h("span", {}, stateOf(bill)), amounts(bill).join(", "), bill.adjustments.length]);
+    link(["bills", bill.account], bill.account, { period }), h("span", {}, stateOf(bill)), ...(hasPlans ? [bill.plans.map(planInWords).join("; ")] : []), amounts(bill).join(", "), bill.adjustments.length]);
   return [
-    table([["account", false], ["state", false], ["lines", false], ["adjustments", true]], rows, "No bills with usage in this month."),
+    table([["account", false], ["state", false], ...(hasPlans ? [["plans", false]] : []), ["lines", false], ["adjustments", true]], rows, "No bills with usage in this month."),
     cursor && h("p", { class: "soft" }, `Showing ${many(found.length, "bill")}. The export contains all bills.`),
     unanswered.map(([account, reason]) => h("p", { class: "bad" }, `The bill of ${account} can't be computed: ${reason}`)),
   ];

@@ -3,14 +3,15 @@
 // The URL says what to show: /customer#token=…&metrics=tokens,storage_gb&features=plan&lang=de&theme=dark. The part after # is never sent to a server.
 
 import { allowance } from "./allowances.js";
-import { ask, key } from "./api.js";
+import { ask, ifForbidden, key } from "./api.js";
 import { chart } from "./chart.js";
-import { figure, h } from "./elements.js";
+import { badge, figure, h } from "./elements.js";
 import { change, dateIn, day, number, speak } from "./format.js";
 import { showFreshness } from "./freshness.js";
 import { linesOf, stateOf } from "./lines.js";
 import { allLoaded, leave, live, renewAll } from "./parts.js";
 import { asked, daysLater, later, monthOf, nameOf, spanOf } from "./spans.js";
+import { scheduleOf } from "./terms.js";
 
 const [LIVE_MS, BILL_MS] = [1_000, 30_000];
 
@@ -55,6 +56,18 @@ function ownUsage(metric) {
       ...chart(bars, metric, "day", `${metric}-${day(period.start, zone)}`),
     ];
   }, { class: "wide" });
+}
+
+/** Returns the section with the account's plans and their scheduled changes. It is hidden if the account has no plan. */
+function plans() {
+  const section = live("Plan", async () => {
+    const { subscriptions } = await ask("/v1/subscriptions").catch(ifForbidden({ subscriptions: [] }));
+    section.hidden = !subscriptions.length;
+    return subscriptions.map((one) => h("p", {}, h("strong", {}, one.plan), one.quantity > 1 && ` × ${number(one.quantity)}`, " ", one.kind === "add_on" && badge("add-on", "plain"), " ",
+      scheduleOf(one, (instant) => dateOf(day(instant, own?.time_zone ?? "UTC")))));
+  }, { class: "wide" });
+  section.hidden = true;
+  return section;
 }
 
 /** Returns the bill of the chosen month, with the lines that the address names. It is hidden until the bill is closed or has adjustments. */
@@ -123,6 +136,7 @@ async function show() {
   if (isNamed && !laterOwn.length) own = await ask("/v1/billing").catch(() => undefined); // the sections say what is wrong with a token
   const shown = () => [
     h("img", { class: "logo wide", alt: "" }),
+    plans(),
     features.length > 0 && h("div", { class: "tiles wide" }, features.map((code) => allowance(undefined, code, (instant) => dateOf(day(instant, own?.time_zone ?? undefined))))),
     metrics.length > 0 && (own?.day ? [ownMonths(), metrics.map(ownUsage)] : [months(), metrics.map(usage)]),
     bill(metrics, features),

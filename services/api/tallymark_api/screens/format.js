@@ -45,6 +45,12 @@ function exactly(whole, padded) {
 /** Returns how many there are of something. */
 export const many = (count, one) => `${number(count)} ${one}${Number(count) === 1 ? "" : "s"}`;
 
+/** Returns the words that a list of choices has for a value. */
+export const wordsOf = (choices, value) => choices.find(([one]) => one === (value ?? ""))?.[1] ?? value;
+
+/** Returns the entries of a comma-separated text. */
+export const listOf = (text) => text.split(",").map((one) => one.trim()).filter(Boolean);
+
 /** Returns a size in the largest unit of which there is one. */
 export function bytes(count) {
   const power = Math.min(4, Math.floor(Math.log10(Math.max(1, count)) / 3));

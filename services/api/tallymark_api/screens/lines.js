@@ -29,14 +29,16 @@ export function linesOf(bill, zone, named) {
     ...line.accounts.map((one) => [`… from ${one.account}`, "", one.total, one.count])]);
   const features = bill.features.flatMap((line) => [line, ...line.accounts].map((one) => [
     one === line ? line.feature : `… from ${one.account}`, days(one.period, zone(line)), one.used, one.included, one.over]));
+  const plans = bill.plans.map((one) => [h("span", {}, one.plan, " ", one.is_trial && badge("trial", "warn"), one.is_default && badge("default", "plain")), days(one.period, zone(one)), one.version, one.quantity]);
   const adjustments = bill.adjustments.flatMap((one) => adjustmentRows(one, zone));
   const width = named ? 4 : 3;
   const hard = bill.features.filter((line) => Number(line.over_hard_limit));
   return [
+    plans.length > 0 && table([["plan", false], ["period", false], ["version", true], ["quantity", true]], plans),
     usage.length > 0 && table([["metric", false], ["period", false], ["total", "mixed"], ["events", true]], usage),
     features.length > 0 && table([["feature", false], ["period", false], ["used", "mixed"], ["included", "mixed"], ["over", "mixed"]], features),
     hard.map((line) => h("p", { class: "soft warn" }, `${number(line.over_hard_limit)} of the overage of ${line.feature} was incurred under a hard limit.`)),
     adjustments.length > 0 && table([["adjustment of", false], ["period", false], ["difference", "mixed"], ["cause", false]].slice(0, width), adjustments.map((row) => row.slice(0, width))),
-    usage.length + features.length + adjustments.length === 0 && h("p", { class: "soft" }, "The bill has no lines."),
+    plans.length + usage.length + features.length + adjustments.length === 0 && h("p", { class: "soft" }, "The bill has no lines."),
   ];
 }

@@ -32,6 +32,7 @@ const SCREENS = [
   [["log"], "log", "log"],
   [["customers"], "customers", "customers"],
   [["plans"], "plans", "plans"],
+  [["plans", null], "plans", "plan"],
   [["files"], "files", "files"],
   [["cluster"], "cluster", "cluster"],
 ];

@@ -7,6 +7,15 @@ import { form, live } from "./parts.js";
 
 const COLUMNS = [["when (UTC)", false], ["change", false], ["of", false], ["accounts", false], ["key", false], ["reason", false], ["state", false]];
 
+const KINDS = { // the kinds whose own names say too little
+  subscribe: "subscribed to a plan",
+  cancel: "subscription cancelled",
+  withdraw_change: "scheduled change withdrawn",
+  migrate: "subscribers migrated",
+  plan_create: "plan created",
+  plan_update: "plan changed",
+  plan_delete: "plan deleted",
+};
 const BETWEEN = { join: "into", separate: "from" }; // the two accounts
 
 function stateOf({ name, state, error, done, total, waits_for: waitsFor }) {
@@ -18,7 +27,7 @@ function stateOf({ name, state, error, done, total, waits_for: waitsFor }) {
 
 const rowOf = (one) => [
   moment(one.requested_at, time(one.requested_at, "UTC")),
-  one.kind.replaceAll("_", " "),
+  KINDS[one.kind] ?? one.kind.replaceAll("_", " "),
   [one.metrics.join(", "), one.subject].filter(Boolean).join(": "),
   h("span", { class: "row" }, one.accounts.map((account, place) => [place > 0 && BETWEEN[one.kind], link(["operations"], account, { account })])),
   one.key ? link(["operations"], one.key, { key: one.key }) : "–",

@@ -8,6 +8,9 @@ const SECTIONS_AT_ONCE = 2;
 const RENEWED_MS = 10_000;
 const SHARE = 20; // a section that took long to read is read again after so many times as long
 
+/** The attributes of a field for an amount in units. */
+export const AMOUNT = { required: true, inputmode: "decimal", pattern: "\\d+(\\.\\d+)?", title: "A number such as 1000 or 2.5" };
+
 const loading = new Set();
 const waiting = []; // the first readings of sections, from the top down
 let busy = 0;
@@ -176,15 +179,35 @@ export function sure(text, work) {
   return first;
 }
 
+/** Returns a field with its label. With the attribute `options` the field is a choice, and `value` is the chosen option. */
+export function input(name, label, { options: choices, ...attributes } = {}) {
+  if (attributes.type === "checkbox") return h("label", { class: "check" }, h("input", { name, ...attributes }), label);
+  return h("label", {}, label, choices ? h("select", { name, ...attributes, value: undefined }, options(choices, attributes.value)) : h("input", { name, autocomplete: "off", ...attributes }));
+}
+
+/** Returns fields that stand side by side under a title. */
+export const group = (title, ...fields) => h("fieldset", { class: "group" }, h("legend", {}, title), fields);
+
+/**
+ * Returns fields that a form shows and submits only while a test passes.
+ * @param {(valueOf: (name: string) => string|boolean) => boolean} test gets a function that reads the form's other fields
+ */
+export const shownIf = (test, ...fields) => Object.assign(h("fieldset", { class: "part" }, fields), { test });
+
+function showParts({ elements }) {
+  const valueOf = (name) => elements.namedItem(name)?.[elements.namedItem(name).type === "checkbox" ? "checked" : "value"];
+  for (const part of elements) if (part.test) part.hidden = part.disabled = !part.test(valueOf);
+}
+
 /**
  * Returns a form.
- * @param {Array<[string, string, object]>} fields by name the label and the input's attributes; with `options` the field is a choice
+ * @param {Array<[string, string, object]>} fields the arguments of `input`
  * @param {string} text of the button
  * @param {(values: object) => Promise<void>} work gets the values by name
  */
 export function form(fields, text, work, ...more) {
   const said = h("p", { class: "bad", role: "alert" });
-  return h("form", { class: "fields", submit: async (event) => {
+  const made = h("form", { class: "fields", input: () => showParts(made), submit: async (event) => {
     event.preventDefault();
     const values = Object.fromEntries(new FormData(event.target));
     try {
@@ -194,21 +217,22 @@ export function form(fields, text, work, ...more) {
       said.replaceChildren(error.message);
     }
   } },
-  fields.map(([name, label, { options: choices, ...attributes } = {}]) =>
-    h("label", {}, label, choices ? h("select", { name, ...attributes }, options(choices)) : h("input", { name, autocomplete: "off", ...attributes }))),
-  more, h("button", {}, text), said);
+  fields.map((one) => input(...one)), more, h("button", {}, text), said);
+  showParts(made);
+  return made;
 }
 
 /**
  * Returns a form that says what it will do, asks once, and can take it back.
- * @param {(values: object) => Promise<{says: string, work: Function, done: Function, undo: Function}>} plan `done` returns the words for the
- *   result of `work`; without `undo` the question says that the change is for good
+ * @param {(values: object) => Promise<{says: string, notes: Array, work: Function, done: Function, undo: Function, isFinal: boolean}>} plan
+ *   `notes` are listed under the question. `done` returns the words for the result of `work`. `isFinal` says that the change is for
+ *   good, which is the default without `undo`.
  */
 export function asking(fields, text, plan, ...more) {
   const place = h("div", { role: "status" });
   const made = form(fields, text, async (values) => {
     place.replaceChildren();
-    const { says, work, done = () => "It is done. ", undo } = await plan(values);
+    const { says, notes = [], work, done = () => "It is done. ", undo, isFinal = !undo } = await plan(values);
     const yes = act(`Yes, ${text.toLowerCase()}`, async () => {
       const result = await work();
       const back = undo && sure("Undo it", async () => {
@@ -218,7 +242,8 @@ export function asking(fields, text, plan, ...more) {
       place.replaceChildren(h("p", {}, done(result), back));
       back?.focus();
     }, text);
-    place.replaceChildren(h("div", { class: "question" }, h("p", {}, says, !undo && " This can't be undone."), yes));
+    const listed = notes.filter(Boolean).map((one) => h("li", {}, one));
+    place.replaceChildren(h("div", { class: "question" }, h("p", {}, says, isFinal && " This can't be undone."), listed.length > 0 && h("ul", { class: "notes" }, listed), yes));
     yes.focus();
   }, more, h("p", { class: "soft" }, "You will see what changes before you confirm."));
   made.addEventListener("input", () => place.querySelector(".question")?.remove()); // the question was about other values
@@ -232,3 +257,9 @@ export function folded(title, make) {
   const toggle = async ({ target }) => place.replaceChildren(target.open ? await make().catch((error) => h("p", { class: "soft" }, error.message)) : "");
   return h("details", { class: "action", toggle }, h("summary", {}, title), place);
 }
+
+/** Returns a button for a table's row that opens a form in `place`. The place is outside the table, whose rows are replaced when they change. */
+export const opening = (text, place, title, make) => h("button", { type: "button", click: () => {
+  place.replaceChildren(h("h3", {}, title, " ", h("button", { type: "button", click: () => place.replaceChildren() }, "Close")), make());
+  place.querySelector("input, select").focus();
+} }, text);

@@ -4,7 +4,7 @@ import { ask } from "./api.js";
 import { h, link, moment, table } from "./elements.js";
 import { many, number, time } from "./format.js";
 import { act, asking, changing, folded, live, sure } from "./parts.js";
-import { codesOf, some } from "./plans.js";
+import { codesOf, some } from "./definitions.js";
 
 /** The kinds of unreported usage, and what people can do about each. The first kind includes the next two. */
 const BACKLOGS = [

@@ -23,12 +23,13 @@ from tallymark import (
     Feature,
     InvalidRequestError,
     Period,
+    Plan,
+    Rollover,
 )
 from tallymark_node import output
 from tallymark_node.cli.demo import git_history, made_up_usage
 from tallymark_node.cli.demo.made_up_usage import ACCOUNTS, CALLS, DAY_NS, SEATS, TOKENS
 from tallymark_node.cli.demo.server import Outcome, ServerOptions, bar, serve, show_alerts
-from tallymark_protocol.model import Limit
 from tallymark_protocol.periods.boundaries import month_of
 from tallymark_protocol.periods.zones import UTC
 from tallymark_runtime.system.clock import RealClock
@@ -50,6 +51,17 @@ class DemoPlan(msgspec.Struct, frozen=True):
 SCALE, PRO, FREE = DemoPlan("scale", 2_000_000), DemoPlan("pro", 1_000_000), DemoPlan("free", 400_000)
 # The paying accounts. Their limits are soft; the other accounts have the free plan, whose limit is hard.
 PAID: Final = dict.fromkeys(ACCOUNTS[:2], SCALE) | dict.fromkeys(ACCOUNTS[2:6], PRO)
+_PLANS: Final = [
+    Plan(FREE.name, {FEATURE: Allowance(FREE.tokens)}, name="Free", default=True),
+    Plan(PRO.name, {FEATURE: Allowance(PRO.tokens, limit="soft")}, name="Pro"),
+    Plan(
+        SCALE.name,
+        {FEATURE: Allowance(SCALE.tokens, limit="soft", rollover=Rollover(max=SCALE.tokens, months=2))},
+        name="Scale",
+    ),
+    Plan("extra_tokens", {FEATURE: Allowance(250_000, per_seat=True)}, name="Extra tokens", kind="add_on"),
+    Plan("token_pack", {FEATURE: Allowance(500_000, every=None)}, name="Token pack", kind="pack"),
+]
 
 
 async def run(options: ServerOptions, stop: asyncio.Event, report: Callable[[str], None]) -> int:
@@ -139,22 +151,15 @@ async def _ingest(client: AsyncClient, events: list[Event]) -> None:
 
 
 async def _create_plans(client: AsyncClient, start_ns: int) -> None:
-    feature = Feature(
-        FEATURE,
-        [Draw(TOKENS)],
-        default=Allowance(FREE.tokens, "month"),
-        alert_at_percent=[80, 100],
-        description=_DESCRIPTION,
-    )
+    feature = Feature(FEATURE, [Draw(TOKENS)], alert_at_percent=[80, 100], description=_DESCRIPTION)
     with contextlib.suppress(AlreadyExistsError):
         await client.features.create(feature)
-    for account in ACCOUNTS:  # the default allowance holds only from today on
-        plan = PAID.get(account, FREE)
-        limit: Limit = "soft" if account in PAID else "hard"
-        with contextlib.suppress(AlreadyExistsError):  # an earlier run's grant has another start
-            await client.grant(
-                account, FEATURE, plan.tokens, id=plan.name, every="month", starts_at=start_ns, limit=limit
-            )
+    for plan in _PLANS:
+        with contextlib.suppress(AlreadyExistsError):
+            await client.plans.create(plan)
+    for account in ACCOUNTS:  # the free accounts too, because the default plan holds only from today on
+        if await client.accounts.billing(account) is None:  # otherwise an earlier run has subscribed it
+            await client.subscribe(account, PAID.get(account, FREE).name, when=start_ns)
 
 
 # --- queries -------------------------------------------------------------------------------------------------

@@ -1,0 +1,102 @@
+// The section that lists, creates and changes metrics, and what the forms of other definitions share with it.
+
+import { allMetrics, ask, forget, may, pathOf } from "./api.js";
+import { link, table } from "./elements.js";
+import { listOf, many, number, wordsOf } from "./format.js";
+import { AMOUNT, asking, changing, folded, live } from "./parts.js";
+import { UNITS, unitOf } from "./usage.js";
+
+const LARGEST = 10_000; // accounts that a preview looks at
+const PERIODS = [["calendar", "a calendar month"], ["30-days", "30 days"], ["day", "a day"], ["year", "a year"], ["lifetime", "all time"]];
+
+/** Deletes a new definition, unless a metric has events that would go with it. */
+export async function deleteUnused(path, metric, what) {
+  const { count } = await ask("/v1/usage", { metric, period: "all", limit: "0" });
+  if (count) throw new Error(`${many(count, what)} would be lost: delete it from the command line instead`);
+  await changing("DELETE", path);
+}
+
+/** Returns in words how many accounts have at least a total in a period. */
+export async function reaching(metric, period, total) {
+  const { rows, accounts } = await ask("/v1/usage", { metric, period, limit: LARGEST });
+  const count = rows.filter((row) => Number(row.total) >= total).length;
+  return `${count === LARGEST ? "at least " : ""}${number(count)} of ${many(accounts, "account")}`;
+}
+
+const newMetric = () => asking([
+  ["code", "Code", { required: true, placeholder: "tokens" }],
+  ["aggregation", "Aggregation", { options: Object.entries(UNITS).map(([name, text]) => [name, `${name}: ${text}`]) }],
+  ["unit", "Unit of time, for time_sum", { options: ["hour", "second", "minute", "day", "calendar_day", "calendar_month"] }],
+  ["decimals", "Decimals of values", { type: "number", min: 0, max: 9, placeholder: "none" }],
+  ["dimensions", "Dimensions, comma-separated", { placeholder: "region, model" }],
+  ["period", "A billing period is", { options: PERIODS }],
+  ["zone", "Time zone", { required: true, value: "UTC" }],
+], "Create the metric", async ({ code, aggregation, unit, decimals, dimensions, period, zone }) => {
+  forget();
+  if ((await allMetrics()).some((one) => one.code === code)) throw new Error(`there is a metric ${code} already`);
+  const keys = listOf(dimensions);
+  const metric = { code, aggregation, period, time_zone: zone, dimensions: keys.map((key) => ({ key })), decimals: decimals ? Number(decimals) : null, time_unit: aggregation === "time_sum" ? unit : undefined };
+  return {
+    says: `${code} tracks each account's ${unitOf(metric)} in ${wordsOf(PERIODS, period)} (${zone}), by ${many(keys.length, "dimension")}. Its aggregation, period and zone can't change later.`,
+    work: () => changing("POST", "/v1/metrics", metric),
+    undo: () => deleteUnused(pathOf("metrics", code), code, "event"),
+  };
+});
+
+const newThreshold = (codes) => asking([["code", "Metric", { options: codes }], ["name", "Name", { required: true, placeholder: "budget" }], ["value", "At a total of", AMOUNT]],
+  "Add the threshold", async ({ code, name, value }) => {
+    if ((await ask(pathOf("metrics", code))).thresholds.some((one) => one.code === name)) throw new Error(`${code} has or had a threshold ${name}: choose another name`);
+    const change = async (changed) => {
+      const metric = await ask(pathOf("metrics", code));
+      await changing("PUT", pathOf("metrics", code), { ...metric, thresholds: changed(metric.thresholds) });
+    };
+    return {
+      says: `An alert is raised when an account's ${code} reaches ${number(value)}. Already reached in the current billing period: ${await reaching(code, "current", Number(value))}.`,
+      work: () => change((known) => [...known, { code: name, value }]),
+      undo: () => change((known) => known.map((one) => (one.code === name ? { ...one, retired: true } : one))),
+    };
+  });
+
+/** Returns the form that changes a metric's description, and has its billing periods sealed. */
+const changedMetric = (codes) => asking([
+  ["code", "Metric", { options: codes }],
+  ["description", "Description", { placeholder: "unchanged" }],
+  ["days", "Grace period in days, after which a billing period is sealed", { type: "number", min: 0, placeholder: "unchanged" }],
+], "Change the metric", async ({ code, description, days }) => {
+  if (!description && !days) throw new Error("fill in a description, or a number of days");
+  const path = pathOf("metrics", code);
+  const [known, { count, accounts }] = await Promise.all([ask(path), ask("/v1/usage", { metric: code, period: "all", limit: "0" })]);
+  if (days && known.grace_seconds !== null) throw new Error(`the periods of ${code} are sealed ${many(known.grace_seconds / 86_400, "day")} after their end, and that can't be changed`);
+  const set = async (fields) => changing("PUT", path, { ...await ask(path), ...fields });
+  const sealing = `Each billing period of ${code}, including past ones, is sealed ${many(days, "day")} after its end: its late events are refused, and its corrections become adjustments. The metric has ${many(count, "event")} of ${many(accounts, "account")}.`;
+  return {
+    says: [description && `The description of ${code} becomes “${description}”.`, days && sealing].filter(Boolean).join(" "),
+    work: () => set({ ...(description && { description }), ...(days && { grace_seconds: days * 86_400 }) }),
+    undo: days ? undefined : () => set({ description: known.description }),
+  };
+});
+
+async function metricList() {
+  const rows = (await allMetrics()).map((one) => [link(["metrics", one.code], one.code), [one.aggregation, one.time_unit].filter(Boolean).join(" in "), `${wordsOf(PERIODS, one.period)}, ${one.time_zone}`,
+    one.dimensions.map(({ key }) => key).join(", "), one.thresholds.filter((mark) => !mark.retired).map((mark) => `${mark.code} at ${number(mark.value)}`).join(", ")]);
+  return [table([["metric", false], ["aggregation", false], ["billing period", false, false, true], ["dimensions", false, false, true], ["thresholds", false]], rows, "No metrics yet. A metric says how events become a total.")];
+}
+
+/** Returns some definitions. Without any it raises an error that names the missing kind. */
+export function some(found, kind) {
+  if (!found.length) throw new Error(`Create ${kind} first.`);
+  return found;
+}
+
+/** Returns the codes of the metrics with one of some aggregations. */
+export const codesOf = async (aggregations = Object.keys(UNITS)) => (await allMetrics()).filter((one) => aggregations.includes(one.aggregation)).map(({ code }) => code);
+
+/** Returns the section with the metrics, and the forms that the key may use. */
+export async function metricSection() {
+  const section = live("Metrics", metricList, { class: "wide" });
+  if (await may("POST", "/v1/metrics")) {
+    section.append(folded("New metric", async () => newMetric()), folded("Change a metric", async () => changedMetric(some(await codesOf(), "a metric"))),
+      folded("New threshold", async () => newThreshold(some(await codesOf(), "a metric"))));
+  }
+  return section;
+}

@@ -1,0 +1,82 @@
+// The section with an account's grants, and the forms that make, change and end them.
+
+import { ask, ifForbidden, may } from "./api.js";
+import { limitFields } from "./editors.js";
+import { badge, h, table } from "./elements.js";
+import { day, midnight, number, sum } from "./format.js";
+import { grantsOf, subscriptionsOf } from "./holdings.js";
+import { AMOUNT, asking, changing, folded, live, opening, sure } from "./parts.js";
+import { EVERY, amountOf, conditionsOf, differences, termsOf } from "./terms.js";
+
+const BADGES = { scheduled: "plain", ended: "plain" };
+
+/** Ends a grant now, by the server's clock. */
+async function end({ account, feature, id }) {
+  await changing("PUT", "/v1/grants", { account, feature, id, expires_at: (await ask("/v1/entitlements", { account, feature })).as_of });
+}
+
+/** Returns the question about a new grant: what the account has, and whether the grant adds to that or replaces it. */
+async function effectOf(account, feature, terms) {
+  const [{ left }, grants, subscriptions] = await Promise.all([
+    ask("/v1/entitlements", { account, feature: feature.code }), grantsOf(account, [feature]), subscriptionsOf(account).catch(ifForbidden([])),
+  ]);
+  const active = grants.filter(({ state }) => state === "active");
+  const including = subscriptions.filter((one) => one.state !== "scheduled" && Object.hasOwn(one.allowances, feature.code));
+  const [plans, defaultPlan] = [including.filter(({ state }) => state !== "default"), including.find(({ state }) => state === "default")];
+  const recurring = active.filter((one) => one.every);
+  // The first recurring grant takes the place of the default allowance, unless a base plan has done so.
+  const isReplacing = terms.every && (defaultPlan || feature.default) && !recurring.length && !plans.some(({ kind }) => kind === "base");
+  const kept = isReplacing ? [...active.map((one) => one.left), ...plans.map(() => null)] : [left]; // null: unlimited or unknown
+  const then = !kept.includes(null) && sum([...kept, terms.amount]);
+  const instead = isReplacing ? `, instead of ${defaultPlan ? `the allowance of the default plan ${defaultPlan.plan}` : "the feature's default"}` : "";
+  return {
+    says: `${account} gets ${termsOf(terms)}, of ${feature.code}${instead}. It has ${left === null ? "no limit" : `${number(left)} left`} now${then ? `, and up to ${number(then)} afterwards` : ""}.`,
+    notes: !terms.every ? [] : [
+      ...plans.map((one) => `This is not an upgrade: it adds to the ${amountOf(one.allowances[feature.code])} of the plan ${one.plan}. To replace that amount, change the subscription.`),
+      ...recurring.map((one) => `This is not an upgrade: it adds to the grant of ${amountOf(one)}. To replace that amount, change that grant.`),
+    ],
+  };
+}
+
+const grantForm = (account, features, zoneOf) => asking([
+  ["feature", "Feature", { options: features.map(({ code }) => code) }], ["amount", "Amount", AMOUNT], ["every", "Given", { options: EVERY, value: "" }], ["expires", "Expires on, if ever", { type: "date" }],
+], "Grant the amount", async ({ feature, amount, every, limit, max_overage: most, expires }) => {
+  const grant = { account, feature, id: `screens ${new Date().toISOString()}` };
+  const terms = { amount, every: every || null, limit, max_overage: most || null, expires_at: expires ? midnight(expires, zoneOf(feature)) : null };
+  const { says, notes } = await effectOf(account, features.find(({ code }) => code === feature), terms);
+  return { says, notes: [...notes, expires && `The grant expires on ${expires}.`], work: () => changing("POST", "/v1/grants", { ...grant, ...terms }), undo: () => end(grant) };
+}, limitFields(""));
+
+function changeForm(account, { feature, id, ...opened }, zone) {
+  const dayOf = ({ expires_at: instant }) => (instant ? day(instant, zone) : "");
+  const inWords = (grant) => new Map([["Terms", termsOf(grant)], ["Expires", dayOf(grant) || "never"]]);
+  const put = ({ amount, limit, max_overage, expires_at }) => changing("PUT", "/v1/grants", { account, feature, id, amount, limit, max_overage, expires_at });
+  return asking([
+    ["amount", "Amount", { ...AMOUNT, value: opened.amount, ...(opened.amount === null && { required: false, placeholder: "no limit" }) }],
+    ["expires", "Expires on, if ever", { type: "date", value: dayOf(opened) }],
+  ], "Change the grant", async ({ amount, limit, max_overage: most, expires }) => {
+    const known = (await ask("/v1/grants", { account, feature })).grants.find((one) => one.id === id);
+    const expiry = expires === dayOf(known) ? known.expires_at : expires ? midnight(expires, zone) : null;
+    const wanted = { ...known, amount: amount || null, limit, max_overage: most || null, expires_at: expiry };
+    const notes = differences(inWords(known), inWords(wanted));
+    if (!notes.length) throw new Error("the form has no changes");
+    return { says: `The grant of ${feature} changes now. The ${number(known.used)} that it has covered stay covered.`, notes, work: () => put(wanted), undo: () => put(known) };
+  }, limitFields("", opened));
+}
+
+/** Returns the section with an account's grants, and the forms that the key may use. */
+export async function grantSection(account, features, billing) {
+  const [mayChange, place] = [await may("POST", "/v1/grants"), h("div", { class: "opened" })];
+  const zoneOf = (feature) => billing.time_zone ?? features.find(({ code }) => code === feature).time_zone;
+  const actions = (one) => mayChange && one.id !== null && one.state !== "ended" && h("span", { class: "row" },
+    opening("Change", place, `Change the grant ${one.id}`, () => changeForm(account, one, zoneOf(one.feature))), sure("End", () => end({ account, ...one })));
+  const section = live("Grants", async () => {
+    const grants = (await grantsOf(account, features)).reverse().sort((one, other) => (one.state === "ended") - (other.state === "ended"));
+    const rows = grants.map((one) => [h("span", {}, one.feature, h("small", { class: "id" }, one.id)), h("span", {}, amountOf(one), h("small", {}, conditionsOf(one))),
+      h("span", {}, badge(one.state, BADGES[one.state]), h("small", {}, `from ${day(one.starts_at, zoneOf(one.feature))}`, one.expires_at && ` to ${day(one.expires_at, zoneOf(one.feature))}`)),
+      one.used, one.left ?? "no limit", actions(one)]);
+    return table([["grant", false], ["amount", false], ["state", false], ["used", "mixed"], ["left", "mixed"], ["", false]], rows, "No grants. A grant gives credits or an allowance apart from a plan.");
+  }, { class: "wide" });
+  if (mayChange) section.append(place, folded("New grant", async () => grantForm(account, features, zoneOf)));
+  return section;
+}

@@ -1,0 +1,149 @@
+// The section with an account's subscriptions and its billing day, and the forms that change them.
+
+import { allPlans, ask, ifForbidden, may, versionsOf } from "./api.js";
+import { some } from "./definitions.js";
+import { allowancesEditor } from "./editors.js";
+import { badge, h, link, table } from "./elements.js";
+import { day, dayInWords, many, midnight, wordsOf } from "./format.js";
+import { grantsOf, subscriptionsOf } from "./holdings.js";
+import { asking, changing, folded, group, input, live, opening, shownIf, sure } from "./parts.js";
+import { allowanceChanges, amountOf, conditionsOf, planInWords, scheduleOf, termsOf } from "./terms.js";
+
+const STRIPE = "stripe"; // the source of the subscriptions that follow Stripe
+const BADGES = { trial: "warn", scheduled: "plain", default: "plain" };
+const WHEN = [["now", "now"], ["month_end", "at the month's end"], ["date", "on a date"]];
+const FIRST_MONTH = [["whole", "the whole new allowance"], ["prorated", "a prorated allowance"], ["new", "a new month from now"]];
+const AFTER_TRIAL = [["end", "return to the former plan"], ["continue", "stay on this plan"]];
+
+/** Returns the badges with a subscription's state, and with the system that manages it. */
+export const stateOf = ({ state, source }) => h("span", { class: "row" }, badge(state, BADGES[state]), source && badge(`managed by ${source === STRIPE ? "Stripe" : source}`, "plain"));
+
+const billingOf = (account) => ask("/v1/billing", { account });
+const timeIn = (billing) => (instant) => dayInWords(instant, billing.time_zone ?? "UTC");
+const ofStripe = (subscription) => subscription?.source === STRIPE && "Stripe manages this subscription. Change it in Stripe: the next comparison with Stripe may undo a change made here.";
+
+/** Returns the fields that say when a change takes effect. `usual` names the server's default. */
+const whenFields = (usual) => [input("when", "When", { options: [["", usual], ...WHEN] }), shownIf((valueOf) => valueOf("when") === "date", input("date", "Date", { type: "date", required: true }))];
+const whenOf = ({ when, date }, zone) => (date ? midnight(date, zone) : when || undefined);
+const whenInWords = ({ when, date }) => (date ? `on ${date}` : wordsOf(WHEN, when));
+
+/** Returns the subscription that a plan would replace, for the preview. */
+const replacedBy = (plan, subscriptions) => subscriptions.find((one) => one.plan === plan.code || (one.kind === plan.kind && one.group === plan.group && (plan.kind === "base" || plan.group)));
+
+/** Returns the request that a filled form stands for. */
+const subscribeRequest = (account, values, zone) => ({
+  account,
+  plan: values.plan,
+  quantity: values.quantity ? Number(values.quantity) : undefined,
+  when: whenOf(values, zone),
+  first_month: values.first_month,
+  trial_days: values.trial_days ? Number(values.trial_days) : undefined,
+  after_trial: values.after_trial,
+  ends_at: values.ends ? midnight(values.ends, zone) : undefined,
+  version: values.version ? Number(values.version) : undefined,
+  time_zone: values.time_zone,
+});
+
+async function subscribeForm(account, features) {
+  const [plans, present, { day: hasDay }] = await Promise.all([allPlans(), subscriptionsOf(account), billingOf(account)]);
+  const choices = some(plans.filter(({ kind }) => kind !== "pack"), "a plan").map(({ code, name, kind }) => [code, `${name ? `${name} (${code})` : code}${kind === "add_on" ? ", an add-on" : ""}`]);
+  const exceptions = allowancesEditor(features, present[0]?.overrides ?? {}, "as in the plan");
+  return asking([], "Subscribe", async (values) => {
+    const [versions, subscriptions, billing, grants] = await Promise.all([versionsOf(values.plan), subscriptionsOf(account), billingOf(account), grantsOf(account, features)]);
+    const request = { ...subscribeRequest(account, values, billing.time_zone ?? values.time_zone ?? "UTC"), overrides: values.has_exceptions && exceptions.read(values) };
+    const old = replacedBy(versions.at(-1), subscriptions);
+    const staying = old?.plan === values.plan ? old : undefined;
+    const version = request.version ?? (staying ?? versions.at(-1)).version;
+    const plan = versions.find((one) => one.version === version);
+    if (!plan) throw new Error(`${values.plan} has no version ${version}`);
+    const mayWait = old && !old.trial_ends_at && !request.trial_days && values.first_month === "whole";
+    const recurring = grants.filter((one) => one.every && one.state !== "ended" && Object.hasOwn(plan.features, one.feature));
+    return {
+      says: [`${account} gets ${planInWords({ plan: plan.code, version, quantity: request.quantity ?? old?.quantity })}${old ? `, instead of ${planInWords(old)}` : ""}.`,
+        `The change takes effect ${values.when ? whenInWords(values) : mayWait ? "now, or at the month's end if it is a downgrade" : "now"}.`].join(" "),
+      notes: [
+        ...allowanceChanges(old?.allowances, { ...plan.features, ...request.overrides ?? staying?.overrides }),
+        `For the month of the change, the account gets ${wordsOf(FIRST_MONTH, values.first_month)}.`,
+        request.trial_days && `After a trial of ${many(request.trial_days, "day")}, it will ${wordsOf(AFTER_TRIAL, values.after_trial)}.`,
+        values.ends && `The subscription ends on ${values.ends}.`,
+        !billing.day && "The account has no billing day, so its months start with the subscription.",
+        old?.next && `This replaces what is scheduled: ${scheduleOf(old, timeIn(billing))}`,
+        ...recurring.map((one) => `Its grant of ${termsOf(one)}, of ${one.feature} stays, and adds to the plan.`),
+        ofStripe(old),
+      ],
+      work: async () => [await changing("POST", "/v1/subscriptions", request), await billingOf(account)],
+      done: ([made, since]) => `${account} ${made.state === "scheduled" ? "will be" : "is"} on ${planInWords(made)}. ${scheduleOf(made, timeIn(since))}`,
+      isFinal: false,
+    };
+  },
+  group("Subscription",
+    input("plan", "Plan", { options: choices, value: present[0]?.plan }),
+    input("quantity", "Quantity: seats or add-ons", { type: "number", min: 1, placeholder: "unchanged, or 1" }),
+    whenFields("now, unless a downgrade"),
+    input("first_month", "In the month of the change", { options: FIRST_MONTH }),
+    input("trial_days", "Days of trial", { type: "number", min: 1, placeholder: "none" }),
+    shownIf((valueOf) => valueOf("trial_days"), input("after_trial", "After the trial", { options: AFTER_TRIAL })),
+    input("ends", "Ends on, if ever", { type: "date" }),
+    input("version", "Version", { type: "number", min: 1, placeholder: "unchanged, or current" }),
+    !hasDay && input("time_zone", "Time zone of its months", { required: true, value: "UTC" }),
+    input("has_exceptions", "Set exceptions for this account", { type: "checkbox" })),
+  shownIf((valueOf) => valueOf("has_exceptions"), exceptions.fields));
+}
+
+const cancelForm = (account, subscription, billing) => asking([], "Cancel the subscription", async (values) => ({
+  says: `The subscription of ${account} to ${subscription.plan} ends ${values.when ? whenInWords(values) : "at the end of its month, or of its trial"}. The account's grants stay.`,
+  notes: [ofStripe(subscription)],
+  work: () => changing("POST", "/v1/subscriptions/cancel", { account, plan: subscription.plan, when: whenOf(values, billing.time_zone ?? "UTC") }),
+  isFinal: false,
+}), whenFields("at the end of the month or trial"));
+
+async function withdraw(account, known) {
+  const { subscriptions } = await changing("POST", "/v1/subscriptions/withdraw", { account, plan: known.plan });
+  const scheduled = ({ plan, state, next, ends_at: end }) => JSON.stringify([plan, state, next, end]);
+  if (subscriptions.some((one) => scheduled(one) === scheduled(known))) throw new Error("the end of a trial and a migration can't be withdrawn");
+}
+
+async function billingForm(account) {
+  const known = await billingOf(account);
+  return asking([
+    ["day", "Day of the month", { type: "number", min: 1, max: 31, required: true, value: known.next_day }],
+    ["zone", "Time zone", { required: true, value: known.next_time_zone ?? "UTC" }],
+    ...(known.day ? [] : [["since", "Since, if earlier than today", { type: "date" }]]),
+  ], "Set the billing day", async ({ day: chosen, zone, since }) => {
+    const billing = await billingOf(account);
+    const start = billing.day ? `when its current month ends, on ${timeIn(billing)(billing.period.end)}` : since ? `from ${since}` : "immediately";
+    return {
+      says: `The billing months of ${account} start on day ${chosen}, ${zone}. This takes effect ${start}.`,
+      work: () => changing("PUT", "/v1/billing", { account, day: Number(chosen), time_zone: zone, since: since || undefined }),
+      isFinal: !billing.day,
+    };
+  });
+}
+
+function billingInWords(billing) {
+  if (!billing.day) return "The account has no billing day, so it is billed by calendar month.";
+  const isChanged = billing.next_day !== billing.day || billing.next_time_zone !== billing.time_zone;
+  return `Billing months start on day ${billing.day}, ${billing.time_zone}${isChanged ? `; after this month on day ${billing.next_day}, ${billing.next_time_zone}` : ""}. This month ends on ${timeIn(billing)(billing.period.end)}.`;
+}
+
+const included = ({ allowances, overrides }) => h("div", {}, Object.entries(allowances).map(([code, one]) =>
+  h("div", {}, `${code}: ${amountOf(one)} `, Object.hasOwn(overrides, code) && badge("exception", "warn"), h("small", {}, conditionsOf(one)))));
+
+/** Returns the section with an account's subscriptions and billing day, and the forms that the key may use. */
+export async function subscriptionSection(account, features) {
+  const [mayChange, place] = [await may("POST", "/v1/subscriptions", { account, plan: "" }), h("div", { class: "opened" })];
+  const section = live("Subscriptions", async () => {
+    const [subscriptions, billing] = await Promise.all([subscriptionsOf(account).catch(ifForbidden(null)), billingOf(account)]);
+    const actions = (one) => mayChange && one.state !== "default" && h("span", { class: "row" },
+      (one.next || one.state === "scheduled") && sure("Withdraw the change", () => withdraw(account, one)),
+      opening("Cancel", place, `Cancel ${one.plan}`, () => cancelForm(account, one, billing)));
+    const rows = (subscriptions ?? []).map((one) => [
+      h("span", {}, link(["plans", one.plan], one.plan), [one.kind === "add_on" && "add-on", `version ${one.version}`, `quantity ${one.quantity}`].map((text) => text && h("small", {}, text))),
+      h("span", {}, stateOf(one), one.state !== "scheduled" && h("small", {}, `since ${day(one.started_at, billing.time_zone ?? "UTC")}`)),
+      included(one), scheduleOf(one, timeIn(billing)) || "–", actions(one)]);
+    return [table([["plan", false], ["state", false], ["includes", false], ["scheduled", false], ["", false]], rows, subscriptions ? "No subscriptions." : "The key doesn't cover subscriptions."),
+      h("p", { class: "row tools soft" }, billingInWords(billing))];
+  }, { class: "wide" });
+  if (mayChange) section.append(place, folded("Subscribe, upgrade or downgrade", () => subscribeForm(account, features)), folded("Billing day", () => billingForm(account)));
+  return section;
+}

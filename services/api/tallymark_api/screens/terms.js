@@ -1,0 +1,47 @@
+// Describes allowances and subscriptions in words, for the screens and the customer page.
+
+import { many, number, wordsOf } from "./format.js";
+
+export const EVERY = [["month", "each month"], ["day", "each day"], ["year", "each year"], ["", "once"]];
+
+/** Returns how much an allowance or a grant includes, and how often. */
+export const amountOf = ({ amount, every, per_seat: isPerSeat }) => (amount === null ? "no limit" : `${number(amount)}${isPerSeat ? " per seat" : ""} ${wordsOf(EVERY, every)}`);
+
+/** Returns the limit and the rollover of an allowance or a grant; nothing if it is unlimited. */
+export function conditionsOf({ amount, limit = "hard", max_overage: most, rollover }) {
+  const carried = rollover && `, rolls over${rollover.max ? ` up to ${number(rollover.max)}` : ""}${rollover.months ? ` for ${many(rollover.months, "month")}` : ""}`;
+  return amount === null ? "" : `${limit} limit${most ? ` with up to ${number(most)} over` : ""}${carried || ""}`;
+}
+
+/** Returns all terms of an allowance or a grant. */
+export const termsOf = (allowance) => (allowance ? [amountOf(allowance), conditionsOf(allowance)].filter(Boolean).join(", ") : "not included");
+
+/**
+ * Returns a line for each entry that differs.
+ * @param {Map<string, string>|undefined} before the words by name; none: every entry is listed
+ * @param {string} missing the words for an entry that one side lacks
+ */
+export function differences(before, after, missing = "none") {
+  const names = [...new Set([...after.keys(), ...before?.keys() ?? []])].filter((name) => before?.get(name) !== after.get(name));
+  return names.map((name) => `${name}: ${before ? `${before.get(name) ?? missing} → ` : ""}${after.get(name) ?? missing}`);
+}
+
+const byFeature = (allowances) => allowances && new Map(Object.entries(allowances).map(([code, one]) => [code, termsOf(one)]));
+
+/** Returns a line for each feature whose allowance differs. */
+export const allowanceChanges = (before, after) => differences(byFeature(before), byFeature(after), termsOf(null));
+
+/** Returns the plan, the version and the quantity of a subscription or of a bill's line. */
+export const planInWords = ({ plan, version, quantity }) => `${plan}${quantity > 1 ? ` × ${number(quantity)}` : ""}, version ${version}`;
+
+/** Returns the sentences about a subscription's start, its trial and its next change. `timeOf` says an instant. */
+export function scheduleOf({ plan, version, quantity, state, started_at: start, trial_ends_at: trialEnd, ends_at: end, next }, timeOf) {
+  const isChange = next?.plan && (next.plan !== plan || next.version !== version || next.quantity !== quantity);
+  const isTrialOnly = end && end === trialEnd;
+  return [
+    state === "scheduled" && `Starts on ${timeOf(start)}.`,
+    trialEnd && `${isTrialOnly ? "Ends with the trial" : "The trial ends"} on ${timeOf(trialEnd)}.`,
+    isChange && `Changes to ${planInWords(next)}, on ${timeOf(next.at)}.`,
+    end && !isTrialOnly && !(isChange && next.at === end) && `Ends on ${timeOf(end)}.`,
+  ].filter(Boolean).join(" ");
+}

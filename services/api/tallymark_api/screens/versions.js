@@ -1,0 +1,107 @@
+// The forms that create, change and delete a plan, and migrate its subscribers. The server checks each preview.
+
+import { allPlans, ask, pathOf, versionsOf } from "./api.js";
+import { allowancesEditor } from "./editors.js";
+import { address } from "./elements.js";
+import { listOf, many } from "./format.js";
+import { asking, changing, group, input, shownIf } from "./parts.js";
+import { allowanceChanges, differences, termsOf } from "./terms.js";
+
+export const KINDS = [["base", "base plan"], ["add_on", "add-on"], ["pack", "credit pack"]];
+const WHEN = [["", "now, but a smaller allowance at the month's end"], ["now", "now"], ["month_end", "at the end of each account's month"]];
+
+/** Returns the number of subscribers of each plan's versions, as a function of the plan's code. */
+export async function subscriberCounts() {
+  const counts = new Map(Object.entries((await ask("/v1/subscriber-counts")).subscribers));
+  return (code) => counts.get(code) ?? {};
+}
+
+/** Returns the number of accounts in counts by version. */
+export const totalOf = (counts) => Object.values(counts).reduce((all, count) => all + count, 0);
+
+const settingsOf = (plan) => plan && new Map([
+  ["Name", plan.name], ["Description", plan.description], ["Group", plan.group], ["Default for", plan.default && "all accounts without a subscription"],
+  ["Stripe prices", plan.stripe_prices.join(", ")], ["Credits expire after", plan.valid_days && many(plan.valid_days, "day")],
+].filter(([, words]) => words));
+
+/** Returns a line for each difference between two versions of a plan; without `before`, for each setting. */
+export const planChanges = (before, after) => [...allowanceChanges(before?.features, after.features), ...differences(settingsOf(before), settingsOf(after))];
+
+/** Returns the form that creates a plan, or changes the plan `known`. */
+export function planForm(features, known) {
+  const allowances = allowancesEditor(features, known?.features ?? {}, "nothing");
+  const ofKind = (kinds, ...fields) => shownIf((valueOf) => kinds.includes(valueOf("kind")), fields);
+  return asking([], known ? "Change the plan" : "Create the plan", async (values) => {
+    const { code = known.code, kind = known.kind, group: ofGroup = known?.group, name, description, prices, days } = values;
+    const current = (await allPlans()).find((one) => one.code === code);
+    if (current && !known) throw new Error(`there is a plan ${code} already`);
+    if (current?.version !== known?.version) throw new Error(`${code} was changed by another administrator: close the form, and open it again`);
+    const path = pathOf("plans", code);
+    const wanted = {
+      code, kind, group: ofGroup, name, description, default: Boolean(values.default), features: allowances.read(values), stripe_prices: listOf(prices), valid_days: days ? Number(days) : null, version: known?.version,
+    };
+    const [plan, countsOf] = await Promise.all([ask(`${path}/preview`, {}, { method: "POST", document: wanted }), subscriberCounts()]);
+    if (plan.version === known?.version) throw new Error("the form has no changes");
+    const count = totalOf(countsOf(code));
+    const kept = count ? `${many(count, "subscriber")} will keep the old version until you migrate them.` : "It has no subscribers.";
+    const ofDefault = plan.default ? " Accounts without a subscription get it immediately." : known?.default ? " Accounts without a subscription lose its allowances immediately." : "";
+    return {
+      says: `${known ? `${code} gets version ${plan.version}. ${kept}` : `The plan ${code} is created. Its code, kind and group can't change later.`}${ofDefault}`,
+      notes: planChanges(known, plan),
+      work: async () => {
+        const stored = await (known ? changing("PUT", path, wanted) : changing("POST", "/v1/plans", wanted));
+        known &&= stored; // the form stays open for the next change
+      },
+      undo: known ? undefined : () => changing("DELETE", path),
+      isFinal: false,
+    };
+  },
+  group("Plan",
+    !known && input("code", "Code", { required: true, placeholder: "pro" }),
+    input("name", "Name", { value: known?.name }),
+    input("description", "Description", { value: known?.description }),
+    input("kind", "Kind", { options: KINDS, value: known?.kind, disabled: Boolean(known) }),
+    ofKind(["base", "add_on"], input("group", "Group: its plans replace each other", { value: known?.group, disabled: Boolean(known), placeholder: "none" })),
+    ofKind(["pack"], input("days", "Days until the credits expire", { type: "number", min: 1, value: known?.valid_days, placeholder: "never" })),
+    input("prices", "Stripe prices, comma-separated", { value: known?.stripe_prices.join(", ") }),
+    ofKind(["base"], input("default", "The default for accounts without a subscription", { type: "checkbox", checked: known?.default }))),
+  allowances.fields);
+}
+
+const byVersion = (counts, when) => Object.entries(counts).map(([version, count]) => `${many(count, "account")} of version ${version}: ${when}`);
+
+/** Returns the form that moves a plan's subscribers to another version. */
+export async function migrationForm(code) {
+  const versions = (await versionsOf(code)).map(({ version }) => [String(version), `version ${version}`]).reverse();
+  return asking([
+    ["from", "Subscribers of", { options: [["", "every earlier version"], ...versions] }],
+    ["to", "Move to", { options: [["", "the current version"], ...versions] }],
+    ["when", "When", { options: WHEN }],
+  ], "Migrate", async ({ from, to, when }) => {
+    const [path, request] = [`${pathOf("plans", code)}/migrate`, { from_version: from ? Number(from) : null, when: when || null }];
+    const found = await ask(path, {}, { method: "POST", document: { ...request, version: to ? Number(to) : null, preview: true } });
+    if (!found.accounts) throw new Error(`no subscriber is left to migrate to version ${found.version}`);
+    return {
+      says: `${many(found.accounts, "account")} will move to version ${found.version}. Usage, rollover, quantities and exceptions stay.`,
+      notes: [...byVersion(found.at_once, "immediately"), ...byVersion(found.scheduled, "later, mostly at the month's end"),
+        ...found.changes.map((one) => `${one.feature}, from version ${one.from_version}: ${termsOf(one.before)} → ${termsOf(one.after)}`)],
+      work: () => changing("POST", path, { ...request, version: found.version }),
+      done: (result) => `Migrated ${many(totalOf(result.at_once), "account")}, and scheduled ${many(totalOf(result.scheduled), "account")}.`,
+      isFinal: false,
+    };
+  });
+}
+
+/** Returns the form that deletes a plan. */
+export const deletionForm = (code) => asking([], "Delete the plan", async () => {
+  const [plan, countsOf] = await Promise.all([ask(pathOf("plans", code)), subscriberCounts()]);
+  const count = totalOf(countsOf(code));
+  if (count) throw new Error(`${code} has ${many(count, "subscriber")}: cancel their subscriptions, or subscribe them to another plan`);
+  return {
+    says: `${code} is deleted. Earlier bills still name it.${plan.default ? " Accounts without a subscription lose its allowances immediately." : ""}`,
+    work: async () => {
+      await ask(pathOf("plans", code), {}, { method: "DELETE" });
+      location.hash = address(["plans"]);
+    },
+  };
+});
