@@ -5,6 +5,16 @@ from __future__ import annotations
 import msgspec
 
 
+class StripeConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """How an instance follows Stripe."""
+
+    key: str
+    webhook_secret: str
+    url: str
+    keeps_past_due: bool  # whether an account keeps its plan while Stripe retries a payment
+    compare_interval_s: float
+
+
 class ApiConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of an instance."""
 
@@ -17,3 +27,4 @@ class ApiConfig(msgspec.Struct, frozen=True, kw_only=True):
     brand_logo: str = ""  # the path of a picture for that page
     version: str = ""
     waits: bool = False  # whether the HTTP server is loaded only when somebody connects
+    stripe: StripeConfig | None = None  # None: Stripe isn't followed

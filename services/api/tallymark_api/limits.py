@@ -48,4 +48,15 @@ KEPT_SECONDS: Final = 86_400  # for which answers to requests with such a key ar
 KEPT_BYTES_MAX: Final = 32 * 1024  # of an answer, compressed; of a longer one the status is kept
 KEPT_SLOTS: Final = 512  # that have the answers
 KEPT_SLOT_BYTES: Final = 64 * 1024  # of the answers in a slot; the oldest ones go
+SIGNED_AT_ONCE: Final = (
+    64  # requests without a key, which only a signature authenticates; more get the status 429
+)
+STRIPE_EVENT_BYTES_MAX: Final = 256 * 1024  # of a request of Stripe's webhook
+STRIPE_SIGNALS_MAX: Final = (
+    10_000  # Stripe's objects that wait to be fetched; further events get the status 429
+)
+STRIPE_REQUEST_SECONDS: Final = 30.0  # for Stripe to respond
+STRIPE_LISTED_MAX: Final = 500_000  # subscriptions, recent checkouts or recent refunds of a comparison
+STRIPE_CHECKOUT_DAYS: Final = 35  # for which a checkout can be granted, and a lost refund is found
+STRIPE_MISMATCHES_MAX: Final = 500  # differences from Stripe that are listed
 KEY_CLIENTS_MAX = 16  # idle clients that act for a key, each with connections of its own

@@ -36,6 +36,7 @@ from tallymark_api.routes import (
     operations,
     plans,
     senders,
+    stripe,
     subscriptions,
     takes,
     usage,
@@ -73,6 +74,7 @@ ROUTES: Final[list[Route]] = [
     *takes.ROUTES,
     *webhooks.ROUTES,
     *senders.ROUTES,
+    *stripe.ROUTES,
     *keys.ROUTES,
     *cluster.ROUTES,
 ]
@@ -85,4 +87,5 @@ OTHER_ROUTES: Final = [  # of other products, whose clients know them
     *lago_metrics.ROUTES,
     *lago_usage.ROUTES,
     *otlp_routes.ROUTES,
+    stripe.WEBHOOK,
 ]

@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import functools
 import gzip
+import importlib
 import logging
 import math
 import socket
@@ -43,6 +44,7 @@ from tallymark_api.server.executor import Executor
 from tallymark_api.server.idempotency import KeptAnswers
 from tallymark_api.server.origins import Origins
 from tallymark_api.server.validation import CheckedRoute
+from tallymark_api.stripe.follower import StripeFollower
 from tallymark_api.uploads.messages import Way
 from tallymark_api.uploads.worker_pool import FileReaders
 from tallymark_documents.problems import Problem, ProblemError, headers_of, problem, problem_of
@@ -76,6 +78,8 @@ class ApiService:
         self._config = config
         self._guard = guard
         self._clock = clock
+        self._coordinator = coordinator
+        self._stripe: StripeFollower | None = None
         self._origins = Origins(config.hosts, config.origins if guard.access is not None else ())
         self._metrics = MetricCache(coordinator)
         self._connected = asyncio.Event()  # set once there is a gateway
@@ -114,6 +118,11 @@ class ApiService:
         loop = asyncio.get_running_loop()
         await self._metrics.start()
         await self._nodes.start()
+        if (stripe := self._config.stripe) is not None:
+            library = await asyncio.to_thread(importlib.import_module, "tallymark_api.stripe.library")
+            self._stripe = StripeFollower(
+                stripe, library.StripeReader(stripe), self._coordinator, self._clock
+            )
         self._listener = await loop.create_server(
             self._accept, sock=listening, backlog=1024, ssl=self._guard.context
         )
@@ -125,11 +134,17 @@ class ApiService:
         self._is_closing = True
         if self._listener is not None:
             self._listener.close()
+        for connection in self._http.connections:
+            assert isinstance(connection, HttpConnection), "`_accept` makes all connections"
+            if connection.quiet_since < math.inf:  # an idle connection would hold the shutdown up
+                connection.close()
         await self._http.shutdown(timeout=10.0)
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self._readers.close()
+        if self._stripe is not None:
+            await self._stripe.close()
         if self._around is not None:
             assert self._around.key_clients is not None, "`_connect` has made them"
             await self._around.key_clients.close()
@@ -180,7 +195,10 @@ class ApiService:
             RefusedRequests(),
             asyncio.Lock(),
             KeyClients(key_client),
+            self._stripe,
         )
+        if self._stripe is not None:
+            self._stripe.start(client)
         self._connected.set()
 
     async def _surroundings(self) -> ApiContext:

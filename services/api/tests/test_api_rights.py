@@ -302,6 +302,9 @@ RULES = {
         lambda c: c.senders.settle("x", "x", taken=True),
     ),
     "PUT /v1/customers": Rule("m", "", "", {"acme": ""}, lambda c: c.senders.set_customers({"acme": ""})),
+    "GET /v1/stripe": Rule("m", ""),
+    "POST /v1/stripe/compare": Rule("m", ""),
+    "POST /v1/stripe/webhook": Rule("", "", "", {}),  # its signature is checked instead
     "GET /v1/keys": Rule("a", "", "", None, lambda c: c.keys.list()),
     "POST /v1/keys": Rule(
         "a", "", "", {"name": "x", "allow": ["read"]}, lambda c: c.keys.create("x", "read")
@@ -401,7 +404,7 @@ async def created(node):
 def is_covered(key, rule):
     """Return whether a key is enough for a request."""
     has_rights = all(not set(key.rights).isdisjoint(needed) for needed in rule.rights.split("+"))
-    return has_rights and (not key.scope or key.scope in rule.scopes)
+    return not rule.rights or (has_rights and (not key.scope or key.scope in rule.scopes))
 
 
 def over_http(connection, route, rule, key):

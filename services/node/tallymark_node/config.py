@@ -27,6 +27,7 @@ ROLES = ("ingest", "store", "query", "alerts", "api")
 OTHER_VARIABLES = frozenset(
     {
         "TALLYMARK_SERVER",
+        "TALLYMARK_API_URL",
         "TALLYMARK_KEY",
         "TALLYMARK_CA",
         "TALLYMARK_ROLE",
@@ -164,6 +165,19 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     # A PNG, JPEG or SVG file for the top of the customer page.
     api_brand_logo: str = ""
 
+    # --- Stripe
+    # A Stripe key that may read subscriptions, Checkout Sessions, payment intents, charges and refunds. With it, the role `api`
+    # keeps plans and credit packs equal to Stripe's. Empty: off.
+    stripe_key: str = ""
+    # The signing secret of the Stripe webhook that points at `/v1/stripe/webhook`.
+    stripe_webhook_secret: str = ""
+    # While Stripe retries a failed payment, `keep` leaves the account on its plan, and `end` ends the plan until it is paid.
+    stripe_past_due: str = "keep"
+    # The time between two comparisons of all customers, which make up for lost events.
+    stripe_compare_interval_s: float = 3_600.0
+    # The address of Stripe's API, or of `tallymark stripe-stand-in`.
+    stripe_url: str = "https://api.stripe.com"
+
     # --- Alerts
     # Allow webhooks and senders to reach private, loopback and link-local addresses.
     webhook_allow_private: bool = False
@@ -223,10 +237,13 @@ _BOUNDS: dict[str, tuple[float, float]] = {
     "coalesce_ms": (0.0, 10_000.0),
     "webhook_retry_s": (0.001, 3_600.0),
     "sender_interval_s": (0.01, 3_600.0),
+    "stripe_compare_interval_s": (0.1, 7 * 86_400.0),
 }
 
 
 _ORIGIN = re.compile(r"https?://[a-z0-9.-]+(:[0-9]{1,5})?")
+# The key travels in a header, so only this machine may be reached without TLS.
+_STRIPE_URL = re.compile(r"(https://[a-z0-9.-]+|http://(localhost|127\.0\.0\.1))(:[0-9]{1,5})?/?")
 _KINDS = {int: "whole number", float: "number", str: "text"}
 _BOOLEANS = {"true": True, "1": True, "false": False, "0": False}
 
@@ -336,7 +353,24 @@ def unimeter_address_of(settings: Settings) -> str:
     return address if len(address.encode()) <= _UNIMETER_ADDRESS_BYTES_MAX else ""
 
 
+def _check_stripe(settings: Settings) -> None:
+    if bool(settings.stripe_key) != bool(settings.stripe_webhook_secret):
+        raise InvalidRequestError("set both stripe_key and stripe_webhook_secret, or neither")
+    for name in ("stripe_key", "stripe_webhook_secret"):
+        if not re.fullmatch(r"[!-~]*", getattr(settings, name)):
+            raise InvalidRequestError(f"{name} must be ASCII, without spaces or line breaks")
+    if settings.stripe_past_due not in {"keep", "end"}:
+        raise InvalidRequestError(
+            f'stripe_past_due must be "keep" or "end", not {settings.stripe_past_due!r:.40}'
+        )
+    if not _STRIPE_URL.fullmatch(settings.stripe_url):
+        raise InvalidRequestError(
+            f"stripe_url must be https://HOST, or http://localhost:PORT, not {settings.stripe_url!r:.100}"
+        )
+
+
 def _check_texts(settings: Settings) -> None:
+    _check_stripe(settings)
     if settings.processes not in {"", "auto", *map(str, range(1, limits.PARTITIONS_MAX + 1))}:
         raise InvalidRequestError(
             f'processes must be 1 to {limits.PARTITIONS_MAX}, or "auto", not {settings.processes!r:.40}'

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tallymark_alerts import service as alerts
 from tallymark_api import instance as api
-from tallymark_api.config import ApiConfig
+from tallymark_api.config import ApiConfig, StripeConfig
 from tallymark_framing.identity import Identity, introduce
 from tallymark_ingest import server as ingest
 from tallymark_ingest.config import GatewayConfig, ServerConfig
@@ -179,6 +179,13 @@ async def start_api(
     waits: bool = False,
 ) -> tuple[api.ApiInstance, asyncio.Task[None]]:
     """Start an instance of the HTTP API and register it; `waits` as in `ApiConfig`."""
+    stripe = StripeConfig(
+        key=settings.stripe_key,
+        webhook_secret=settings.stripe_webhook_secret,
+        url=settings.stripe_url.rstrip("/"),
+        keeps_past_due=settings.stripe_past_due == "keep",
+        compare_interval_s=settings.stripe_compare_interval_s,
+    )
     config = ApiConfig(
         listen=listen,
         gateways=list(gateways),
@@ -188,7 +195,8 @@ async def start_api(
         brand_color=settings.api_brand_color,
         brand_logo=settings.api_brand_logo,
         version=software_version(),
-        waits=waits,
+        waits=waits and not stripe.key,  # Stripe is compared even if nobody connects
+        stripe=stripe if stripe.key else None,
     )
     service = await api.serve(config, coordinator, clock, guard, moving)
     address = settings.advertise or service.address

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from tallymark import AsyncClient
     from tallymark_api.requests.key_clients import KeyClients
     from tallymark_api.requests.metric_cache import MetricCache
+    from tallymark_api.stripe.follower import StripeFollower
     from tallymark_api.uploads.messages import Way
     from tallymark_api.uploads.worker_pool import FileReaders
 
@@ -42,6 +43,7 @@ class ApiContext(NamedTuple):
         nullcontext()
     )  # held while customers of accounts are stored
     key_clients: KeyClients | None = None
+    stripe: StripeFollower | None = None  # None unless Stripe is followed
 
 
 class Call(NamedTuple):
@@ -144,6 +146,8 @@ class Permit(NamedTuple):
 
 MANAGING: Final = Permit((Right.MANAGE,))  # what concerns all accounts and metrics
 ADMINISTERING: Final = Permit((Right.ADMIN,))
+# No key is asked for: the handler checks a signature of the body, and makes no call to the cluster.
+SIGNED: Final = Permit(())
 
 
 def always(_: Call) -> bool:

@@ -19,7 +19,7 @@ from tallymark_api import limits
 from tallymark_api.counters import ApiCounters
 from tallymark_api.requests.large_responses import LongAnswers, Pieces
 from tallymark_api.requests.metric_cache import MetricCache
-from tallymark_api.requests.route import Answer, ApiContext, Call, Repeats, Route
+from tallymark_api.requests.route import SIGNED, Answer, ApiContext, Call, Repeats, Route
 from tallymark_api.server.connection import HttpConnection, invite_body
 from tallymark_api.server.idempotency import KeptAnswers
 from tallymark_api.server.permissions import check_rights, read_and_check, without_others
@@ -66,6 +66,7 @@ class Executor:
         self._kept = kept
         self._long_answers = long_answers
         self._moving = moving
+        self._signed_count = 0  # requests of `SIGNED` routes in progress
 
     async def answer(
         self, request: web.BaseRequest, checked: CheckedRoute, path: dict[str, str]
@@ -76,6 +77,8 @@ class Executor:
             ProblemError, TallymarkError: the request is refused, or can't be executed now.
         """
         route = checked.route
+        if route.permit is SIGNED:
+            return await self._answer_signed(request, checked, path), None
         grants, digest = self._caller(request)
         check_rights(grants, route.permit)
         params, filters = checked.params(request.query.items())
@@ -116,6 +119,22 @@ class Executor:
             if route.repeated is Repeats.BY_IDS and context.refused is not None:  # a route that stores events
                 context.refused.note(context.now_ns(), route.path, problem_of(error))
             raise
+
+    async def _answer_signed(
+        self, request: web.BaseRequest, checked: CheckedRoute, path: dict[str, str]
+    ) -> Answer:
+        """Answer a request that anybody may send. Few are read at once, so they can't use up the room for all bodies."""
+        if self._signed_count >= limits.SIGNED_AT_ONCE:
+            raise problem(429, "overloaded", "too many requests without a key are in progress")
+        self._signed_count += 1
+        try:
+            params, filters = checked.params(request.query.items())
+            with self._counted() as count:
+                body = await self._body(request, checked.route.bytes_max, count)
+                call = Call(path, params, filters, body, None, request.headers)
+                return _in_pieces(await checked.route.handler(await self._connected(), call))
+        finally:
+            self._signed_count -= 1
 
     async def _answer_once(
         self, context: ApiContext, request: web.BaseRequest, route: Route, call: Call

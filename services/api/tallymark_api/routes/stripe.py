@@ -1,0 +1,113 @@
+"""`/v1/stripe`: Stripe's webhook, and what differs from Stripe."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from tallymark import InvalidRequestError
+from tallymark_api import limits
+from tallymark_api.requests.route import MANAGING, SIGNED, Answer, ApiContext, Call, Repeats, Route
+from tallymark_api.stripe.records import Cause
+from tallymark_protocol.periods.instants import rfc3339
+
+if TYPE_CHECKING:
+    from tallymark_api.stripe.follower import StripeFollower
+
+
+class MismatchOut(msgspec.Struct, frozen=True):
+    """A difference from Stripe that a person has to resolve."""
+
+    cause: Cause
+    detail: Annotated[str, Meta(description="What differs, and what to do.")]
+    stripe_id: Annotated[str | None, Meta(description="The customer, checkout or payment at Stripe.")]
+    account_id: str | None
+
+
+class StripeOut(msgspec.Struct, frozen=True):
+    """How far subscriptions and credit packs are equal to Stripe's."""
+
+    configured: Annotated[bool, Meta(description="Whether the setting `stripe_key` is set.")] = False
+    compared_at: Annotated[str | None, Meta(description="When the last complete comparison began.")] = None
+    comparing: Annotated[bool, Meta(description="Whether a requested comparison is unfinished.")] = False
+    waiting: Annotated[int, Meta(description="Stripe's objects that wait to be fetched after an event.")] = 0
+    error: Annotated[str | None, Meta(description="Why events or the comparison are being retried.")] = None
+    mismatch_count: int = 0
+    mismatches: Annotated[
+        list[MismatchOut], Meta(description=f"The first {limits.STRIPE_MISMATCHES_MAX}.")
+    ] = []
+
+
+async def get_stripe_status(context: ApiContext, _: Call) -> Answer:
+    """Return the status."""
+    if context.stripe is None:
+        return Answer(200, StripeOut())
+    report, waiting, is_comparing = await context.stripe.status()
+    mismatches = [
+        MismatchOut(
+            one.cause,
+            one.detail,
+            one.stripe_id or None,
+            None if one.account_id is None else str(one.account_id),
+        )
+        for one in report.mismatches
+    ]
+    compared_at = rfc3339(report.compared_ns) if report.compared_ns else None
+    return Answer(
+        200,
+        StripeOut(
+            True, compared_at, is_comparing, waiting, report.error or None, report.mismatch_count, mismatches
+        ),
+    )
+
+
+async def compare_with_stripe(context: ApiContext, _: Call) -> Answer:
+    """Ask for a comparison."""
+    await _follower(context).ask_for_comparison()
+    return Answer(202)
+
+
+async def receive_stripe_event(context: ApiContext, call: Call) -> Answer:
+    """Store the signals of an event."""
+    await _follower(context).receive(call.body, call.headers.get("Stripe-Signature", ""))
+    return Answer(204)
+
+
+def _follower(context: ApiContext) -> StripeFollower:
+    if context.stripe is None:
+        raise InvalidRequestError(
+            "this server doesn't follow Stripe: set stripe_key and stripe_webhook_secret"
+        )
+    return context.stripe
+
+
+ROUTES: Final = [
+    Route(
+        "GET", "/v1/stripe", "Show what differs from Stripe", get_stripe_status, {200: StripeOut}, MANAGING
+    ),
+    Route(
+        "POST",
+        "/v1/stripe/compare",
+        "Compare all customers with Stripe now",
+        compare_with_stripe,
+        {202: None},
+        MANAGING,
+        repeats=Repeats.HARMLESS,
+        description="The comparison is finished when `GET /v1/stripe` has `comparing: false`.",
+    ),
+]
+WEBHOOK: Final = Route(
+    "POST",
+    "/v1/stripe/webhook",
+    "Receive an event from Stripe",
+    receive_stripe_event,
+    {204: None},
+    SIGNED,
+    body=bytes,
+    bytes_max=limits.STRIPE_EVENT_BYTES_MAX,
+    values_max=None,  # only a signed body is parsed
+    takes_bytes=True,
+    repeats=Repeats.HARMLESS,
+)

@@ -1,0 +1,125 @@
+"""An instance's part in following Stripe: it stores the signals that it receives, and becomes the owner if there is none.
+
+A signal is in the coordinator before Stripe gets its response, so it outlasts a crash, and any instance may receive it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from tallymark import AsyncClient
+from tallymark_api import limits
+from tallymark_api.config import StripeConfig
+from tallymark_api.stripe import records
+from tallymark_api.stripe.owner import Owner, SignalCatalog
+from tallymark_api.stripe.records import Report
+from tallymark_api.stripe.signals import subjects_of
+from tallymark_protocol.errors import BackpressureError, TallymarkError
+from tallymark_runtime.cluster.lease import LeaseKeeper
+from tallymark_runtime.cluster.records import decode_value
+from tallymark_runtime.coordinator import Coordinator, Get, Put, absent
+from tallymark_runtime.system.clock import Clock
+
+if TYPE_CHECKING:
+    from tallymark_api.stripe.library import StripeReader
+
+_log = logging.getLogger(__name__)
+
+_LEASE_TTL_S: Final = 5.0
+_POLL_S: Final = 1.0  # between two looks at whether there is an owner
+
+
+class Status(NamedTuple):
+    """How far Stripe is followed."""
+
+    report: Report
+    waiting: int  # the subjects that wait to be fetched
+    is_comparing: bool  # whether a comparison that somebody asked for is unfinished
+
+
+class StripeFollower:
+    """Follows Stripe. `start` it, `close` it."""
+
+    def __init__(
+        self, config: StripeConfig, reader: StripeReader, coordinator: Coordinator, clock: Clock
+    ) -> None:
+        self._config = config
+        self._reader = reader
+        self._coordinator = coordinator
+        self._clock = clock
+        self._signals = SignalCatalog(coordinator)
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self, client: AsyncClient) -> None:
+        """Begin to stand for the ownership."""
+        self._task = asyncio.get_running_loop().create_task(self._stand(client))
+
+    async def close(self) -> None:
+        """Stop, and hand the ownership over."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+        await self._signals.close()
+        await self._reader.close()
+
+    async def receive(self, body: bytes, signature: str) -> None:
+        """Store the signals of a webhook's request.
+
+        Raises:
+            InvalidRequestError: Stripe hasn't signed the body, or the body is no event.
+            BackpressureError, UnavailableError: the signal isn't stored; Stripe sends it again.
+        """
+        self._reader.check_signature(body, signature)
+        keys = [records.signal_key(subject) for subject in subjects_of(body)]
+        if keys and len(self._signals) >= limits.STRIPE_SIGNALS_MAX:
+            raise BackpressureError("too many of Stripe's events wait: `tallymark check stripe` says why")
+        if keys:
+            await self._coordinator.txn([], [Put(key, b"") for key in keys])
+
+    async def ask_for_comparison(self) -> None:
+        """Have the owner compare everything. Raises UnavailableError."""
+        await self._coordinator.put(records.COMPARISON, b"")
+
+    async def status(self) -> Status:
+        """Return the status. Raises UnavailableError."""
+        read = await self._coordinator.txn([], [Get(records.REPORT), Get(records.SIGNALS, is_prefix=True)])
+        reports, signals = read.results
+        is_comparing = any(one.key == records.COMPARISON for one in signals)
+        report = decode_value(Report, reports[0]) if reports else Report()
+        return Status(report, len(signals) - is_comparing, is_comparing)
+
+    async def _stand(self, client: AsyncClient) -> None:
+        with suppress(TallymarkError):  # the catalog keeps trying
+            await self._signals.start()
+        while True:
+            try:
+                if await self._coordinator.get(records.OWNER) is None:
+                    await self._own(client)
+            except TallymarkError as error:
+                _log.warning("can't follow Stripe: %s", error.message)
+            except Exception:
+                _log.exception("following Stripe failed with an internal error")
+                await asyncio.sleep(_LEASE_TTL_S)
+            await asyncio.sleep(_POLL_S)
+
+    async def _own(self, client: AsyncClient) -> None:
+        """Be the owner until the lease is lost, unless another instance is quicker."""
+        keeper = LeaseKeeper(self._coordinator, self._clock, _LEASE_TTL_S)
+        await keeper.grant()
+        lease = keeper.lease
+        try:
+            if (
+                await self._coordinator.txn([absent(records.OWNER)], [Put(records.OWNER, b"", lease)])
+            ).succeeded:
+                owner = Owner(self._config, client, self._reader, self._signals, keeper, self._clock)
+                async with asyncio.TaskGroup() as tasks:
+                    work = tasks.create_task(owner.run())
+                    _log.warning("stopped following Stripe, as the lease is lost: %s", await keeper.keep())
+                    work.cancel()
+        finally:
+            with suppress(TallymarkError, TimeoutError):  # then the lease runs out
+                async with asyncio.timeout(_POLL_S):
+                    await self._coordinator.lease_revoke(lease)

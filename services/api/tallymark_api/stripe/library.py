@@ -1,0 +1,131 @@
+"""Reads from Stripe, and checks its signatures, with Stripe's own library. Nothing is ever written to Stripe.
+
+Responses are decoded into `objects` instead of the library's classes, which build every nested field in Python.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import aiohttp
+import msgspec
+import stripe
+
+from tallymark_api import limits
+from tallymark_api.config import StripeConfig
+from tallymark_api.stripe.objects import Checkout, LineItem, Page, Refund, Subscription, SubscriptionItem
+from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+
+if TYPE_CHECKING:
+    from stripe.params import RefundListParams, SubscriptionListParams
+    from stripe.params.checkout import SessionListParams
+
+Listed = TypeVar("Listed", Subscription, SubscriptionItem, Checkout, LineItem, Refund)
+Decoded = TypeVar("Decoded")
+
+_PAGE: Final = 100  # Stripe's maximum
+_EXPANDED: Final = ("line_items", "payment_intent.latest_charge")
+_RATE_LIMIT_WAITS_S: Final = (0.5, 1.0, 2.0, 4.0)
+
+
+class StripeReader:
+    """One account at Stripe. `close` it.
+
+    Every read raises UnavailableError if it may succeed later, and InvalidRequestError if Stripe refuses it for good.
+    """
+
+    def __init__(self, config: StripeConfig) -> None:
+        stripe.enable_telemetry = False  # the library would keep an id in the home folder
+        logging.getLogger("stripe").setLevel(logging.WARNING)  # it logs every request
+        self._config = config
+        self._http = stripe.AIOHTTPClient(timeout=limits.STRIPE_REQUEST_SECONDS)
+        self._client = stripe.StripeClient(
+            config.key, base_addresses={"api": config.url}, http_client=self._http, max_network_retries=1
+        )
+
+    async def close(self) -> None:
+        """Close the connections."""
+        await self._http.close_async()  # type: ignore[no-untyped-call]
+
+    def check_signature(self, body: bytes, header: str) -> None:
+        """Raise InvalidRequestError unless Stripe has signed a webhook's body in the last five minutes."""
+        try:
+            stripe.WebhookSignature.verify_header(
+                body, header, self._config.webhook_secret, stripe.Webhook.DEFAULT_TOLERANCE
+            )
+        except (stripe.SignatureVerificationError, ValueError, TypeError):
+            # The library's message may quote a part of the secret.
+            raise InvalidRequestError(
+                "the Stripe-Signature header is missing, wrong or over five minutes old: "
+                "check the setting stripe_webhook_secret, and the server's clock"
+            ) from None
+
+    async def subscriptions(self, customer: str | None = None) -> list[Subscription]:
+        """Return all subscriptions of a customer; without one, those of all customers that aren't cancelled."""
+        params: SubscriptionListParams = {} if customer is None else {"customer": customer, "status": "all"}
+        found = await self._list("/v1/subscriptions", Page[Subscription], params)
+        for index, one in enumerate(found):
+            if one.items.has_more:
+                asked = {"subscription": one.id}
+                items = await self._list("/v1/subscription_items", Page[SubscriptionItem], asked)
+                found[index] = msgspec.structs.replace(one, items=Page(items, has_more=False))
+        return found
+
+    async def checkout(self, checkout_id: str) -> Checkout:
+        """Return a checkout."""
+        found = await self._get(f"/v1/checkout/sessions/{checkout_id}", Checkout, {"expand": [*_EXPANDED]})
+        return await self._with_all_items(found)
+
+    async def checkouts(self, params: SessionListParams) -> list[Checkout]:
+        """Return the complete checkouts that match a filter, the newest first."""
+        asked = {**params, "status": "complete", "expand": [f"data.{name}" for name in _EXPANDED]}
+        found = await self._list("/v1/checkout/sessions", Page[Checkout], asked)
+        return [await self._with_all_items(one) for one in found]
+
+    async def refunds(self, since_s: int) -> list[Refund]:
+        """Return the refunds from a time on."""
+        params: RefundListParams = {"created": {"gte": since_s}}
+        return await self._list("/v1/refunds", Page[Refund], params)
+
+    async def _with_all_items(self, checkout: Checkout) -> Checkout:
+        if checkout.line_items is None or not checkout.line_items.has_more:
+            return checkout
+        items = await self._list(f"/v1/checkout/sessions/{checkout.id}/line_items", Page[LineItem], {})
+        return msgspec.structs.replace(checkout, line_items=Page(items, has_more=False))
+
+    async def _list(self, path: str, kind: type[Page[Listed]], params: Mapping[str, Any]) -> list[Listed]:
+        found: list[Listed] = []
+        while len(found) < limits.STRIPE_LISTED_MAX:
+            after = {"starting_after": found[-1].id} if found else {}
+            page = await self._get(path, kind, {**params, **after, "limit": _PAGE})
+            found += page.data
+            if not page.has_more or not page.data:
+                return found
+        raise InvalidRequestError(f"Stripe lists over {limits.STRIPE_LISTED_MAX:,} objects at {path}")
+
+    async def _get(self, path: str, kind: type[Decoded], params: Mapping[str, Any]) -> Decoded:
+        waits = list(_RATE_LIMIT_WAITS_S)
+        while True:
+            try:
+                response = await self._client.raw_request_async("get", path, **params)
+                return msgspec.json.decode(response.body, type=kind)
+            except msgspec.DecodeError as error:
+                raise InvalidRequestError(f"Stripe's response to {path} can't be read: {error}") from None
+            except stripe.StripeError as error:
+                if error.http_status != 429 or not waits:
+                    raise self._error_of(error) from None
+            except (OSError, TimeoutError, aiohttp.ClientError) as error:
+                raise UnavailableError(f"Stripe's response was cut off: {type(error).__name__}") from None
+            await asyncio.sleep(waits.pop(0))
+
+    def _error_of(self, error: stripe.StripeError) -> InvalidRequestError | UnavailableError:
+        if error.http_status is None:
+            return UnavailableError(f"Stripe can't be reached at {self._config.url}")
+        said = " ".join(str(error.user_message).replace(self._config.key, "…").split())
+        text = f"Stripe answered {error.http_status}: {said:.300}"
+        if error.http_status in {401, 403}:
+            return UnavailableError(f"{text}; check the setting stripe_key")
+        return InvalidRequestError(text) if error.http_status in {400, 404} else UnavailableError(text)

@@ -1,0 +1,134 @@
+"""`tallymark check stripe`: show what differs from Stripe. `tallymark stripe-stand-in`: try it without a Stripe account."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import click
+
+from tallymark_node.cli.common import STATUS_REFUSED, STATUS_UNAVAILABLE, Failure, Options, client_command
+
+_POLL_S: Final = 0.2
+_api_option: Final = click.option(
+    "--api",
+    envvar="TALLYMARK_API_URL",
+    default="http://localhost:7080",
+    show_default=True,
+    metavar="URL",
+    help="Address of the HTTP API, which follows Stripe. [env: TALLYMARK_API_URL]",
+)
+
+
+@click.command(name="stripe", short_help="Show what differs from Stripe's subscriptions and checkouts.")
+@click.option("--compare", is_flag=True, help="Compare all customers now, and wait for the result.")
+@_api_option
+@client_command
+async def check_stripe(options: Options, compare: bool, api: str) -> int | None:
+    """Show the customers and checkouts that the server couldn't make equal to Stripe's, and what to do about them.
+
+    Exit status: 1 if something differs, or if the server can't read from Stripe.
+    """
+    import asyncio
+
+    from tallymark_node import output
+
+    if compare:
+        await asyncio.to_thread(_request, options, api, "POST", "/v1/stripe/compare")
+    while True:
+        found = await asyncio.to_thread(_request, options, api, "GET", "/v1/stripe")
+        if not (compare and found["comparing"]):
+            break
+        await asyncio.sleep(_POLL_S)
+    if options.as_json:
+        output.document(found)
+    elif found["configured"]:
+        _show(found)
+    else:
+        output.line("the server doesn't follow Stripe: set stripe_key and stripe_webhook_secret")
+    return STATUS_REFUSED if found["mismatch_count"] or found["error"] or not found["configured"] else None
+
+
+def _show(found: dict[str, Any]) -> None:
+    from tallymark_node import output
+
+    compared = found["compared_at"]
+    output.facts(
+        [
+            (
+                "last comparison",
+                f"{compared[:10]} {compared[11:16]} UTC" if compared else "none since the start",
+            ),
+            ("waiting events", f"{found['waiting']:,}"),
+            ("mismatches", f"{found['mismatch_count']:,}"),
+        ]
+    )
+    if found["error"]:
+        output.line(f"attention: {output.printable(found['error'])}")
+    for one in found["mismatches"]:
+        names = filter(None, [one["stripe_id"], one["account_id"] and f"account {one['account_id']}"])
+        output.line(output.printable(f"{', '.join(names)}: {one['detail']}"))
+    if more := found["mismatch_count"] - len(found["mismatches"]):
+        output.line(f"and {more:,} more")
+
+
+def _request(options: Options, api: str, method: str, path: str) -> Any:
+    """Return the document of a response, with the key and the authority that the SDK would use."""
+    import contextlib
+    import http.client
+    import json
+    from urllib.parse import urlsplit
+
+    from tallymark.connections.credentials import identity_for
+
+    try:
+        url = urlsplit(api)
+        port = url.port or {"http": 80, "https": 443}[url.scheme]
+    except (ValueError, KeyError):
+        raise click.UsageError(
+            f"--api must be a URL such as http://localhost:7080, not {api!r:.100}"
+        ) from None
+    host, address = url.hostname or "", url.netloc if url.port else f"{url.netloc}:{port}"
+    key, context = identity_for([] if url.scheme == "https" else [address], None, None)[:2]
+    if url.scheme == "https":
+        connection: http.client.HTTPConnection = http.client.HTTPSConnection(
+            host, port, timeout=options.timeout, context=context
+        )
+    elif context is not None:
+        raise click.UsageError("TALLYMARK_CA is set, so --api must begin with https://")
+    else:
+        connection = http.client.HTTPConnection(host, port, timeout=options.timeout)
+    try:
+        with contextlib.closing(connection):
+            headers = {"Authorization": f"Bearer {key}"} if key else {}
+            connection.request(method, url.path.rstrip("/") + path, headers=headers)
+            response = connection.getresponse()
+            document = json.loads(response.read() or "{}")
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        text = f"no HTTP API of Tallymark answers at {api} ({error}); give its address with --api"
+        raise Failure(text, STATUS_UNAVAILABLE, as_json=options.as_json, code="unavailable") from None
+    if response.status >= 300:
+        status = STATUS_UNAVAILABLE if response.status >= 500 else STATUS_REFUSED
+        text = document.get("detail", f"{api} answered {response.status}")
+        raise Failure(text, status, as_json=options.as_json, code=document.get("code", ""))
+    return document
+
+
+@click.command(name="stripe-stand-in")
+@click.option(
+    "--port", type=click.IntRange(0, 65_535), default=7090, show_default=True, help="Port to listen on."
+)
+@_api_option
+def stripe_stand_in(port: int, api: str) -> None:
+    """Run a stand-in for Stripe on this machine, to try subscriptions and credit packs without a Stripe account."""
+    import asyncio
+    import contextlib
+
+    from tallymark_node.stand_in.server import serve
+
+    with contextlib.suppress(KeyboardInterrupt):
+        try:
+            asyncio.run(serve(port, api.rstrip("/") + "/v1/stripe/webhook", click.echo))
+        except OSError as error:
+            raise Failure(
+                f"can't listen on port {port}: {error.strerror}; choose another --port", STATUS_REFUSED
+            ) from None

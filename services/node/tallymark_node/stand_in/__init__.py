@@ -1,0 +1,1 @@
+"""A stand-in for Stripe: `tallymark stripe-stand-in`, and the tests of following Stripe."""
