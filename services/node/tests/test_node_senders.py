@@ -7,6 +7,7 @@ import json
 import sys
 import threading
 import time
+from decimal import Decimal
 from pathlib import Path
 
 import msgspec
@@ -25,6 +26,7 @@ from tallymark import (
     last_month,
 )
 from tallymark_alerts.senders import spans
+from tallymark_alerts.senders.report_log import report_log_schema
 from tallymark_alerts.senders.spans import DELAY_NS
 from tallymark_protocol import limits
 from tallymark_protocol.messages import Amendment
@@ -88,11 +90,11 @@ def test_a_sender_from_its_creation_to_its_deletion(tally, client, stripe, tmp_p
     made = ("senders", "create", "gb", "--kind", "stripe", "--url", url, "--event-name", METER)
     made += ("--secret", KEY, "--start", START)
     shown = tally(*made).stdout
-    assert "one unit of gb is reported as 100" in shown
+    assert "is reported as" not in shown
     assert KEY not in shown
     (sender,) = json.loads(tally("senders", "list", "--json").stdout)
     sender_id = sender["id"]
-    wait_for(lambda: account.sums() == {("cus_1", NOW_NS - 5 * HOUR): 250})
+    wait_for(lambda: account.sums() == {("cus_1", NOW_NS - 5 * HOUR): Decimal("2.5")})
     wait_for(lambda: client.senders.get(sender_id).behind.accounts == 1)
     assert "0.25 from 1 account" in (shown := tally("senders", "show", sender_id).stdout)
     assert "acme" in shown
@@ -102,7 +104,7 @@ def test_a_sender_from_its_creation_to_its_deletion(tally, client, stripe, tmp_p
     file.write_text("account,customer\nacme,cus_acme\n12,cus_12\n")
     assert "2 accounts have a customer" in tally("senders", "customers", file).stdout
     assert client.senders.customers()[12] == "cus_12"
-    wait_for(lambda: account.totals["cus_acme", NOW_NS - 3 * HOUR] == 25)
+    wait_for(lambda: account.totals["cus_acme", NOW_NS - 3 * HOUR] == Decimal("0.25"))
     wait_for(lambda: not client.senders.get(sender_id).behind.accounts)
 
     assert "paused by a person" in tally("senders", "pause", sender_id).stdout
@@ -115,8 +117,8 @@ def test_a_sender_from_its_creation_to_its_deletion(tally, client, stripe, tmp_p
     assert "deleted sender" in tally("senders", "delete", sender_id, "--yes").stdout
     client.ingest(Event("cus_1", "gb", 4, timestamp=NOW_NS - HOUR))
     assert sender_id in tally(*made).stdout
-    wait_for(lambda: account.totals["cus_1", NOW_NS - HOUR] == 5)
-    assert account.sums()["cus_1", NOW_NS - 5 * HOUR] == 250
+    wait_for(lambda: account.totals["cus_1", NOW_NS - HOUR] == Decimal("0.05"))
+    assert account.sums()["cus_1", NOW_NS - 5 * HOUR] == Decimal("2.5")
     ledger = f"tallymark.sent.{sender_id}"
     assert client.query("cus_1", ledger, (NOW_NS - 10 * HOUR, NOW_NS)).sum == 255
     assert ledger not in tally("export", "current").stdout
@@ -156,7 +158,7 @@ def test_an_amount_is_reported_hour_by_hour_without_losing_fractions(client, str
     sender = client.senders.create("held", kind="stripe", url=url, secret=KEY, event_name=METER, start=first)
 
     def sums():
-        return [account.totals["cus_held", first + hour * HOUR] for hour in range(36)]
+        return [10 * account.totals["cus_held", first + hour * HOUR] for hour in range(36)]
 
     wait_for(lambda: sums() == [0, 1, 1, 1, 1, 1] * 6)
     client.ingest(Event("cus_held", "held", -20, timestamp=first + 12 * HOUR))
@@ -235,9 +237,27 @@ def test_an_hour_in_which_a_billing_period_ends_is_reported_in_two_parts(client,
     assert client.senders.create("halves", **terms, report_time="end").report_time == "end"
     with pytest.raises(InvalidRequestError, match="the end or the start"):
         client.senders.create("halves", **terms, report_time="noon")
-    client.metrics.create(MetricSchema(code="halves.fine", agg_type=AggType.SUM, decimals=2))
-    with pytest.raises(InvalidRequestError, match=r"with 0 decimals, and 'halves.fine' has 2: give"):
-        client.senders.create("halves.fine", **terms)
+
+
+def test_a_sender_of_an_earlier_release_keeps_reporting_stored_integers(client, stripe):
+    """Its meter's price is set for them, so its successor and other senders to that meter report them too."""
+    account, url = stripe
+    terms = {"kind": "stripe", "url": url, "secret": KEY, "event_name": METER, "start": NOW_NS - 2 * HOUR}
+    for other in client.senders.list():
+        client.senders.delete(other.id)
+    for code, decimals in (("old", 2), ("old.too", 2), ("old.fine", 3)):
+        client.metrics.create(MetricSchema(code=code, agg_type=AggType.SUM, decimals=decimals))
+    first = client.senders.create("old", **terms)
+    client.senders.delete(first.id)
+    client.metrics.update(report_log_schema(first.id, client.metrics.get("old")))  # as that release wrote it
+    made = [client.senders.create(code, **terms) for code in ("old", "old.too")]
+    assert all("is reported as 100," in one.notes[-1] for one in made)
+    with pytest.raises(InvalidRequestError, match=r"as 100 from another sender.*'old.fine' as 1,000: give"):
+        client.senders.create("old.fine", **terms)
+    client.ingest([Event("cus_old", code, 125, timestamp=NOW_NS - 2 * HOUR) for code in ("old", "old.too")])
+    wait_for(lambda: account.totals["cus_old", NOW_NS - 2 * HOUR] == 250)
+    for one in made:
+        client.senders.delete(one.id)
 
 
 def test_cloud_events_carry_totals_to_another_server(client, api):
@@ -298,7 +318,7 @@ def test_a_metric_that_changes_pauses_its_sender(client, stripe):
     client.senders.resume(made.id)
     again = client.senders.create("changing", **terms, start=NOW_NS - 4 * HOUR)
     assert again.id == made.id
-    wait_for(lambda: stripe[0].totals["cus_2", NOW_NS - 3 * HOUR] == 1_250)
+    wait_for(lambda: stripe[0].totals["cus_2", NOW_NS - 3 * HOUR] == Decimal("12.5"))
     assert str(client.query("cus_2", made.ledger_code, (NOW_NS - 4 * HOUR, NOW_NS)).total) == "12.5"
 
 
@@ -381,7 +401,7 @@ def test_senders_over_http(api, client, stripe):
     assert api("POST", f"{path}/pause")[1]["paused"] == "paused by a person"
     assert api("PUT", "/v1/customers", {"paper": "cus_paper"})[0] == 200
     assert api("POST", f"{path}/resume", {})[1]["paused"] == ""
-    wait_for(lambda: stripe[0].totals["cus_paper", NOW_NS - HOUR] == 5)
+    wait_for(lambda: stripe[0].totals["cus_paper", NOW_NS - HOUR] == Decimal("0.5"))
     assert api("POST", f"{path}/settle", {"identifier": "x", "taken": True})[0] == 400
     assert made["id"] in {one["id"] for one in api("GET", "/v1/senders")[1]["senders"]}
     assert (api("DELETE", path)[0], api("GET", path)[0]) == (204, 404)
@@ -452,14 +472,16 @@ def test_a_correction_moves_usage_below_an_equal_sum(client, stripe):
     client.metrics.create(MetricSchema(code="shifted", agg_type=AggType.SUM, decimals=2))
     client.ingest(Event("cus_shifted", "shifted", 5, timestamp=NOW_NS - 4 * HOUR))
     sender = _report(client, stripe, "shifted")
-    wait_for(lambda: stripe[0].totals["cus_shifted", NOW_NS - 4 * HOUR] == 5)
+    wait_for(lambda: stripe[0].totals["cus_shifted", NOW_NS - 4 * HOUR] == Decimal("0.05"))
     (event,) = client.list_events("cus_shifted", 0, NOW_NS, metric_code="shifted")
     terms = client.corrections.preview("shifted", event, value=5).terms
     client.corrections.apply(
         msgspec.structs.replace(terms, amendment=Amendment(time_ns=NOW_NS - 3 * HOUR), may_adjust=False),
         "later",
     )
-    wait_for(lambda: [stripe[0].totals["cus_shifted", NOW_NS - hours * HOUR] for hours in (4, 3)] == [0, 5])
+    wait_for(
+        lambda: [100 * stripe[0].totals["cus_shifted", NOW_NS - hours * HOUR] for hours in (4, 3)] == [0, 5]
+    )
     client.senders.delete(sender.id)
 
 
@@ -477,7 +499,8 @@ def test_a_sender_settles_adjustments_and_reports_them(client, stripe, monkeypat
     sender = _report(client, stripe, "tallymark.adjustments.peak", report_time="start")
     wait_for(
         lambda: (
-            [amount for (customer, _), amount in stripe[0].sums().items() if customer == "cus_peak"] == [-73]
+            [amount for (customer, _), amount in stripe[0].sums().items() if customer == "cus_peak"]
+            == [Decimal("-0.73")]
         )
     )
     assert [one.reference for one in client.adjustments.list("peak", settled=True)] == ["CN-1", sender.id]

@@ -24,6 +24,7 @@ from tallymark_alerts.senders.report_log import (
     PlannedReport,
     Refusal,
     Step,
+    is_in_units,
     parse_identifier,
     report_log_schema,
 )
@@ -153,10 +154,20 @@ class SenderCalls:
             raise InvalidRequestError(
                 f"there are {limits.SENDERS_MAX} senders already, and no more are allowed"
             )
-        for other in others if len(others) == len(present) else ():
-            _check_units(decode_value(Sender, other), url, call.secret, event_name, metric)
+        meter = url, call.secret, event_name
+        every = [decode_value(Sender, other) for other in others]
+        siblings = [one for one in every if (one.url, one.secret, one.event_name) == meter]
+        # A meter's price fits the numbers that the meter got before, from this sender's predecessor or from another sender.
+        earlier = await read_metric(self._coordinator, ledger_code(sender_id))
+        sends_units = kind == "stripe" and (
+            all(one.scale == 1 for one in siblings) if earlier is None else is_in_units(earlier.schema)
+        )
+        for sibling in siblings if len(others) == len(present) else ():
+            _check_scale(
+                sibling, 1 if sends_units or kind != "stripe" else 10 ** (metric.schema.places or 0), metric
+            )
         client = await self._connect()
-        await _make_ledger(client, sender_id, metric)
+        await _make_ledger(client, sender_id, metric, sends_units=sends_units)
         ledger = await read_metric(self._coordinator, ledger_code(sender_id))
         if ledger is None:
             raise UnavailableError("the sender's report log was deleted at the same time")
@@ -178,6 +189,7 @@ class SenderCalls:
             start_ns=start_ns,
             created_at_ns=self._clock.now_ns(),
             report_time=call.report_time or "end",
+            sends_units=sends_units,
         )
         result = await self._coordinator.txn(
             [absent(key)], [Put(key, msgspec.msgpack.encode(sender))], [Get(key)]
@@ -270,7 +282,7 @@ class SenderCalls:
         if metric is None or (problem and not (problem == RESTORED and call.start_ns)):
             raise InvalidRequestError(problem)
         if decimals != sender.decimals:
-            await _make_ledger(await self._connect(), call.sender_id, metric)
+            await _make_ledger(await self._connect(), call.sender_id, metric, sends_units=sender.sends_units)
         cluster_id = (await read_cluster(self._coordinator)).cluster_id
         start_ns = self._start(call.start_ns, metric) if call.start_ns else sender.start_ns
         return await self._change(
@@ -338,22 +350,20 @@ class SenderCalls:
             raise _opposite()
 
 
-def _check_units(other: Sender, url: str, secret: str, event_name: str, metric: MetricRecord) -> None:
+def _check_scale(other: Sender, scale: int, metric: MetricRecord) -> None:
     """Refuse to report in other units than another sender does to the same meter: a price fits one of them."""
-    if (other.url, other.secret, other.event_name) != (url, secret, event_name):
-        return
-    own = metric.schema.places or 0
-    if (other.decimals or 0) != own:
+    if other.scale != scale:
         raise InvalidRequestError(
-            f"{event_name!r} gets the usage of {other.metric_code!r} from another sender already, as whole numbers with "
-            f"{other.decimals or 0} decimals, and {metric.schema.code!r} has {own}: give this sender another event name, or delete the "
-            "other one"
+            f"{other.event_name!r} gets one unit of {other.metric_code!r} as {other.scale:,} from another sender, and would get one "
+            f"unit of {metric.schema.code!r} as {scale:,}: give this sender another event name, or delete the other one"
         )
 
 
-async def _make_ledger(client: AsyncClient, sender_id: str, metric: MetricRecord) -> None:
+async def _make_ledger(
+    client: AsyncClient, sender_id: str, metric: MetricRecord, *, sends_units: bool
+) -> None:
     """Make the metric that is a sender's report log, or give an earlier one the decimals that the metric has got since."""
-    schema = report_log_schema(sender_id, metric.schema)
+    schema = report_log_schema(sender_id, metric.schema, sends_units=sends_units)
     try:
         await client.metrics.create(schema, timeout=TIMEOUT_S)
     except AlreadyExistsError as error:

@@ -66,7 +66,8 @@ class _Stripe(Kind):
     needs_secret = True
 
     def request(self, report: Report, _sender_id: str, sender: Sender) -> tuple[dict[str, str], bytes]:
-        return stripe.request(report, event_name=sender.event_name, key=sender.secret)
+        decimals = (sender.decimals or 0) if sender.sends_units else 0
+        return stripe.request(report, event_name=sender.event_name, key=sender.secret, decimals=decimals)
 
     def answer(self, status: int, body: bytes) -> Answer:
         return stripe.answer(status, body)

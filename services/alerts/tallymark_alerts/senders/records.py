@@ -45,6 +45,13 @@ class Sender(msgspec.Struct, frozen=True, kw_only=True):
     report_time: str = "end"  # which second of an hour its reports carry
     retried_ns: int = 0  # when accounts that Stripe had refused were to be tried again
     is_over_time: bool = False  # whether the metric's totals are amount times time
+    # Whether Stripe gets the metric's units. Else it gets stored integers, for which the prices of earlier senders are set.
+    sends_units: bool = False
+
+    @property
+    def scale(self) -> int:
+        """The number that the endpoint gets for one unit of the metric."""
+        return 1 if self.sends_units or self.kind != "stripe" else int(10 ** (self.decimals or 0))
 
 
 class State(msgspec.Struct, frozen=True, kw_only=True):
@@ -85,6 +92,7 @@ def state_in(item: KeyValue | None) -> State:
 
 def describe(sender_id: str, sender: Sender, state: State) -> SenderInfo:
     """Return a sender as callers see it, without its secret."""
+    scaled = f"one unit of {sender.metric_code} is reported as {sender.scale:,}, because the meter's price was set for whole numbers"
     return SenderInfo(
         id=sender_id,
         kind=sender.kind,
@@ -108,7 +116,7 @@ def describe(sender_id: str, sender: Sender, state: State) -> SenderInfo:
         expired=state.expired,
         unclear=state.unclear,
         unclear_count=state.unclear_count,
-        notes=state.notes,
+        notes=state.notes if sender.scale == 1 else [*state.notes, scaled],
         report_time=sender.report_time,
     )
 

@@ -39,6 +39,8 @@ PAYER: Final = "payer"  # the account that the report named: its number, or "own
 CAUSE: Final = "cause"  # why a report was rejected
 _CAUSE_CHARACTERS_MAX: Final = 200
 
+_IN_UNITS: Final = ", in its units"
+
 
 class Step(enum.StrEnum):
     """What an event of the report log says about a report."""
@@ -125,8 +127,8 @@ class Filed(NamedTuple):
     refused_ns: int = 0  # when the report log got to know of the refusal
 
 
-def report_log_schema(sender_id: str, usage: MetricSchema) -> MetricSchema:
-    """Return the metric that is a sender's report log."""
+def report_log_schema(sender_id: str, usage: MetricSchema, *, sends_units: bool = False) -> MetricSchema:
+    """Return the metric that is a sender's report log. It outlasts the sender, so it records `Sender.sends_units`."""
     return MetricSchema(
         code=ledger_code(sender_id),
         agg_type=AggType.SUM,
@@ -134,8 +136,13 @@ def report_log_schema(sender_id: str, usage: MetricSchema) -> MetricSchema:
         time_zone=usage.time_zone,
         filters=[DimensionFilter(key=STEP, values=[str(step) for step in DECLARED])],
         decimals=usage.places,
-        description=f"What was reported of {usage.code}",
+        description=f"What was reported of {usage.code}{_IN_UNITS if sends_units else ''}",
     )
+
+
+def is_in_units(report_log: MetricSchema) -> bool:
+    """Return the `sends_units` with which a report log was made."""
+    return report_log.description.endswith(_IN_UNITS)
 
 
 def next_plan(account_id: int, hour: Period, marks: Marks, due: int, most: int = VALUE_MAX) -> PlannedReport:

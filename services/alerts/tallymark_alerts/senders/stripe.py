@@ -1,12 +1,12 @@
 """Encodes reports as Stripe meter events, and interprets Stripe's responses. Pure.
 
 From https://docs.stripe.com/api/billing/meter-event/create and
-https://docs.stripe.com/billing/subscriptions/usage-based/recording-usage-api: a value is an integer, and may be negative; a
+https://docs.stripe.com/billing/subscriptions/usage-based/recording-usage-api: a value may have decimals, and be negative; a
 timestamp is at most 35 days old; the limit is 1,000 calls a second, and one concurrent call per customer and meter. Further
 calls are refused with `lock_timeout` (https://docs.stripe.com/rate-limits).
 
 Requests pin the API version that this module supports, because a Stripe account may default to any other version. In that
-version, values have at most 15 digits
+version, values have at most 15 significant digits
 (https://docs.stripe.com/changelog/dahlia/2026-04-22/billing-meter-event-values-validation).
 
 For at least 24 hours, Stripe refuses a known identifier with status 400 and the message "An event already exists with
@@ -24,6 +24,7 @@ import msgspec
 from tallymark_alerts.senders.meters import CUSTOMER_KEY, VALUE_KEY
 from tallymark_alerts.senders.ports import Answer, Report, Verdict
 from tallymark_protocol.periods.instants import SECOND_NS
+from tallymark_protocol.values.scale import in_units
 
 PATH: Final = "/v1/billing/meter_events"
 VERSION: Final = "2026-04-22.dahlia"
@@ -47,14 +48,14 @@ class _Body(msgspec.Struct):
     error: _Error
 
 
-def request(report: Report, *, event_name: str, key: str) -> tuple[dict[str, str], bytes]:
-    """Return the headers and the body of a report."""
+def request(report: Report, *, event_name: str, key: str, decimals: int = 0) -> tuple[dict[str, str], bytes]:
+    """Return the headers and the body of a report, whose amount is a stored integer with `decimals`."""
     fields = {
         "event_name": event_name,
         "identifier": report.identifier,
         "timestamp": report.time_ns // SECOND_NS,
         f"payload[{CUSTOMER_KEY}]": report.customer,
-        f"payload[{VALUE_KEY}]": report.amount,
+        f"payload[{VALUE_KEY}]": f"{in_units(report.amount, decimals):f}" if decimals else report.amount,
     }
     headers = {**heads(key), "content-type": "application/x-www-form-urlencoded"}
     return headers, urlencode(fields).encode()

@@ -6,8 +6,10 @@ import asyncio
 import datetime as dt
 import json
 import random
+import re
 from collections import defaultdict
 from collections.abc import Callable
+from decimal import Decimal
 from typing import Any
 from urllib.parse import parse_qs, urlencode
 
@@ -89,9 +91,9 @@ class StripeAccount:
         now_s, time_s = self._now_ns() / SECOND, int(fields["timestamp"])
         if not now_s - 35 * 86_400 <= time_s <= now_s + 300:
             return _refusal(400, "The timestamp is out of range", code="timestamp_too_far_in_past")
-        if not fields["payload[value]"].removeprefix("-").isdecimal():
-            return _refusal(400, "The value must be a whole number", code="meter_event_invalid_value")
-        if len(fields["payload[value]"].removeprefix("-")) > 15:
+        if not re.fullmatch(r"-?\d+(\.\d+)?", fields["payload[value]"]):
+            return _refusal(400, "The value must be a number", code="meter_event_invalid_value")
+        if len(Decimal(fields["payload[value]"]).as_tuple().digits) > 15:
             return _refusal(
                 400, "The value can have at most 15 digits", code="meter_event_value_too_many_digits"
             )
@@ -114,8 +116,10 @@ class StripeAccount:
             self.rejected[identifier] = self._now_ns(), code
         else:
             hour = int(fields["timestamp"]) // 3_600 * HOUR
-            self.totals[customer, hour] += int(fields["payload[value]"])
-            self.times[customer].append((int(fields["timestamp"]), int(fields["payload[value]"])))
+            text = fields["payload[value]"]
+            value = Decimal(text) if "." in text else int(text)
+            self.totals[customer, hour] += value
+            self.times[customer].append((int(fields["timestamp"]), value))
         return 200, _json({"object": "billing.meter_event", "identifier": identifier})
 
     def get(self, headers: dict[str, str], path: str) -> tuple[int, bytes]:

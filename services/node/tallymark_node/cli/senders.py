@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from tallymark import Backlog, Sender, Unclear
 
 _CUSTOMER_COLUMNS = ("customer", "stripe_customer_id")
-_PRICE_DECIMALS = 12  # of Stripe's `unit_amount_decimal`, in cents
 
 
 @click.group(short_help="Report usage to Stripe or to a URL.")
@@ -92,7 +91,6 @@ async def create(
             start=await instant_by_clocks(client, metric, start),
             report_time=report_time,
         )
-        schema = await client.metrics.get(metric)
     if options.as_json:
         output.document(sender_json(made))
         return None
@@ -100,12 +98,8 @@ async def create(
     output.facts(
         [("to", made.url), ("event name", made.event_name), ("from", f"{made.start:%Y-%m-%d %H:%M} UTC")]
     )
-    if made.kind == "stripe" and schema.places:
-        output.line(
-            f"Stripe accepts only whole numbers: one unit of {metric} is reported as {10**schema.places:,}, so "
-            "set the price accordingly; the price of a unit, in cents, may have "
-            f"{_PRICE_DECIMALS - schema.places} decimals"
-        )
+    for note in made.notes:
+        output.line(output.printable(note))
     return None
 
 
