@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from tallymark import AggType, Client, Draw, Feature, MetricSchema, UniqueType
 from tallymark_node.cli.examples import EXAMPLES
-from tallymark_node.cli.tree import SECTIONS, examples_of, visible_commands
+from tallymark_node.cli.tree import SECTIONS, SHORT, examples_of, visible_commands
 from tallymark_node.main import cli
 
 COMMANDS = dict(visible_commands(cli))
@@ -23,7 +23,6 @@ EARLIER = {
     "export": "bills export",
     "grant": "grants create",
     "move": "cluster move",
-    "operations": "cluster operations",
     "recount": "check total",
     "restore": "cluster restore",
     "statement create": "bills statement",
@@ -47,10 +46,26 @@ def find(words):
 
 def test_help_lists_every_visible_command_in_a_section():
     listed = [command.name for section in SECTIONS.values() for command in section]
-    assert sorted(listed) == sorted(name for name, command in cli.commands.items() if not command.hidden)
+    visible = [name for name, command in cli.commands.items() if not command.hidden and command not in SHORT]
+    assert sorted(listed) == sorted(visible)
     assert len(listed) <= 24
     shown = CliRunner().invoke(cli, ["--help"]).stdout
     assert all(f"\n  {name} " in shown for name in listed)
+
+
+def test_help_names_the_short_spellings():
+    shown = CliRunner().invoke(cli, ["--help"]).stdout
+    assert [command.name for command in SHORT] == [
+        "init",
+        "apply",
+        "pull",
+        "subscribe",
+        "loads",
+        "operations",
+    ]
+    for command, path in SHORT.items():
+        assert f"\n  {command.name} " in shown
+        assert find(command.name) is find(path)
 
 
 def test_every_help_has_an_example():

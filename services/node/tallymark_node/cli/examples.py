@@ -3,9 +3,12 @@
 from typing import Final
 
 EXAMPLES: Final[dict[str, list[str]]] = {
-    "dev": ["", "--data-dir /var/lib/tallymark --processes auto"],
+    "dev": ["", "--apply tallymark.toml", "--data-dir /var/lib/tallymark --processes auto"],
     "run": ["--role store --config store.toml"],
     "demo": ["", "--git ."],
+    "definitions init": ["", "ai", "--schema"],
+    "definitions apply": ["", "--check", "billing/tallymark.toml --yes"],
+    "definitions pull": ["", "-"],
     "metrics create": [
         "api_calls --period calendar",
         "tokens --agg sum --period calendar --dimension model",
@@ -98,10 +101,10 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "corrections list": ["api_calls"],
     "corrections revert": ["api_calls nov-3-twice"],
     "corrections voided": ["acme api_calls"],
-    "loads list": ["cloud_cost"],
-    "loads apply": ["cloud_cost november"],
-    "loads revert": ["cloud_cost november"],
-    "loads discard": ["cloud_cost november --yes"],
+    "corrections loads list": ["cloud_cost"],
+    "corrections loads apply": ["cloud_cost november"],
+    "corrections loads revert": ["cloud_cost november"],
+    "corrections loads discard": ["cloud_cost november --yes"],
     "status": [""],
     "cluster status": ["--check"],
     "cluster rebalance": ["--copies 3"],
@@ -119,6 +122,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "check total": ["acme api_calls --period 2026-11"],
     "check file": ["openmeter.csv --metric tokens"],
     "check statement": ["acme.json"],
+    "check stripe": ["--compare"],
     "keys create": ["shop --allow ingest,read", "acme-app --allow ingest --account acme --expires 90d"],
     "keys list": [""],
     "keys revoke": ["shop"],

@@ -1,6 +1,6 @@
 """The command tree: which group each command belongs to, and the sections of `tallymark --help`.
 
-Some commands also have a hidden alias at the top level: a short spelling, or one that scripts written for earlier releases use.
+Some commands also have an alias at the top level: a short spelling, or a hidden one that scripts written for earlier releases use.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from tallymark_node.cli.bills import bill, bills
 from tallymark_node.cli.cluster import cluster
 from tallymark_node.cli.compare import compare
 from tallymark_node.cli.corrections import corrections, explain, voided
+from tallymark_node.cli.definitions.commands import apply, definitions, init, pull
 from tallymark_node.cli.entitlements import entitlement
 from tallymark_node.cli.events import events
 from tallymark_node.cli.examples import EXAMPLES
@@ -37,6 +38,7 @@ from tallymark_node.cli.senders import senders
 from tallymark_node.cli.serve import bench, demo, dev, run
 from tallymark_node.cli.statements import statement
 from tallymark_node.cli.status import status
+from tallymark_node.cli.stripe import check_stripe, stripe_stand_in
 from tallymark_node.cli.subscriptions import subscribe, subscriptions
 from tallymark_node.cli.tls import tls
 from tallymark_node.cli.usage import top, usage
@@ -49,12 +51,12 @@ _CHECK: Final = click.Group("check", help="Verify stored data, totals and statem
 
 SECTIONS: Final[dict[str, list[click.Command]]] = {
     "Run": [dev, run, demo],
-    "Define": [metrics, features, plans],
+    "Define": [definitions, metrics, features, plans],
     "Customers": [subscriptions, _GRANTS, accounts],
     "Record": [send, ingest],
     "Query": [usage, events, entitlement, alerts],
     "Bill": [bills, senders],
-    "Correct": [corrections, loads],
+    "Correct": [corrections],
     "Operate": [status, cluster, _CHECK, keys, webhooks],
 }
 
@@ -70,8 +72,14 @@ _PLACED: Final[dict[click.Group, dict[str, click.Command]]] = {
         "settle": statement.commands["settle"],
         "statement": statement.commands["create"],
     },
-    corrections: {"void": void, "amend": amend, "voided": voided},
-    _CHECK: {"data": verify, "total": recount, "file": compare, "statement": statement.commands["verify"]},
+    corrections: {"void": void, "amend": amend, "voided": voided, "loads": loads},
+    _CHECK: {
+        "data": verify,
+        "total": recount,
+        "file": compare,
+        "statement": statement.commands["verify"],
+        "stripe": check_stripe,
+    },
     cluster: {
         "operations": operations,
         "backup": backup,
@@ -82,11 +90,18 @@ _PLACED: Final[dict[click.Group, dict[str, click.Command]]] = {
 }
 
 # Aliases at the top level that `tallymark --help` names, each with the command that it stands for.
-SHORT: Final[dict[click.Command, str]] = {subscribe: "subscriptions create"}
+SHORT: Final[dict[click.Command, str]] = {
+    init: "definitions init",
+    apply: "definitions apply",
+    pull: "definitions pull",
+    subscribe: "subscriptions create",
+    loads: "corrections loads",
+    operations: "cluster operations",
+}
 
 _HIDDEN: Final = (
     *(amend, backup, bench, bill, compare, explain, export, grants.grant, level, move, recount, restore),
-    *(operations, statement, tls, top, verify, void, voided),
+    *(statement, stripe_stand_in, tls, top, verify, void, voided),
 )
 
 
@@ -100,7 +115,7 @@ class RootCommand(click.Group):
             with formatter.section(title):
                 formatter.write_dl([(f"{one.name:{width}}", one.get_short_help_str(100)) for one in section])
         with formatter.section("Short spellings"):
-            formatter.write_dl([(f"{one.name:{width}}", f"tallymark {path}") for one, path in SHORT.items()])
+            formatter.write_dl([(f"{one.name:{width}}", f"= {path}") for one, path in SHORT.items()])
 
 
 def assemble(root: click.Group) -> None:
@@ -114,17 +129,19 @@ def assemble(root: click.Group) -> None:
     for path, command in visible_commands(root):
         if command is not root:
             command.epilog = "\b\nExample:\n" + "\n".join(f"  {line}" for line in examples_of(path, command))
-    for command in (*SHORT, *_HIDDEN):
+    for command in SHORT:
+        root.add_command(command)
+    for command in _HIDDEN:
         alias = copy.copy(command)
         alias.hidden = True
         root.add_command(alias)
 
 
 def visible_commands(command: click.Command, path: str = "tallymark") -> Iterator[tuple[str, click.Command]]:
-    """Yield a command and all commands below it that help lists, each with its words on the command line."""
+    """Yield a command and all commands below it that help lists, each with its words on the command line, in the long spelling."""
     yield path, command
     for name, below in getattr(command, "commands", {}).items():
-        if not below.hidden:
+        if not below.hidden and not (path == "tallymark" and below in SHORT):
             yield from visible_commands(below, f"{path} {name}")
 
 
