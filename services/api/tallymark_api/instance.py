@@ -89,6 +89,7 @@ class ApiInstance:
         except Exception:
             _log.exception("the HTTP API can't start")
             listening.close()  # callers see that nobody listens, and don't wait
+            self._socket = None
             if not self._config.waits:
                 raise
 

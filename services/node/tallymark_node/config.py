@@ -175,7 +175,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     stripe_past_due: str = "keep"
     # The time between two comparisons of all customers, which make up for lost events.
     stripe_compare_interval_s: float = 3_600.0
-    # The address of Stripe's API, or of `tallymark stripe-stand-in`.
+    # The address of Stripe's API, or of `tallymark subscriptions stripe-stand-in`.
     stripe_url: str = "https://api.stripe.com"
 
     # --- Alerts

@@ -42,6 +42,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "subscriptions cancel": ["acme", "acme pro --when now"],
     "subscriptions withdraw": ["acme"],
     "subscriptions list": ["acme"],
+    "subscriptions stripe-stand-in": [""],
     "grants create": [
         "acme api 50000 --every month --overage unlimited --id sub_2041",
         "acme credits 10000 --id payment-17",

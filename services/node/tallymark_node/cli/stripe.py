@@ -1,4 +1,4 @@
-"""`tallymark check stripe`: show what differs from Stripe. `tallymark stripe-stand-in`: try it without a Stripe account."""
+"""`tallymark check stripe`: show what differs from Stripe. `tallymark subscriptions stripe-stand-in`: try it without a Stripe account."""
 
 from __future__ import annotations
 
@@ -113,7 +113,9 @@ def _request(options: Options, api: str, method: str, path: str) -> Any:
     return document
 
 
-@click.command(name="stripe-stand-in")
+@click.command(
+    name="stripe-stand-in", short_help="Run a stand-in for Stripe, to try subscriptions and packs."
+)
 @click.option(
     "--port", type=click.IntRange(0, 65_535), default=7090, show_default=True, help="Port to listen on."
 )

@@ -73,6 +73,7 @@ _PLACED: Final[dict[click.Group, dict[str, click.Command]]] = {
         "statement": statement.commands["create"],
     },
     corrections: {"void": void, "amend": amend, "voided": voided, "loads": loads},
+    subscriptions: {"stripe-stand-in": stripe_stand_in},
     _CHECK: {
         "data": verify,
         "total": recount,
@@ -101,7 +102,7 @@ SHORT: Final[dict[click.Command, str]] = {
 
 _HIDDEN: Final = (
     *(amend, backup, bench, bill, compare, explain, export, grants.grant, level, move, recount, restore),
-    *(statement, stripe_stand_in, tls, top, verify, void, voided),
+    *(statement, tls, top, verify, void, voided),
 )
 
 

@@ -1,1 +1,1 @@
-"""A stand-in for Stripe: `tallymark stripe-stand-in`, and the tests of following Stripe."""
+"""A stand-in for Stripe: `tallymark subscriptions stripe-stand-in`, and the tests of following Stripe."""
