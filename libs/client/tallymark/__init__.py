@@ -21,6 +21,7 @@ Use `AsyncClient` in asyncio code, and `Client`, which has the same methods, in 
 
 from tallymark import _former_paths
 from tallymark.answers.bills import AdjustmentLine, Bill, Closed, FeatureLine, PlanLine, UsageLine
+from tallymark.answers.caps import CapState, CapUsage
 from tallymark.answers.corrections import Adjustment, Correction, CorrectionEffect, TotalChange
 from tallymark.answers.entitlements import Entitlement, GrantState, Taken
 from tallymark.answers.failures import IngestError
@@ -53,9 +54,10 @@ from tallymark.blocking import (
     Senders,
     Webhooks,
 )
-from tallymark.blocking.namespaces import Adjustments, Corrections, Operations, Plans
+from tallymark.blocking.namespaces import Adjustments, Caps, Corrections, Operations, Plans
 from tallymark.client import AsyncClient
 from tallymark.cluster.accounts import AsyncAccounts, NamedAccount
+from tallymark.cluster.caps import AsyncCaps
 from tallymark.cluster.erasures import Erasure
 from tallymark.cluster.features import AsyncFeatures
 from tallymark.cluster.joins import Join
@@ -93,6 +95,7 @@ from tallymark_protocol.model import (
     AggType,
     AlertThreshold,
     Allowance,
+    Cap,
     DeliveryMode,
     DimensionFilter,
     Draw,
@@ -136,6 +139,7 @@ __all__ = [
     "AsyncAccounts",
     "AsyncAdjustments",
     "AsyncAlerts",
+    "AsyncCaps",
     "AsyncClient",
     "AsyncCorrections",
     "AsyncFeatures",
@@ -157,6 +161,10 @@ __all__ = [
     "BlockingKeys",
     "BlockingLoads",
     "BreakdownRow",
+    "Cap",
+    "CapState",
+    "CapUsage",
+    "Caps",
     "Client",
     "Closed",
     "Correction",

@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from tallymark.cluster.accounts import AsyncAccounts
+from tallymark.cluster.caps import AsyncCaps
 from tallymark.cluster.features import AsyncFeatures
 from tallymark.cluster.keys import AsyncKeys
 from tallymark.cluster.loads import AsyncLoads
@@ -102,6 +103,7 @@ class AsyncClient(AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls,
         self._aggregations = Aggregations(self.metrics.list)
         self.features = AsyncFeatures(self)
         self.plans = AsyncPlans(self, self.operations)
+        self.caps = AsyncCaps(self)
         self.loads = AsyncLoads(self)
         self.corrections = AsyncCorrections(self)
         self.adjustments = AsyncAdjustments(self)

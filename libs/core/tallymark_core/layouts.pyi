@@ -419,6 +419,7 @@ class Annex:
     HISTORY_CHANGED_NS: int
     HISTORY_MEASURED_NS: int
     HISTORY_USAGE: int
+    TURNS_NS: int
     WORDS: int
 
 class WholeGrant:
@@ -463,6 +464,7 @@ class WholeGrant:
     ANNEX_HISTORY_CHANGED_NS: int
     ANNEX_HISTORY_MEASURED_NS: int
     ANNEX_HISTORY_USAGE: int
+    ANNEX_TURNS_NS: int
     WORDS: int
 
 class GrantChange:
@@ -510,6 +512,7 @@ class GrantChange:
     BEFORE_ANNEX_HISTORY_CHANGED_NS: int
     BEFORE_ANNEX_HISTORY_MEASURED_NS: int
     BEFORE_ANNEX_HISTORY_USAGE: int
+    BEFORE_ANNEX_TURNS_NS: int
     WORDS: int
 
 class Month:
@@ -656,6 +659,90 @@ class LedgerCounters:
     USAGE_CHANGES: int
     NEED_SOURCE: int
     HAS_STALE: int
+    WORDS: int
+
+class Cap:
+    SHAPE: int
+    AMOUNT: int
+    WINDOW: int
+    LENGTH_NS: int
+    ZONE: int
+    IS_OF_OVERAGE: int
+    SHARES_MISSING: int
+    PER: int
+    PER_START: int
+    PER_END: int
+    WHERE_KEY: int
+    WHERE_KEY_START: int
+    WHERE_KEY_END: int
+    WHERE_VALUE: int
+    WHERE_VALUE_START: int
+    WHERE_VALUE_END: int
+    AMOUNTS: int
+    AMOUNTS_START: int
+    AMOUNTS_END: int
+    PERCENTS: int
+    WORDS: int
+
+class Tally:
+    SINCE_NS: int
+    END_NS: int
+    USED: int
+    WORDS: int
+
+class Count:
+    ACCOUNT: int
+    TALLY: int
+    TALLY_SINCE_NS: int
+    TALLY_END_NS: int
+    TALLY_USED: int
+    SHAPE: int
+    WORDS: int
+
+class CountChange:
+    OFFSET: int
+    ROW: int
+    BEFORE: int
+    BEFORE_SINCE_NS: int
+    BEFORE_END_NS: int
+    BEFORE_USED: int
+    WORDS: int
+
+class Crossing:
+    RULE: int
+    ROW: int
+    FEATURE: int
+    PERCENT: int
+    USED: int
+    AMOUNT: int
+    WINDOW: int
+    WINDOW_START: int
+    WINDOW_END: int
+    WORDS: int
+
+class CapState:
+    COUNTS: int
+    TEXT_BYTES: int
+    CHANGES: int
+    CROSSINGS: int
+    GENERATION: int
+    NEED: int
+    ACCOUNT: int
+    FEATURE: int
+    RULE: int
+    REASON: int
+    RETRY_NS: int
+    WORDS: int
+
+class CapRequest:
+    ACCOUNT: int
+    FEATURE: int
+    COST: int
+    OVER: int
+    TIME: int
+    NOW_NS: int
+    CHECKS: int
+    COUNTS: int
     WORDS: int
 
 class Unit:

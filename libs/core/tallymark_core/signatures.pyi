@@ -306,6 +306,58 @@ class Signatures:
     def fill_index_shard(
         self, entries: Pointer, capacity: int, old: Pointer, old_capacity: int, /
     ) -> None: ...
+    def judge_caps(
+        self, caps: Address, ledger: Address, asked: Address, set: Address, length: int, /
+    ) -> int: ...
+    def count_events(
+        self,
+        data: Pointer,
+        columns: Pointer,
+        verdicts: Pointer,
+        first: int,
+        base_offset: int,
+        append_ns: int,
+        slots: Pointer,
+        ledger: Pointer,
+        caps: Pointer,
+        /,
+    ) -> int: ...
+    def refund_caps(
+        self,
+        caps: Pointer,
+        ledger: Pointer,
+        asked: Pointer,
+        set: Pointer,
+        length: int,
+        stored_ns: int,
+        offset: int,
+        /,
+    ) -> int: ...
+    def read_cap(
+        self,
+        caps: Pointer,
+        ledger: Pointer,
+        rule: int,
+        account: int,
+        feature: int,
+        now: int,
+        found: Pointer,
+        /,
+    ) -> None: ...
+    def assign_caps(self, caps: Pointer, account: int, feature: int, rule: int, until_ns: int, /) -> bool: ...
+    def take_back_counts(self, caps: Pointer, offset: int, /) -> None: ...
+    def keep_counts(
+        self,
+        counts: Pointer,
+        texts: Pointer,
+        rows: Pointer,
+        count: int,
+        kept: Pointer,
+        kept_texts: Pointer,
+        /,
+    ) -> int: ...
+    def index_counts(self, caps: Pointer, row: int, /) -> int: ...
+    def digest_counts(self, counts: Pointer, texts: Pointer, count: int, /) -> int: ...
     def draw_events(
         self,
         data: Pointer,

@@ -9,7 +9,9 @@ from msgspec import UNSET, Meta, UnsetType
 
 from tallymark import Draw, Feature
 from tallymark_documents import values
-from tallymark_documents.plans import AMOUNT, AllowanceDocument, allowance_document, allowance_of, amount_of
+from tallymark_documents.amounts import AMOUNT, amount_of
+from tallymark_documents.caps import CapDocument, cap_documents, caps_of
+from tallymark_documents.plans import AllowanceDocument, allowance_document, allowance_of
 
 
 class DrawDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -54,6 +56,7 @@ class FeatureDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, k
         ]
         | UnsetType
     ) = UNSET
+    caps: Annotated[list[CapDocument], Meta(description="Caps for every account.")] | UnsetType = UNSET
 
 
 def _as(kind: type[D], draw: Draw | DrawDocument) -> D:
@@ -71,6 +74,7 @@ def feature_of(document: FeatureDocument, decimals: int | None) -> Feature:
         description=document.description,
         alert_at_percent=document.alert_at_percent or [],
         alert_below=[amount_of(mark, decimals) or 0 for mark in document.alert_below or []],
+        caps=caps_of(document.caps, decimals),
     )
 
 
@@ -84,4 +88,5 @@ def feature_document(feature: Feature, decimals: int | None) -> FeatureDocument:
         description=feature.description,
         alert_at_percent=feature.alert_at_percent or UNSET,
         alert_below=[values.shown(mark, decimals) for mark in feature.alert_below] or UNSET,
+        caps=cap_documents(feature.caps, decimals),
     )

@@ -10,15 +10,14 @@ from msgspec import UNSET, Meta, UnsetType
 
 from tallymark import Allowance, InvalidRequestError, Migration, NotFoundError, Plan, Rollover, Subscription
 from tallymark_documents import values
+from tallymark_documents.amounts import AMOUNT, amount_of
+from tallymark_documents.caps import CapDocument, cap_documents, caps_of
 from tallymark_protocol.messages import SubscriptionState
 from tallymark_protocol.model import Every, Limit, PlanKind
 from tallymark_protocol.periods.instants import rfc3339, to_ns
 
 Decimals = Mapping[str, int | None]  # of the amounts of each feature, by code
 
-AMOUNT = Meta(
-    description="In units. Null: unlimited.", extra_json_schema={"type": ["number", "string", "null"]}
-)
 LIMIT = Meta(
     description="When nothing is left, a hard limit (the default) refuses further usage, and a soft limit allows it as overage."
 )
@@ -60,6 +59,7 @@ class PlanAllowanceDocument(AllowanceDocument, frozen=True):
         | UnsetType
     ) = UNSET
     rollover: RolloverDocument | UnsetType | None = UNSET
+    caps: list[CapDocument] | UnsetType = UNSET
 
 
 class PlanDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -140,15 +140,6 @@ class MigrationDocument(msgspec.Struct, frozen=True, kw_only=True):
     changes: list[AllowanceChangeDocument]
 
 
-def amount_of(given: Any, decimals: int | None) -> int | None:
-    """Return an amount in units as a stored whole number; None means no limit."""
-    if given is None:
-        return None
-    if isinstance(given, bool) or not isinstance(given, values.NUMBERS):
-        raise InvalidRequestError("an amount must be a number, or null")
-    return values.number_of(given, decimals)
-
-
 def allowance_of(document: AllowanceDocument, decimals: int | None) -> Allowance:
     """Return the allowance that a document describes. Raises InvalidRequestError."""
     most = None if document.max_overage is UNSET else amount_of(document.max_overage, decimals)
@@ -158,7 +149,9 @@ def allowance_of(document: AllowanceDocument, decimals: int | None) -> Allowance
     rollover = (
         Rollover(amount_of(given.max, decimals), given.months) if (given := document.rollover) else None
     )
-    return msgspec.structs.replace(found, per_seat=document.per_seat or False, rollover=rollover)
+    return msgspec.structs.replace(
+        found, per_seat=document.per_seat or False, rollover=rollover, caps=caps_of(document.caps, decimals)
+    )
 
 
 def allowance_document(allowance: Allowance, decimals: int | None) -> PlanAllowanceDocument:
@@ -173,6 +166,7 @@ def allowance_document(allowance: Allowance, decimals: int | None) -> PlanAllowa
         UNSET
         if rollover is None
         else RolloverDocument(values.shown_amount(rollover.max, decimals), rollover.months),
+        cap_documents(allowance.caps, decimals),
     )
 
 

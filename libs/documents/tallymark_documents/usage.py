@@ -276,6 +276,11 @@ class AlertOut(msgspec.Struct, frozen=True, kw_only=True):
     used: str | msgspec.UnsetType = msgspec.UNSET
     included: str | msgspec.UnsetType | None = msgspec.UNSET
     left: str | msgspec.UnsetType | None = msgspec.UNSET
+    cap: (
+        Annotated[str, Meta(description="Only in a cap's alert, whose amounts are the cap's.")]
+        | msgspec.UnsetType
+    ) = msgspec.UNSET
+    cap_value: str | msgspec.UnsetType | None = msgspec.UNSET
 
 
 class Alerts(msgspec.Struct, frozen=True):

@@ -160,7 +160,7 @@ class NotFoundError(TallymarkError):
 
 
 class LimitReachedError(TallymarkError):
-    """The account's remaining balance of a feature is too low for the request. `left` is the balance."""
+    """The account's remaining balance of a feature is too low for the request, or a cap refuses it. `left` is the balance."""
 
     default_code = ErrorCode.LIMIT_REACHED
 
@@ -168,6 +168,18 @@ class LimitReachedError(TallymarkError):
     def left(self) -> int | None:
         """The account's remaining balance, or None if the server didn't report it."""
         value = self.details.get("left")
+        return value if type(value) is int else None
+
+    @property
+    def cap(self) -> str | None:
+        """The code of the cap that refused the request, or None."""
+        value = self.details.get("cap")
+        return value if type(value) is str else None
+
+    @property
+    def retry_after(self) -> int | None:
+        """The seconds until the request may find room, or None if waiting won't help."""
+        value = self.details.get("retry_after")
         return value if type(value) is int else None
 
 

@@ -33,6 +33,13 @@ ROLLOVER_MONTHS_MAX = 120  # after which a carried amount expires, if it does
 SUBSCRIPTIONS_MAX = 50  # groups of plans and add-ons to which one account has ever subscribed
 SUBSCRIPTION_CHANGES_MAX = 5_000  # of an account in one group
 SUBSCRIPTION_QUANTITY_MAX = 10**9
+CAPS_MAX = (
+    8  # of a feature; of a plan's allowance; of an account for one feature, and as many of its customer
+)
+CAP_DAYS_MAX = 31  # of a window that the first use opens
+CAP_AMOUNTS_MAX = 1_000  # named values of a cap
+CAP_VALUES_MAX = 100_000  # that one cap counts of one account in a window
+CAP_VALUES_LISTED_MAX = 1_000  # of a cap in one response
 RESERVED_SECONDS_MAX = 86_400  # for which an account may reserve something
 
 PROPERTIES_BYTES_MAX = 64 * 1024  # per event, encoded

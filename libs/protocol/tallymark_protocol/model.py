@@ -186,6 +186,25 @@ class Draw(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
         )
 
 
+class Cap(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The most that may be taken of a feature in a window. A cap only refuses: it gives nothing, and changes no bill."""
+
+    code: str  # names the cap in refusals; a plan's or an account's cap replaces one with the same code
+    amount: int | None  # per window, as a stored integer; None means unlimited
+    every: str  # "minute", "15 minutes", "hour", "day", "week" or "month", by the account's time zone and billing day
+    from_first_use: bool = (
+        False  # the first use opens a window, such as one of "5 hours", rather than the clock
+    )
+    per: str | None = None  # a property, such as "member", whose values each have their own count
+    amounts: dict[str, int | None] = {}  # other amounts for named values of `per`
+    where: dict[str, str] = {}  # count only the events with this value of one property
+    if_missing: Literal["refuse", "share"] = (
+        "refuse"  # takes without the property are refused, or share one count
+    )
+    counts: Literal["usage", "overage"] = "usage"  # "overage" caps only the month's overage: a budget
+    alert_at_percent: list[int] = []  # alert when a count reaches these percentages of its amount
+
+
 class Rollover(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """Carries what is left of a plan's monthly allowance into the following months."""
 
@@ -205,6 +224,7 @@ class Allowance(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         False  # plans only: the subscription's quantity multiplies the amount and the rollover's cap
     )
     rollover: Rollover | None = None  # plans only
+    caps: list[Cap] = []  # plans only; a feature has its own `caps`
 
 
 PlanKind = Literal["base", "add_on", "pack"]
@@ -240,6 +260,7 @@ class Feature(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
         int
     ] = []  # alert when an account has used these percentages of its recurring grants
     alert_below: list[int] = []  # alert when an account's remaining balance falls below these amounts
+    caps: list[Cap] = []  # for every account
 
     @property
     def has_marks(self) -> bool:
@@ -248,8 +269,10 @@ class Feature(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
 
     @property
     def needs_books(self) -> bool:
-        """Whether the feature has alert thresholds or a soft limit, which need a release with monthly usage and overage tracking."""
-        return self.has_marks or (self.default is not None and self.default.limit == "soft")
+        """Whether the feature has alert thresholds, caps or a soft limit, which need a release with monthly usage and overage tracking."""
+        return (
+            self.has_marks or bool(self.caps) or (self.default is not None and self.default.limit == "soft")
+        )
 
     @property
     def has_prices(self) -> bool:

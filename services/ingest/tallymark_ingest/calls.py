@@ -48,6 +48,9 @@ from tallymark_protocol.messages import (
     BillsPage,
     BillsReview,
     Call,
+    CapCall,
+    CapSet,
+    CapsResult,
     ClusterDrain,
     ClusterEndRestore,
     ClusterRebalance,
@@ -102,6 +105,7 @@ from tallymark_protocol.messages import (
     RefusalsResult,
     SourcesKnown,
     StoreBills,
+    StoreCaps,
     StoreEntitlement,
     StoreLeft,
     StoreLevel,
@@ -114,6 +118,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.model import Event, MetricSchema
 from tallymark_protocol.rules.access import EVERYTHING, Grants, covers_feature, hide_others
 from tallymark_protocol.rules.audit import check_unnamed
+from tallymark_protocol.rules.caps import check_cap_call
 from tallymark_protocol.rules.joins import Joins
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
 from tallymark_protocol.values.partitions import Partitioning
@@ -283,6 +288,8 @@ class GatewayCalls:
             return plans
         if isinstance(call, SubscriptionCall):
             return await self._answer_subscription_call(connection, call)
+        if isinstance(call, CapCall):
+            return await self._answer_cap_call(connection, call)
         if isinstance(call, JoinCall):
             return await self._joins.answer(call, self._grants(connection))
         if isinstance(call, ErasureCall):
@@ -358,6 +365,18 @@ class GatewayCalls:
             )
         await self._audit(connection, call, found)
         return found
+
+    async def _answer_cap_call(self, connection: ServerConnection, call: CapCall) -> CapsResult:
+        grants, partition = (
+            self._grants(connection),
+            partition_of(check_account_id(call.account_id), self._partition_count),
+        )
+        check_cap_call(call)
+        if isinstance(call, CapSet) and grants.is_customer:
+            call = msgspec.structs.replace(call, by_customer=True)
+        found = await self._ask_leader(partition, StoreCaps(partition, call), CapsResult)
+        await self._audit(connection, call, found)
+        return CapsResult([info for info in found.caps if covers_feature(grants, info.feature)], found.is_new)
 
     async def _answer_load_call(self, connection: ServerConnection, call: LoadCall) -> LoadsResult:
         if isinstance(call, LoadDiscard):

@@ -173,7 +173,7 @@ class FeatureAdmin:
             check_found(found, old.uid, old.version, f"the feature {feature.code!r}")
             if caller is not None and _readable(old.feature, caller) != old.feature:
                 raise InvalidRequestError(
-                    f"the feature {feature.code!r} has rates by a dimension, alerts or a soft limit, which this client's release would drop: update the client",
+                    f"the feature {feature.code!r} has rates by a dimension, alerts, caps or a soft limit, which this client's release would drop: update the client",
                     code=ErrorCode.INVALID_SCHEMA,
                 )
             if old.feature.time_zone != feature.time_zone:
@@ -305,6 +305,10 @@ class FeatureAdmin:
             await check_nodes(
                 self._coordinator, lambda node: node.knows_prices, "doesn't support rates by a dimension"
             )
+        if feature.caps:
+            await check_nodes(
+                self._coordinator, lambda node: node.knows_operations, "doesn't support caps", ALL_ROLES
+            )
         listed = await self._coordinator.range(FEATURES)
         others = [known for item in listed.items if (known := feature_of(item).feature).code != feature.code]
         if len(others) >= limits.FEATURES_MAX:
@@ -365,6 +369,7 @@ def _pair(tracking: Sequence[KeyValue]) -> tuple[int, int] | None:
 
 def _readable(feature: Feature, call: FeatureList | FeatureUpdate | FeatureDelete) -> Feature:
     """Return a feature as the caller's release can read it."""
+    feature = feature if call.knows_caps else msgspec.structs.replace(feature, caps=[])
     feature = feature if call.knows_books else without_books(feature)
     return feature if call.knows_prices else without_prices(feature)
 

@@ -400,7 +400,8 @@ class Gateway(AppendSender):
                 indexes = append.positions(number).tolist()
                 found = enumerate(zip(indexes, appended.rooms[start : start + count], strict=False), start)
                 request.rooms += [
-                    Room(index, *room, appended.overs.get(at, 0)) for at, (index, room) in found
+                    Room(index, *room, appended.overs.get(at, 0), appended.caps.get(at))
+                    for at, (index, room) in found
                 ]
             start += count
 

@@ -272,7 +272,8 @@ class KeyAdmin:
         secret = decode_value(TokenSecrets, item).secrets[0]
         expires_ns = self._clock.now_ns() + call.seconds * 10**9
         return TokenResult(
-            sign(TokenClaims(call.account_id, expires_ns, issuer, call.account), secret), expires_ns
+            sign(TokenClaims(call.account_id, expires_ns, issuer, call.account, call.sets_caps), secret),
+            expires_ns,
         )
 
 

@@ -1,15 +1,18 @@
-"""Builds audit log entries for calls forwarded to a leader: billing days, subscriptions, and steps that released SDKs run themselves."""
+"""Builds audit log entries for calls forwarded to a leader: billing days, subscriptions, caps, and steps that released SDKs run themselves."""
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
 
+from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.messages import (
     AdjustmentSettle,
     AuditEntry,
     BillingSet,
     Call,
+    CapSet,
+    CapsResult,
     CorrectionApply,
     CorrectionEffect,
     CorrectionRevert,
@@ -45,6 +48,13 @@ def entry_for(call: Call, answer: Message, actor: Actor, now_ns: int) -> AuditEn
     if isinstance(call, SubscriptionChange) and isinstance(answer, SubscriptionsResult) and answer.is_new:
         identity = call.order if call.order.client else now_ns
         return entry(str(call.__struct_config__.tag), identity, call.account_id, [], call.plan)
+    if isinstance(call, CapSet) and isinstance(answer, CapsResult) and answer.is_new:
+        kind, identity = (
+            "cap_remove" if call.cap is None else "cap_set",
+            call.order if call.order.client else now_ns,
+        )
+        subject = f"{call.code}, by the customer" if call.by_customer else call.code
+        return entry(kind, identity, call.account_id, [grants_metric(call.feature)], subject)
     if isinstance(call, AdjustmentSettle):
         subject = f"{call.settlement.way.replace('_', ' ')} {call.settlement.reference}"
         return entry("settle", subject, call.account_id, [call.metric_code], subject)

@@ -172,7 +172,7 @@ def _default_changes(plan: Plan, features: dict[str, KeyValue]) -> list[Operatio
     for code, item in features.items():
         record, default = feature_of(item), None
         if plan.default and (one := plan.features.get(code)) is not None:
-            allowance = Allowance(one.amount, one.every, one.limit, one.max_overage)
+            allowance = Allowance(one.amount, one.every, one.limit, one.max_overage, caps=one.caps)
             default = DefaultPlan(plan.code, plan.version, group_of(plan), allowance)
         if default is not None or (record.plan is not None and record.plan.code == plan.code):
             record = msgspec.structs.replace(

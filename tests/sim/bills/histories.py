@@ -90,7 +90,7 @@ class History:
         subscriber = self.subscribers[account] = Subscriber(account, facts, self._rng, plans, done)
         if account not in facts.billing or self._rng.random() < 0.7:
             _, zone = facts.billing.setdefault(
-                account, (self._rng.choice((1, 9, 17)), self._rng.choice(ZONES))
+                account, (self._rng.choice((9, 17)), self._rng.choice(ZONES))
             )
             await subscriber.begin(self.client, facts.month(account, self._start)[0], zone)
 

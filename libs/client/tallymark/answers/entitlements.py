@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import datetime as dt
 import re
+from collections.abc import Callable
 
 import msgspec
 
+from tallymark.answers.caps import refusal_text
 from tallymark.answers.failures import unknown_feature, unknown_metric
 from tallymark.answers.receipt import Receipt
 from tallymark.answers.results import StoredEvent
@@ -21,7 +23,7 @@ from tallymark_protocol.errors import (
 )
 from tallymark_protocol.messages import EntitlementResult, GrantBalance
 from tallymark_protocol.model import EventId, Every, Limit
-from tallymark_protocol.periods.instants import from_ns
+from tallymark_protocol.periods.instants import SECOND_NS, from_ns
 from tallymark_protocol.periods.zones import TIME_END_NS
 
 NO_ROOM = frozenset({Reason.LIMIT_REACHED, Reason.NO_FEATURE})
@@ -64,6 +66,9 @@ class Taken(msgspec.Struct, frozen=True, kw_only=True):
     message: str = ""  # the reason as readable text
     is_certain: bool = True  # False if the server didn't respond, and `allowed` is the caller's `otherwise`
     over: int = 0  # the account's overage in the current window, after the event
+    cap: str | None = None  # the code of the cap that refused the event
+    retry_at: dt.datetime | None = None  # when a refused event may find room; None if waiting won't help
+    retry_after: int | None = None  # the same in whole seconds from now, for a `Retry-After` header
 
     def __bool__(self) -> bool:
         return self.allowed
@@ -160,8 +165,8 @@ def granted(receipt: Receipt, feature: str, *, names_limit: bool = False) -> boo
     raise InvalidRequestError(message)
 
 
-def taken_of(receipt: Receipt) -> list[Taken]:
-    """Return the answer for each event of a taking call."""
+def taken_of(receipt: Receipt, now_ns: Callable[[], int]) -> list[Taken]:
+    """Return the answer for each event of a taking call. `now_ns` returns the server's time."""
     refused = {one.index: (one.reason, without_index(one.message)) for one in receipt.rejected}
     for conflict in receipt.conflicts:
         refused[conflict.index] = Reason.CONFLICT, "another event is stored under this id"
@@ -171,14 +176,22 @@ def taken_of(receipt: Receipt) -> list[Taken]:
         room = rooms.get(index)
         left = 0 if room is None else room.left
         reason, message = refused.get(index, (None, ""))
+        cap, retry_ns = None, TIME_END_NS
+        if reason == Reason.LIMIT_REACHED and room is not None:
+            cap, retry_ns = room.cap, room.resets_ns if room.cap is None else room.cap.retry_ns
         found.append(
             Taken(
                 allowed=reason is None,
                 left=None if left == UNLIMITED else left,
                 resets_at=None if room is None else _instant(room.resets_ns),
                 reason=None if reason is None else Reason(reason),
-                message=message,
+                message=message if cap is None else refusal_text(cap),
                 over=0 if room is None else room.over,
+                cap=None if cap is None else cap.code,
+                retry_at=_instant(retry_ns),
+                retry_after=None
+                if retry_ns >= TIME_END_NS
+                else max((retry_ns - now_ns()) // SECOND_NS + 1, 1),
             )
         )
     return found

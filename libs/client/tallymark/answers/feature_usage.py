@@ -41,6 +41,7 @@ class Refusal(msgspec.Struct, frozen=True, kw_only=True):
     amount: int  # the requested amount of the feature
     left: int  # the amount that remained at that time
     over: int  # the account's overage at that time; a soft limit refuses at its overage cap
+    cap: str | None = None  # the code of the cap that refused the request
     is_reservation: bool  # False for a take
 
 
@@ -72,6 +73,7 @@ def refusals_of(result: RefusalsResult) -> Refusals:
             amount=row.amount,
             left=row.left,
             over=row.over,
+            cap=row.cap or None,
             is_reservation=row.is_reservation,
         )
         for row in result.last

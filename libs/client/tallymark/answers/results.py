@@ -308,6 +308,10 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     used: int | None = None  # the usage of the active recurring grants, including their overage
     included: int | None = None  # the amount of those grants; None if unlimited
     left: int | None = None  # the amount remaining in all active grants; None if unlimited
+    cap: str | None = (
+        None  # the code of the cap that raised the alert; the three amounts above are then the cap's
+    )
+    cap_value: str | None = None  # the value of that cap's `per` dimension
 
 
 class Alerts(list[Alert]):
@@ -492,6 +496,8 @@ def alert_of(record: AlertRecord) -> Alert:
             "used": wide(record.value_at_cross),
             "included": included,
             "left": left,
+            "cap": record.cap or None,
+            "cap_value": record.cap_value,
         }
     return Alert(
         id=record.id,

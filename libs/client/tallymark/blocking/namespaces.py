@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 from tallymark.blocking.wrappers import BlockingCalls, blocking, iterating, like
 from tallymark.cluster.accounts import AsyncAccounts
+from tallymark.cluster.caps import AsyncCaps
 from tallymark.cluster.features import AsyncFeatures
 from tallymark.cluster.keys import AsyncKeys
 from tallymark.cluster.loads import AsyncLoads
@@ -70,6 +71,14 @@ class Plans(Namespace):
     subscriber_counts = blocking(AsyncPlans.subscriber_counts)
     subscribers = iterating(AsyncPlans.subscribers)
     migrate = blocking(AsyncPlans.migrate)
+
+
+class Caps(Namespace):
+    """The caps of accounts: `client.caps` of a `Client`. The blocking version of `AsyncCaps`."""
+
+    list = blocking(AsyncCaps.list)
+    set = blocking(AsyncCaps.set)
+    remove = blocking(AsyncCaps.remove)
 
 
 class Accounts(Namespace):

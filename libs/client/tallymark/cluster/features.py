@@ -49,7 +49,7 @@ class AsyncFeatures:
     async def update(self, feature: Feature, *, timeout: float | None = None) -> Feature:
         """Replace a feature's definition, and return the stored feature.
 
-        The metrics that draw on it, their rates, the default allowance, the alert thresholds and the description can change.
+        The metrics that draw on it, their rates, the default allowance, the caps, the alert thresholds and the description can change.
         An update that arrives after its caller timed out never overwrites a newer update.
 
         Raises:
@@ -61,7 +61,10 @@ class AsyncFeatures:
         async def attempt(ask: Ask) -> Feature:
             found = await _found(ask, feature.code)
             return _single(
-                await ask(FeatureUpdate(feature, found, knows_prices=True, knows_books=True), FeaturesResult)
+                await ask(
+                    FeatureUpdate(feature, found, knows_prices=True, knows_books=True, knows_caps=True),
+                    FeaturesResult,
+                )
             )
 
         return await change(self._client, attempt, timeout)
@@ -80,7 +83,7 @@ class AsyncFeatures:
     async def list(self, *, timeout: float | None = None) -> list[Feature]:
         """Return all features, sorted by code."""
         found: FeaturesResult = await self._call(
-            FeatureList(knows_prices=True, knows_books=True), FeaturesResult, timeout
+            FeatureList(knows_prices=True, knows_books=True, knows_caps=True), FeaturesResult, timeout
         )
         return sorted(found.features, key=lambda feature: feature.code)
 
@@ -94,7 +97,9 @@ class AsyncFeatures:
         async def attempt(ask: Ask) -> None:
             await delete(
                 ask,
-                FeatureDelete(code, await _found(ask, code), knows_prices=True, knows_books=True),
+                FeatureDelete(
+                    code, await _found(ask, code), knows_prices=True, knows_books=True, knows_caps=True
+                ),
                 FeaturesResult,
             )
 
@@ -103,7 +108,9 @@ class AsyncFeatures:
 
 async def _found(ask: Ask, code: str) -> Found | None:
     """Return which version a feature has; None where the server's release doesn't say so."""
-    result: FeaturesResult = await ask(FeatureList(knows_prices=True, knows_books=True), FeaturesResult)
+    result: FeaturesResult = await ask(
+        FeatureList(knows_prices=True, knows_books=True, knows_caps=True), FeaturesResult
+    )
     if result.features and not result.found:
         return None
     return result.found.get(code, Found())

@@ -138,16 +138,18 @@ class AsyncKeys:
         account: Account,
         *,
         expires_in: Seconds = 3_600,
+        sets_caps: bool = False,
         timeout: float | None = None,
         _issuer: bytes = b"",
     ) -> str:
-        """Return a customer token, which can read one account's totals and nothing else.
+        """Return a customer token, which can read one account's totals.
 
         Use the token like a key, in a client or over HTTP. It is valid for `expires_in` (seconds or a `timedelta`), but no
-        longer than this client's key.
+        longer than this client's key. With `sets_caps`, the token can also set the customer's own caps; this client's key
+        then needs the `credit` right.
         """
         number = await self._client.account_number(account, timeout=timeout)
-        message = KeyToken(number, int(_seconds(expires_in)), _issuer, str(account))
+        message = KeyToken(number, int(_seconds(expires_in)), _issuer, str(account), bool(sets_caps))
         found: TokenResult = await self._call(message, TokenResult, timeout)
         return found.token
 

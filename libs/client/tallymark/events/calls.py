@@ -429,10 +429,10 @@ class AsyncIngestCalls(AsyncCalls):
         # The flights are brief: a late taking event would use up what its caller was refused.
         call = _Call(len(events), None, prepared, 0, FrameType.TAKE, True)
         try:
-            return taken_of(await self._settle(call, deadline))
+            return taken_of(await self._settle(call, deadline), self._server_ns)
         except IngestError:
             if call.is_settled:  # the receipt has come after the deadline, and before this call ran again
-                return taken_of(call.receipt())
+                return taken_of(call.receipt(), self._server_ns)
             raise
         finally:
             if sent is not None:

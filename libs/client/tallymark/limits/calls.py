@@ -160,6 +160,7 @@ class AsyncLimitCalls(AsyncQueryCalls):
 
         Returns a `Taken`, which is truthy if the event is stored. A refusal is a result, not an exception. The check is atomic,
         so concurrent takes never exceed the limit. A soft limit also allows overage, which the result reports as `over`.
+        The event also needs room in each of the account's caps.
 
         Args:
             account: the account's name or number.
@@ -223,6 +224,7 @@ class AsyncLimitCalls(AsyncQueryCalls):
         *,
         id: EventId | None = None,  # noqa: A002 - as in `Event`
         seconds: float = RESERVED_SECONDS,
+        properties: Mapping[str, str] | None = None,
         timeout: float | None = None,
     ) -> AsyncReservation:
         """Return a context manager that reserves an amount of a feature on entry, and settles the actual usage on exit.
@@ -235,18 +237,29 @@ class AsyncLimitCalls(AsyncQueryCalls):
             amount: the most that the block expects to use, as a stored integer.
             id: the reservation's id; None generates an id.
             seconds: how long until the reservation expires.
+            properties: those of the usage, such as its member. Caps count the reservation by them.
             timeout: in seconds, for each request, including retries.
 
         Raises:
-            LimitReachedError: the account has less than `amount` left, after other reservations.
+            LimitReachedError: the account has less than `amount` left, after other reservations, or a cap refuses it.
             NotFoundError: no feature has this code.
             AlreadyExistsError: a reservation with this id has ended, or has different terms.
         """
         name = f"{self._rng.getrandbits(128):032x}" if id is None else id
         return AsyncReservation(
             name,
-            partial(self.hold, account, feature, amount, id=name, seconds=seconds, timeout=timeout),
+            partial(
+                self.hold,
+                account,
+                feature,
+                amount,
+                id=name,
+                seconds=seconds,
+                properties=properties,
+                timeout=timeout,
+            ),
             partial(self._settle_usage, account, feature, name, timeout=timeout),
+            properties,
         )
 
     async def hold(
@@ -257,13 +270,17 @@ class AsyncLimitCalls(AsyncQueryCalls):
         *,
         id: EventId,  # noqa: A002 - as in `Event`
         seconds: float = RESERVED_SECONDS,
+        properties: Mapping[str, str] | None = None,
         timeout: float | None = None,
     ) -> Taken:
         """Reserve an amount without a context manager. Later, call `settle` or `release` with the same id, from any process.
 
-        Returns a `Taken` whose `resets_at` is the reservation's expiry time. Arguments and errors are as for `reserve`.
+        Returns a `Taken` whose `resets_at` is the reservation's expiry time. Arguments and errors are as for `reserve`. Pass
+        the same `properties` to `settle`.
         """
-        event = reserve_event(account, feature, amount, seconds, id=f"{name_of(id)}/held")
+        event = reserve_event(
+            account, feature, amount, seconds, id=f"{name_of(id)}/held", properties=properties or {}
+        )
         (answer,) = await self.take_all([event], timeout=timeout)
         return held_or_refused(answer, feature)
 

@@ -54,7 +54,9 @@ class AsyncReservation:
         reservation: EventId,
         hold: Callable[[], Awaitable[Taken]],
         settle: Callable[[Usage], Awaitable[None]],
+        properties: Mapping[str, str] | None = None,
     ) -> None:
+        self._properties = properties or {}
         self.id = reservation
         self.left: int | None = None
         self.expires_at: dt.datetime | None = None
@@ -67,12 +69,14 @@ class AsyncReservation:
 
         Args:
             used: by metric code, the stored integer value for a SUM metric, or the number of events for a COUNT metric.
-            properties: the properties of the usage events.
+            properties: the properties of the usage events, besides those of the reservation.
 
         Raises:
             InvalidRequestError: an amount isn't a non-negative integer, or the properties are invalid.
         """
-        self._used.update(usage_of(used, properties))
+        self._used.update(
+            usage_of(used, {**self._properties, **(properties or {})} if self._properties else properties)
+        )
 
     async def __aenter__(self) -> Self:
         answer = await self._hold()
@@ -225,7 +229,8 @@ def held_or_refused(answer: Taken, feature: str) -> Taken:
         if answer.reason not in NO_ROOM:
             raise InvalidRequestError(answer.message)
         raise LimitReachedError(
-            f"the account has {answer.left} of {feature!r:.80} left", details={"left": answer.left}
+            answer.message if answer.cap else f"the account has {answer.left} of {feature!r:.80} left",
+            details={"left": answer.left, "cap": answer.cap, "retry_after": answer.retry_after},
         )
     if answer.resets_at is not None and answer.resets_at.timestamp() == 0:
         raise AlreadyExistsError(

@@ -64,6 +64,14 @@ static int64_t day_start(zone_table zone, int64_t day) {
     }
 }
 
+tm_interval local_days(const int64_t *table, int64_t time, bool is_week) {
+    zone_table zone = {table[0], table + 1, table + 1 + table[0]};
+    int64_t seconds = time / SECOND_NS, day = (seconds + zone.offsets[changes_until(zone, seconds)]) / DAY_S;
+    while (day_start(zone, day + 1) <= seconds) day++; /* the clocks were set back across midnight */
+    if (is_week) day -= (day + 3) % 7;                 /* day 0 is a Thursday */
+    return (tm_interval){day_start(zone, day) * SECOND_NS, day_start(zone, day + (is_week ? 7 : 1)) * SECOND_NS};
+}
+
 /* Return the first day of a month, which counts from the year 0. */
 static int64_t first_day(int64_t month) {
     int64_t year = (month - 2) / 12, from_march = (month - 2) % 12;
@@ -125,6 +133,11 @@ own_month month_at(const tm_billings *billings, uint64_t account, int64_t time) 
     if (time < known->start || time >= known->end) *known = month_of_row(billings, row, time);
     int64_t set_ns = billings->rows[row].set_ns;
     return (own_month){{known->start, min_i64(known->end, next)}, true, set_ns < 0 ? billings->upgraded_ns : set_ns};
+}
+
+const int64_t *zone_at(const tm_billings *billings, uint64_t account, int64_t time) {
+    int64_t next, row = billings ? row_at(billings, account, time, INT64_MAX, &next) : -1;
+    return row < 0 ? NULL : billings->zones + billings->zone_starts[billings->rows[row].zone];
 }
 
 bool tm_own_month(const tm_billings *billings, uint64_t account, int64_t time, int64_t *bounds) {

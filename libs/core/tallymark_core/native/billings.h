@@ -14,6 +14,12 @@ typedef struct {
 /* `billings` is NULL where no account has a billing day. */
 own_month month_at(const tm_billings *billings, uint64_t account, int64_t time);
 
+/* Return the table of the zone that an account's billing day has at an instant; NULL if it has none then. */
+const int64_t *zone_at(const tm_billings *billings, uint64_t account, int64_t time);
+
+/* Return the local day that has an instant since 1970, or its week from Monday on. */
+tm_interval local_days(const int64_t *table, int64_t time, bool is_week);
+
 /* Whether the fold keeps a cell for a month. */
 static inline bool has_cell(own_month found) {
     return found.is_own && found.month.start >= found.set_ns;

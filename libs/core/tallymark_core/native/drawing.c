@@ -445,27 +445,35 @@ static int64_t rate_of(
     return rule->rate;
 }
 
+bool use_of(const uint8_t *data, const tm_columns *columns, int64_t position, int64_t base_offset, int64_t append_ns,
+    const int64_t *slots, const tm_ledger *ledger, use *event) {
+    const tm_draw *newest = &ledger->draws[slots[metric_of(data, columns, position)]], *rule = newest;
+    int64_t time = time_of(data, columns, position, append_ns);
+    while (time < rule->since_ns) rule = &ledger->draws[rule->earlier];
+    if (rule->feature < 0) return false;
+    int64_t rate = rate_of(data, columns, position, rule, ledger);
+    *event = (use){
+        .offset = base_offset,
+        .append_ns = append_ns,
+        .time = time,
+        .account = account_of(data, columns, position),
+        .feature = rule->feature,
+        .cost = (wide)rate * (rule->counts ? 1 : value_of(data, columns, position)),
+        .place = base_offset + position,
+        .source = newest->source,
+        .is_staged = newest->is_staged,
+    };
+    return true;
+}
+
 int64_t tm_draw_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, int64_t first,
     int64_t last, int64_t base_offset, int64_t append_ns, const int64_t *slots, const int64_t *kept,
     const tm_ledger *ledger) {
     for (int64_t i = first; i < last; i++) {
+        use event;
         if (verdicts && verdicts[i] != ACCEPTED) continue;
-        const tm_draw *newest = &ledger->draws[slots[metric_of(data, columns, i)]], *rule = newest;
-        int64_t time = time_of(data, columns, i, append_ns);
-        while (time < rule->since_ns) rule = &ledger->draws[rule->earlier];
-        if (rule->feature < 0) continue;
-        use event = {
-            .offset = base_offset,
-            .append_ns = append_ns,
-            .time = time,
-            .account = account_of(data, columns, i),
-            .feature = rule->feature,
-            .cost = (wide)rate_of(data, columns, i, rule, ledger) * (rule->counts ? 1 : value_of(data, columns, i)),
-            .place = base_offset + i,
-            .source = newest->source,
-            .is_staged = newest->is_staged,
-        };
-        if (event.cost > 0 && ledger->features[rule->feature].has_books)
+        if (!use_of(data, columns, i, base_offset, append_ns, slots, ledger, &event)) continue;
+        if (event.cost > 0 && ledger->features[event.feature].has_books)
             event.cost = clamped(event.cost) - (kept ? kept[i] : 0);
         if (event.cost > 0 && !draw_event(ledger, &event)) return i;
     }

@@ -938,7 +938,7 @@ typedef struct {
     tm_usage before;
 } tm_usage_change;
 
-enum { POSTING_OVERAGE, POSTING_PERCENT, POSTING_BELOW };
+enum { POSTING_OVERAGE, POSTING_PERCENT, POSTING_BELOW, POSTING_CAP };
 
 /* An event that the leader has to store: overage, or an alert. */
 typedef struct {
@@ -1034,6 +1034,139 @@ typedef struct {
     tm_ledger_counters *counters;
     uint64_t seed;
 } tm_ledger;
+
+/* ---------------------------------------------------------------- caps */
+
+#define TENTATIVE INT64_MAX                  /* the offset of what is counted only while a payload is judged */
+#define CAP_SLACK_NS (300ll * 1000000000)    /* an event counts in a window that began so long after the event's time */
+#define CAP_VALUE_BYTES_MAX ((int64_t)1024)  /* of any property */
+#define TEXT_SHARED 0xFFFFFFFDu              /* the count of a whole account, or of its events without the dimension */
+#define TEXT_VALUES 0xFFFFFFFEu              /* how many values have a count */
+#define TEXT_ASSIGNED 0xFFFFFFFFu            /* no count, but an account's rules: see `tm_assign_caps` */
+
+enum { WINDOW_CLOCK, WINDOW_DAY, WINDOW_WEEK, WINDOW_MONTH, WINDOW_FIRST_USE };
+enum { CAPS_NEED_RULES = 1, CAPS_NEED_ROOM = 2, CAPS_REFUSED = 3 };
+enum { REFUSED_FULL = 1, REFUSED_TOO_LARGE = 2, REFUSED_MISSING = 3, REFUSED_LATE = 4, REFUSED_VALUES = 5 };
+
+/* A rule: a cap as the core has it. */
+typedef struct {
+    int64_t shape; /* the same for caps that count the same usage in the same windows; 0 ends a set of rules */
+    int64_t amount;
+    int64_t window;
+    int64_t length_ns;
+    int64_t zone; /* where the feature's zone lies in `zones` */
+    int64_t is_of_overage;
+    int64_t shares_missing;
+    tm_interval per; /* in `rule_texts`, as the next two fields; an end of 0: there is none */
+    tm_interval where_key;
+    tm_interval where_value;
+    tm_interval amounts;                 /* of named values, ordered as prices are */
+    int64_t percents[FEATURE_MARKS_MAX]; /* rising, and 0 behind the last one */
+} tm_cap;
+
+typedef struct {
+    int64_t since_ns; /* events that were stored earlier aren't in it */
+    int64_t end_ns;
+    int64_t used;
+} tm_tally;
+
+/* What is used in the running window. */
+typedef struct {
+    uint64_t account;
+    tm_tally tally;
+    uint32_t shape;
+    uint32_t text; /* where the dimension's value lies in `texts`, after two bytes with its length; or from TEXT_SHARED on */
+} tm_count;
+
+typedef struct {
+    int64_t offset; /* of the record */
+    int64_t row;
+    tm_tally before;
+} tm_count_change;
+
+/* A count has reached an alert threshold. */
+typedef struct {
+    int64_t rule;
+    int64_t row;
+    int64_t feature;
+    int64_t percent;
+    int64_t used;
+    int64_t amount;
+    tm_interval window;
+} tm_crossing;
+
+typedef struct {
+    int64_t counts; /* in use, as in the next three fields */
+    int64_t text_bytes;
+    int64_t changes;
+    int64_t crossings;
+    int64_t generation; /* of the rules; assignments of another generation are out of date */
+    int64_t need;       /* why `tm_count_events` has stopped */
+    uint64_t account;   /* that needs its rules */
+    int64_t feature;
+    int64_t rule; /* that has refused */
+    int64_t reason;
+    int64_t retry_ns;
+} tm_cap_state;
+
+typedef struct {
+    tm_count *counts;
+    int64_t counts_room;
+    uint8_t *texts;
+    int64_t texts_room;
+    tm_index index;
+    tm_count_change *changes;
+    int64_t changes_room;
+    tm_crossing *crossings;
+    int64_t crossings_room;
+    tm_cap_state *state;
+    const int64_t *common; /* by feature, the first rule of accounts without plans and caps of their own; -1: nobody has a cap */
+    const tm_cap *rules;
+    const tm_price *amounts;
+    const uint8_t *rule_texts;
+    const int64_t *zones;
+    int64_t values_max; /* of an account and a shape in a window */
+    uint64_t seed;
+} tm_caps;
+
+/* An event that Python asks about. */
+typedef struct {
+    uint64_t account;
+    int64_t feature;
+    int64_t cost;
+    int64_t over; /* the overage that it adds */
+    int64_t time;
+    int64_t now_ns;
+    int64_t checks;
+    int64_t counts;
+} tm_cap_request;
+
+/* Check that the caps have room for a `tm_cap_request` with a property set, and count it tentatively, as far as it asks for these.
+ * Return 0, CAPS_REFUSED, or what is needed first. */
+TM_DIRECT int64_t tm_judge_caps(
+    const tm_caps *caps, const tm_ledger *ledger, const uint8_t *asked, const uint8_t *set, int64_t length);
+/* Count the accepted events of a payload from `first` on. Return the event to go on with, once `state->need` is served. */
+TM_LONG int64_t tm_count_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, int64_t first,
+    int64_t base_offset, int64_t append_ns, const int64_t *slots, const tm_ledger *ledger, const tm_caps *caps);
+/* Take a voided event out of the running counts that have it. Return 0, or what is needed first. */
+TM_QUICK int64_t tm_refund_caps(const tm_caps *caps, const tm_ledger *ledger, const uint8_t *asked, const uint8_t *set,
+    int64_t length, int64_t stored_ns, int64_t offset);
+/* Write three numbers: an account's count of a rule, when its window ends (0: none is open), and since when counts are running. */
+TM_QUICK void tm_read_cap(const tm_caps *caps, const tm_ledger *ledger, int64_t rule, uint64_t account, int64_t feature,
+    int64_t now, int64_t *found);
+/* Note where an account's rules begin until an instant. Return false if there is no room. */
+TM_QUICK bool tm_assign_caps(const tm_caps *caps, uint64_t account, int64_t feature, int64_t rule, int64_t until_ns);
+/* Take back what the records from an offset on have counted. */
+TM_QUICK void tm_take_back_counts(const tm_caps *caps, int64_t offset);
+/* Copy some counts and their texts. Return the bytes of these texts. */
+TM_LONG int64_t tm_keep_counts(const tm_count *counts, const uint8_t *texts, const int64_t *rows, int64_t count,
+    tm_count *kept, uint8_t *kept_texts);
+/* Index the counts from a row on. Return the row to go on with once there is room. */
+TM_LONG int64_t tm_index_counts(const tm_caps *caps, int64_t row);
+/* Return a digest of counts, whatever their order. */
+TM_LONG uint64_t tm_digest_counts(const tm_count *counts, const uint8_t *texts, int64_t count);
+
+/* ---------------------------------------------------------------- the ledger's functions */
 
 /* Let the accepted events [first, last) of a payload use grants up. Return the event to go on with: less than `last` if a window
  * or a month has to be made first (`counters->need`), or if there may be no room. `kept` has by event the part of its

@@ -19,6 +19,7 @@ from typing import Final, NamedTuple, cast, get_args
 import msgspec
 
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.caps import check_caps
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, RemoteProtocolError
 from tallymark_protocol.metric_kinds import MetricKind, kind_of
 from tallymark_protocol.model import (
@@ -50,6 +51,7 @@ EVERY_ADDED: Final = 5
 EVERY_PLAN: Final = 8  # added to 0 to 3: the grant follows from a subscription
 EVERY_ADD_ON: Final = 16  # added to that: the grant adds to the default allowance
 
+_OF_USAGE: Final = "usage."  # begins the keys of a reservation's properties that are those of its usage
 _CODE: Final = re.compile(rf"[a-zA-Z0-9_.:-]{{1,{limits.FEATURE_CODE_BYTES_MAX}}}")
 
 
@@ -182,6 +184,7 @@ def check_feature(feature: Feature) -> None:
     if not isinstance(feature, Feature):
         raise _invalid(f"expected a Feature object, not {type(feature).__name__}")
     _check_types_of_rates(feature)
+    check_caps(feature.caps)
     try:
         msgspec.convert(msgspec.to_builtins(feature), Feature)
     except (msgspec.ValidationError, TypeError, ValueError, OverflowError) as error:
@@ -207,10 +210,12 @@ def check_feature(feature: Feature) -> None:
         overage_max_of(feature.default.limit, feature.default.max_overage)
         if feature.default.per_seat or feature.default.rollover is not None:
             raise _invalid("a feature's default allowance has no seats and no rollover: use a plan")
+        if feature.default.caps:
+            raise _invalid("a feature's default allowance has no caps: use the feature's caps, or a plan")
     _check_marks("alert_at_percent", feature.alert_at_percent, limits.FEATURE_PERCENT_MAX)
     _check_marks("alert_below", feature.alert_below, limits.VALUE_MAX)
     if feature.needs_books and not feature.draws:
-        raise _invalid("no metric draws on the feature, so it has no alerts and no soft limit")
+        raise _invalid("no metric draws on the feature, so it has no alerts, no caps and no soft limit")
     try:
         size = len(feature.description.encode())
     except UnicodeEncodeError:
@@ -429,14 +434,20 @@ def reserve_event(
     seconds: float,
     *,
     id: EventId,  # noqa: A002 - as in `Event`
+    properties: Mapping[str, str] = {},
 ) -> Event:
-    """Return the event that reserves an amount for some time. Raises InvalidRequestError."""
+    """Return the event that reserves an amount for some time, for usage with some properties. Raises InvalidRequestError."""
     check_amount(amount)
     if not 0 < seconds <= limits.RESERVED_SECONDS_MAX:
         raise InvalidRequestError(
             f"seconds must be above 0, and at most {limits.RESERVED_SECONDS_MAX}, not {seconds!r:.40}"
         )
-    return _event(account, feature, 0, {"holds": str(amount), "for_ns": str(round(seconds * SECOND_NS))}, id)
+    if not isinstance(properties, Mapping) or not all(isinstance(key, str) and key for key in properties):
+        raise InvalidRequestError(f"properties must map keys to short strings, not {properties!r:.80}")
+    of_usage = {_OF_USAGE + key: value for key, value in properties.items()}
+    return _event(
+        account, feature, 0, {"holds": str(amount), "for_ns": str(round(seconds * SECOND_NS)), **of_usage}, id
+    )
 
 
 def end_event(
@@ -466,6 +477,7 @@ class Hold(NamedTuple):
 
     amount: int
     for_ns: int  # from the event's append time on
+    properties: dict[str, str]  # of the usage, by which caps count the amount
 
 
 def hold_of(properties: Mapping[str, str]) -> Hold | None:
@@ -473,7 +485,12 @@ def hold_of(properties: Mapping[str, str]) -> Hold | None:
     amount, for_ns = properties.get("holds", ""), properties.get("for_ns", "")
     if not all(text.isascii() and text.isdecimal() for text in (amount, for_ns)):
         return None
-    hold = Hold(int(amount), int(for_ns))
+    of_usage = {
+        key[len(_OF_USAGE) :]: value
+        for key, value in properties.items()
+        if key.startswith(_OF_USAGE) and key != _OF_USAGE
+    }
+    hold = Hold(int(amount), int(for_ns), of_usage)
     is_right = hold.amount <= limits.VALUE_MAX and hold.for_ns <= limits.RESERVED_SECONDS_MAX * SECOND_NS
     return hold if is_right else None
 

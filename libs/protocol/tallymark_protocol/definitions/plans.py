@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from tallymark_protocol import limits
+from tallymark_protocol.definitions.caps import check_caps
 from tallymark_protocol.definitions.features import FeatureRecord, check_amount, overage_max_of
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError
 from tallymark_protocol.model import Allowance, Plan
@@ -117,6 +118,7 @@ def check_allowances(allowances: Mapping[str, Allowance]) -> None:
 def _check_allowance(allowance: Allowance) -> None:
     check_amount(allowance.amount)
     overage_max_of(allowance.limit, allowance.max_overage)
+    check_caps(allowance.caps)
     _check_types(allowance, Allowance, "the allowance")
     if (rollover := allowance.rollover) is None:
         return
@@ -134,8 +136,12 @@ def check_fits(allowance: Allowance, record: FeatureRecord) -> None:
         raise _invalid(
             f"the feature {code!r} was saved by a release without plans: update it once, even with unchanged settings"
         )
-    if record.books is None and (allowance.limit == "soft" or allowance.rollover is not None):
-        raise _invalid(f"no metric draws on the feature {code!r}, so it has no soft limit and no rollover")
+    if record.books is None and (
+        allowance.limit == "soft" or allowance.rollover is not None or allowance.caps
+    ):
+        raise _invalid(
+            f"no metric draws on the feature {code!r}, so it has no soft limit, no rollover and no caps"
+        )
 
 
 def _check_types(value: object, kind: type, what: str) -> None:

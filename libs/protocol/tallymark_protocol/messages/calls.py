@@ -4,6 +4,7 @@ from tallymark_protocol.messages import (
     accounts,
     alerts,
     bills,
+    caps,
     cluster,
     corrections,
     erasures,
@@ -84,6 +85,8 @@ Call = (
     | plans.PlanCall
     | plans.SubscriptionCall
     | plans.StoreSubscriptions
+    | caps.CapCall
+    | caps.StoreCaps
     | bills.BillsCall
     | bills.StoreBills
     | feature_usage.StoreFeatureUsage

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from tallymark_protocol.errors import WireError
 from tallymark_protocol.messages.base import Consistency, Message
 
@@ -41,6 +43,18 @@ class PartitionFailure(Message, frozen=True):
     not_stored: bool = False  # the leader refused the events, so none is in the log
 
 
+CapRefusalReason = Literal["full", "too_large", "missing", "late", "values"]
+
+
+class CapRefusal(Message, frozen=True):
+    """Why a cap has refused a taking event."""
+
+    code: str
+    reason: CapRefusalReason
+    retry_ns: int  # when the event would find room; 2^63-1: never
+    dimensions: list[str] = []  # that the cap goes by
+
+
 class Room(Message, frozen=True):
     """What an account has left of a feature after a taking event."""
 
@@ -48,6 +62,7 @@ class Room(Message, frozen=True):
     left: int  # -1: as much as the account likes
     resets_ns: int  # when some amount is there anew; 2^63-1: never
     over: int = 0  # the overage in the present window
+    cap: CapRefusal | None = None
 
 
 class Receipt(Message, frozen=True):
@@ -90,6 +105,7 @@ class Appended(Message, frozen=True):
     # For each event of APPEND_TAKES, as in Room: what is left, and when it resets.
     rooms: list[tuple[int, int]] = []
     overs: dict[int, int] = {}  # by the position of such an event its overage, unless that is 0
+    caps: dict[int, CapRefusal] = {}  # by the position of such an event, where a cap has refused it
 
 
 class StoreEvents(Message, frozen=True, tag="store_events"):

@@ -94,6 +94,7 @@ class RefusalRow(Message, frozen=True):
     left: int
     over: int
     is_reservation: bool
+    cap: str = ""  # that has refused
 
 
 class RefusalsResult(Message, frozen=True):

@@ -54,6 +54,7 @@ class FeatureUpdate(Message, frozen=True, tag="feature_update"):
     found: Found | None = None  # as in MetricUpdate
     knows_prices: bool = False  # as in FeatureList
     knows_books: bool = False
+    knows_caps: bool = False
 
 
 class FeatureDelete(Message, frozen=True, tag="feature_delete"):
@@ -63,6 +64,7 @@ class FeatureDelete(Message, frozen=True, tag="feature_delete"):
     found: Found | None = None  # as in MetricDelete
     knows_prices: bool = False  # as in FeatureList
     knows_books: bool = False
+    knows_caps: bool = False
 
 
 class FeatureList(Message, frozen=True, tag="feature_list"):
@@ -70,6 +72,7 @@ class FeatureList(Message, frozen=True, tag="feature_list"):
 
     knows_prices: bool = False  # whether the caller can read rates that depend on a dimension
     knows_books: bool = False  # whether the caller can read marks and soft limits
+    knows_caps: bool = False
 
 
 class FeaturesResult(Message, frozen=True):

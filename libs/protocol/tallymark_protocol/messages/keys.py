@@ -60,6 +60,7 @@ class KeyToken(Message, frozen=True, tag="key_token"):
     seconds: int
     issuer: bytes = b""  # from a node: the digest of the key on whose behalf it calls
     account: str = ""  # the account's name
+    sets_caps: bool = False  # whether the customer may set caps on the account
 
 
 class KeyRenewTokens(Message, frozen=True, tag="key_renew_tokens"):

@@ -30,6 +30,8 @@ from tallymark_protocol.messages import (
     BillingSet,
     BillsReview,
     Call,
+    CapList,
+    CapSet,
     CloseRequest,
     ClosingStep,
     ClusterDrain,
@@ -147,7 +149,8 @@ class Grants(NamedTuple):
     rights: frozenset[Right]
     accounts: dict[int, str] | None = None  # the only accounts, with their names; None: all
     metrics: frozenset[str] | None = None  # the only metrics; None: all
-    is_customer: bool = False  # whether the caller has a customer token, which reads totals and nothing else
+    is_customer: bool = False  # whether the caller has a customer token, which reads its account's totals
+    sets_caps: bool = False  # whether that token may also set the customer's own caps
 
 
 EVERYTHING: Final = Grants(frozenset(Right))
@@ -185,6 +188,8 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     SubscriptionCancel: frozenset({Right.CREDIT}),
     SubscriptionWithdraw: frozenset({Right.CREDIT}),
     SubscriptionList: frozenset({Right.READ, Right.CREDIT}),
+    CapList: frozenset({Right.READ}),
+    CapSet: frozenset({Right.CREDIT, Right.READ}),  # see `check_sets_caps`
     EntitlementList: frozenset({Right.READ}),
     Entitlement: frozenset({Right.READ}),
     FeatureMonths: frozenset({Right.READ}),
@@ -259,6 +264,8 @@ _OF_CUSTOMERS: Final = (
     FeatureMonths,
     EntitlementList,
     SubscriptionList,
+    CapList,
+    CapSet,
     BillingGet,
     QueryBills,
 )
@@ -353,6 +360,10 @@ def check(grants: Grants, call: Call) -> None:
     if isinstance(call, AccountJoin | AccountSeparate | JoinSettle):
         for right in (Right.READ, Right.CREDIT):  # the caller reads what is left of credits, and moves it
             check_right(grants, right)
+    if isinstance(call, CapSet):
+        check_sets_caps(grants)
+    if isinstance(call, KeyToken) and call.sets_caps:
+        check_right(grants, Right.CREDIT)
     if isinstance(call, MigrationStep) and not call.is_preview:
         check_right(grants, Right.CREDIT)
     if isinstance(call, LevelSet):
@@ -417,6 +428,14 @@ def _check_request(grants: Grants, request: OperationRequest) -> None:
             check(grants, MigrationStep(0, request.plan, request.version))
         case EraseRequest():
             check(grants, AccountErase(str(request.account_id)))
+
+
+def check_sets_caps(grants: Grants) -> None:
+    """Refuse a caller that may not set the caps of accounts. Raises NotAllowedError."""
+    if not grants.is_customer:
+        check_right(grants, Right.CREDIT)
+    elif not grants.sets_caps:
+        raise NotAllowedError("the customer token doesn't allow setting caps")
 
 
 def check_subject(grants: Grants, code: str, account: int | None) -> None:
@@ -566,7 +585,7 @@ def _check_accounts(grants: Grants, call: Call) -> None:
             assert grants.accounts is not None, "`check` has looked"
             if call.account not in {"", str(call.account_id), grants.accounts[call.account_id]}:
                 raise NotAllowedError("the key is bound to other accounts")
-        case QueryTotals() | QueryRealtime() | QueryEvents() | Entitlement():
+        case QueryTotals() | QueryRealtime() | QueryEvents() | Entitlement() | CapList() | CapSet():
             check_accounts(grants, [call.account_id])
         case FeatureMonths() | RefusalList() | BillingGet() | BillingSet() | LevelSet():
             check_accounts(grants, [call.account_id])
@@ -608,6 +627,8 @@ def _check_metrics(grants: Grants, call: Call) -> None:
         case FeatureDelete():
             check_metrics(grants, [grants_metric(call.code)])
         case Entitlement() | FeatureMonths() | FeatureMonthsList():
+            check_metrics(grants, [grants_metric(call.feature)])
+        case CapList() | CapSet() if call.feature or isinstance(call, CapSet):
             check_metrics(grants, [grants_metric(call.feature)])
         case RefusalList():
             check_metrics(grants, [call.metric_code or grants_metric(call.feature)])

@@ -31,6 +31,7 @@ class TokenClaims(msgspec.Struct, frozen=True, array_like=True):
     expires_ns: int
     issuer: bytes  # the digest of the key that issued it
     account: str = ""  # the account's name, which the customer may ask for its number
+    sets_caps: bool = False  # whether the customer may set caps on the account
 
 
 def key_of(secret: bytes) -> str:

@@ -344,7 +344,11 @@ class Access:
         if grants.accounts is not None and claims.account_id not in grants.accounts:
             raise NotAllowedError("the key that issued the customer token is bound to other accounts now")
         return Grants(
-            frozenset({Right.READ}), {claims.account_id: claims.account}, grants.metrics, is_customer=True
+            frozenset({Right.READ}),
+            {claims.account_id: claims.account},
+            grants.metrics,
+            is_customer=True,
+            sets_caps=claims.sets_caps and Right.CREDIT in grants.rights,
         )
 
     def check(self, caller: Caller | None, call: Call) -> None:

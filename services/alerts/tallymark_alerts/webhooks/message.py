@@ -54,6 +54,13 @@ class FeatureAlertData(AlertData, frozen=True):
     left: str | None
 
 
+class CapAlertData(FeatureAlertData, frozen=True):
+    """An alert of a cap. `included` is the cap's amount."""
+
+    cap: str
+    cap_value: str | None  # of the dimension that the cap counts by
+
+
 class AlertMessage(msgspec.Struct, frozen=True):
     """The body."""
 
@@ -92,6 +99,8 @@ def body_of(alert: AlertRecord) -> bytes:
             included=included,
             left=left,
         )
+    if alert.cap:
+        data = CapAlertData(**msgspec.structs.asdict(data), cap=alert.cap, cap_value=alert.cap_value)
     return msgspec.json.encode(AlertMessage(ALERT_RAISED, raised, data))
 
 

@@ -57,6 +57,8 @@ def alert_out(alert: Alert, decimals: dict[str, int | None]) -> AlertOut:
         of_feature = {"feature": alert.feature} | {
             name: values.shown_amount(amount, places) for name, amount in amounts.items()
         }
+    if alert.cap is not None:
+        of_feature |= {"cap": alert.cap, "cap_value": alert.cap_value}
     return AlertOut(
         id=alert.id,
         account=alert.account,

@@ -49,6 +49,7 @@ class RefusalDocument(msgspec.Struct, frozen=True, kw_only=True):
     left: str
     over: str
     is_reservation: bool
+    cap: Annotated[str | None, Meta(description="The code of the cap that refused it.")]
 
 
 class RefusalDocuments(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,6 +97,7 @@ async def refusal_documents(context: ApiContext, found: Refusals) -> RefusalDocu
             left=values.shown(one.left, decimals),
             over=values.shown(one.over, decimals),
             is_reservation=one.is_reservation,
+            cap=one.cap,
         )
         for one in found.last
     ]

@@ -11,8 +11,9 @@ from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, always
 from tallymark_api.routes.features import decimals_of
 from tallymark_documents import values
+from tallymark_documents.amounts import AMOUNT, amount_of
 from tallymark_documents.grants import GrantDocument, grant_document
-from tallymark_documents.plans import AMOUNT, LIMIT, MAX_OVERAGE, amount_of
+from tallymark_documents.plans import LIMIT, MAX_OVERAGE
 from tallymark_documents.usage import Account
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.model import Every, Limit

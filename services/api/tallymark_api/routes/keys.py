@@ -62,6 +62,9 @@ class NewToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     account: str
     expires_in: Annotated[int, Meta(description="Seconds.", ge=1, le=TOKEN_SECONDS_MAX)] = 3_600
+    sets_caps: Annotated[
+        bool, Meta(description="Whether the customer may set caps. Needs the right `credit`.")
+    ] = False
 
 
 class TokenOut(msgspec.Struct, frozen=True):
@@ -118,7 +121,11 @@ async def issue_token(context: ApiContext, call: Call) -> Answer:
             "a customer token must be issued by a key: send a key with the right `read` as `Authorization: Bearer tm_…`"
         )
     token = await context.client.keys.token(
-        account, expires_in=wanted.expires_in, timeout=limits.CALL_SECONDS, _issuer=call.key_digest
+        account,
+        expires_in=wanted.expires_in,
+        sets_caps=wanted.sets_caps,
+        timeout=limits.CALL_SECONDS,
+        _issuer=call.key_digest,
     )
     return Answer(201, TokenOut(token))
 

@@ -22,6 +22,11 @@ from tallymark_protocol.rules.access import Right
 
 _VALUE = Meta(description="In units.", extra_json_schema={"type": ["number", "string"]})
 _LEFT = Annotated[str | None, Meta(description="The amount left after this request. Null: unlimited.")]
+_CAP = Annotated[str | None, Meta(description="The code of the cap that refused the request.")]
+_RETRY_AFTER = Annotated[
+    int | None,
+    Meta(description="After how many seconds a refused request may find room. Null: waiting won't help."),
+]
 
 
 class TakingEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -50,6 +55,9 @@ class TakeAnswer(msgspec.Struct, frozen=True, kw_only=True):
         Meta(description="`limit_reached`, or `no_feature` if the metric doesn't draw on a feature."),
     ]
     over: Annotated[str, Meta(description="The account's overage in the current window, after this request.")]
+    cap: _CAP
+    message: Annotated[str, Meta(description="Why the request was refused, as a sentence.")]
+    retry_after: _RETRY_AFTER
 
 
 class NewReservation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -60,6 +68,9 @@ class NewReservation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
     amount: Annotated[Any, _VALUE]
     id: str
     seconds: Annotated[float, Meta(gt=0, le=RESERVED_SECONDS_MAX)] = 600.0
+    properties: Annotated[
+        dict[str, str], Meta(description="Those of the usage, by which caps count the amount.")
+    ] = {}
 
 
 class ReservationAnswer(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,6 +79,9 @@ class ReservationAnswer(msgspec.Struct, frozen=True, kw_only=True):
     allowed: bool
     left: _LEFT
     expires_at: str | None
+    cap: _CAP = None
+    message: str = ""
+    retry_after: _RETRY_AFTER = None
 
 
 class Settlement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -104,6 +118,9 @@ async def take(context: ApiContext, call: Call) -> Answer:
             resets_at=values.shown_instant(found.resets_at),
             reason=None if found.reason is None else found.reason.name.lower(),
             over=values.shown(found.over, decimals),
+            cap=found.cap,
+            message=found.message,
+            retry_after=found.retry_after,
         ),
     )
 
@@ -127,11 +144,22 @@ async def reserve(context: ApiContext, call: Call) -> Answer:
             _number(wanted.amount, decimals),
             id=wanted.id,
             seconds=wanted.seconds,
+            properties=wanted.properties,
             timeout=limits.CALL_SECONDS,
         )
     except LimitReachedError as error:
         left = values.shown(error.left or 0, decimals)
-        return Answer(200, ReservationAnswer(allowed=False, left=left, expires_at=None))
+        return Answer(
+            200,
+            ReservationAnswer(
+                allowed=False,
+                left=left,
+                expires_at=None,
+                cap=error.cap,
+                message=error.message if error.cap else "",
+                retry_after=error.retry_after,
+            ),
+        )
     return Answer(
         200,
         ReservationAnswer(

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import Final
 
 from tallymark_protocol.messages import CallOrder
+from tallymark_runtime.cluster.late_changes import changed
 
 _REMEMBERED_MAX: Final = 16_384
 
@@ -29,3 +30,17 @@ class LatestCalls:
             if len(self._latest) > _REMEMBERED_MAX:
                 self._latest.popitem(last=False)
         return latest
+
+    def change(self, order: CallOrder, subject: Hashable, what: str, write: Callable[[], bool]) -> bool:
+        """Make an idempotent change. Return whether this attempt at the call, or an earlier one, has changed something.
+
+        Raises:
+            UnavailableError: with the code CHANGED, a later call of the client has changed the subject, which `what` names.
+        """
+        if self.note(order, subject, 0)[0] > order.sequence:
+            raise changed(what, "was changed by a later call of this client")
+        is_new, key = write(), hash((order.client, subject))
+        if order.client:  # the second number says whether an attempt has changed something
+            is_new |= bool(self._latest[key][1])
+            self._latest[key] = order.sequence, is_new
+        return is_new

@@ -12,6 +12,7 @@ from tallymark_protocol.messages import (
     StoreBackup,
     StoreBackupRead,
     StoreBills,
+    StoreCaps,
     StoreCorrections,
     StoreDigest,
     StoreEndRestore,
@@ -118,7 +119,7 @@ class Calls:
             return SourcesKnown(self._sources.revision)
         if isinstance(call, StoreMetric):
             return await self._commit_metrics(call)
-        if isinstance(call, StoreEntitlement | StoreFeatureUsage | StoreSubscriptions):
+        if isinstance(call, StoreEntitlement | StoreFeatureUsage | StoreSubscriptions | StoreCaps):
             return await self._entitlements.answer(call)
         if isinstance(call, StoreBills):
             return await self._bills.answer(call)

@@ -1,4 +1,4 @@
-"""Handles calls about entitlements, feature usage, billing days and refusals at the partition's leader.
+"""Handles calls about entitlements, feature usage, billing days, caps and refusals at the partition's leader.
 
 Each response reflects the end of the log, and is sent once the log is committed up to there.
 """
@@ -26,6 +26,10 @@ from tallymark_protocol.messages import (
     BillingMonths,
     BillingResult,
     BillingSet,
+    CapCall,
+    CapList,
+    CapSet,
+    CapsResult,
     EntitlementList,
     EntitlementResult,
     EntitlementsResult,
@@ -37,6 +41,7 @@ from tallymark_protocol.messages import (
     MonthsPage,
     RefusalList,
     RefusalsResult,
+    StoreCaps,
     StoreEntitlement,
     StoreFeatureUsage,
     StoreSubscriptions,
@@ -49,13 +54,16 @@ from tallymark_protocol.periods.zones import UTC
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_store.calls.billing_days import checked_billing, zone_of
 from tallymark_store.calls.bills.layouts import check_has_months
+from tallymark_store.calls.call_orders import LatestCalls
 from tallymark_store.calls.partition_reads import PartitionReads
 from tallymark_store.calls.subscriptions import SubscriptionCalls
 from tallymark_store.corrections.calls import CorrectionCalls
 from tallymark_store.corrections.ledger_recounts import LedgerRecounts
 from tallymark_store.engine.store import Store
-from tallymark_store.fold.rules import PLANS
+from tallymark_store.fold.rules import BILLS, PLANS
+from tallymark_store.partition.cap_changes import cap_change
 from tallymark_store.partition.ledger.balances import Balance, balances_in_force
+from tallymark_store.partition.ledger.cap_states import cap_states
 from tallymark_store.partition.ledger.months import billed_months, months_of_account, months_with_usage
 from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition
@@ -88,9 +96,12 @@ class EntitlementCalls:
         self._recounts = recounts
         self._store = store
         self._lease = lease
+        self._latest = LatestCalls()
         self._subscriptions = SubscriptionCalls(store, recounts, reads, corrections)
 
-    async def answer(self, call: StoreEntitlement | StoreFeatureUsage | StoreSubscriptions) -> Message:
+    async def answer(
+        self, call: StoreEntitlement | StoreFeatureUsage | StoreSubscriptions | StoreCaps
+    ) -> Message:
         """Answer a call.
 
         Raises:
@@ -106,6 +117,8 @@ class EntitlementCalls:
             found = (await self._entitlements(partition, call.account_id, [call.feature]))[call.feature]
         elif isinstance(call, StoreFeatureUsage):
             found = await self._feature_usage(partition, call.call)
+        elif isinstance(call, StoreCaps):
+            found = await self._caps(partition, call.call)
         elif isinstance(call.call, EntitlementList):
             codes = [record.feature.code for record in store.features.all()]
             found = EntitlementsResult(await self._entitlements(partition, call.call.account_id, codes))
@@ -206,6 +219,38 @@ class EntitlementCalls:
                 f"billing months can be listed for at most {_MONTHS_MAX} calendar months at a time"
             )
         return billed_months(partition.judged.ledger, naming, call.cursor, call.account_id)
+
+    # ------------------------------------------------------------ caps
+
+    async def _caps(self, partition: Partition, call: CapCall) -> CapsResult:
+        is_all = isinstance(call, CapList) and not call.feature
+        codes = [record.feature.code for record in self._store.features.all()] if is_all else [call.feature]
+        places = [await self._place_of(partition, code) for code in codes]
+        await self._recounts.catch_up(partition, [(call.account_id, place) for place in places])
+        is_new = isinstance(call, CapSet) and self._set_cap(partition, call, places[0])
+        asked = call if isinstance(call, CapList) else CapList(call.account_id)
+        ledger, now_ns = partition.judged.ledger, self._now_ns(partition)
+        return CapsResult(
+            [info for place in places for info in cap_states(ledger, asked, place, now_ns)], is_new
+        )
+
+    def _set_cap(self, partition: Partition, call: CapSet, place: int) -> bool:
+        """Write what a call changes; return whether it, or an earlier attempt at it, has changed anything."""
+        store, subject = self._store, (call.account_id, call.feature, call.code, call.by_customer)
+        store.raise_rules(store.appends.leading(partition.partition))
+        if partition.judged.rules.version < BILLS:
+            raise UnavailableError("a store in the cluster doesn't support caps yet: finish the upgrade")
+        if partition.judged.erased.offset_of(call.account_id) >= 0:
+            raise InvalidRequestError(f"account {call.account_id} was erased, so it has no caps")
+        return self._latest.change(
+            call.order, subject, "the cap", functools.partial(self._write_cap, partition, call, place)
+        )
+
+    def _write_cap(self, partition: Partition, call: CapSet, place: int) -> bool:
+        change = cap_change(partition.judged.ledger, call, place, self._now_ns(partition))
+        if change is not None:
+            self._store.control_records.append_ledger_change(partition, change)
+        return change is not None
 
     # ------------------------------------------------------------ features
 

@@ -131,7 +131,7 @@ class PartitionReads:
                 found = msgspec.structs.replace(
                     found, account=partition.judged.names.name_of(call.account_id) or ""
                 )
-        return with_names(partition.judged.names, found)
+        return with_names(partition.judged, found)
 
     async def _compute(self, partition: Partition, call: Read) -> Message:
         if partition.judged.ledger.billings.count and isinstance(call, StoreTotals | StoreRealtime):

@@ -6,6 +6,7 @@ import asyncio
 import datetime as dt
 from collections import Counter
 from contextlib import nullcontext
+from functools import partial
 from typing import Final
 
 from tallymark_protocol.definitions.plans import PlanRecord, check_fits, group_of
@@ -33,7 +34,6 @@ from tallymark_protocol.model import Allowance
 from tallymark_protocol.periods.boundaries import DAY_NS, date_of
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import ZoneTable
-from tallymark_runtime.cluster.late_changes import changed
 from tallymark_store.calls.billing_days import checked_billing, zone_of
 from tallymark_store.calls.bills.adjustments import last_closed
 from tallymark_store.calls.call_orders import LatestCalls
@@ -162,11 +162,8 @@ class SubscriptionCalls:
                     code=ErrorCode.EVENTS_DROPPED,
                     details={"erased_account": account},
                 )
-            if self._latest.note(call.order, account, 0)[0] > call.order.sequence:
-                raise changed("the account's subscriptions", "were changed by a later call of this client")
-            is_new = self._write_change(partition, call, record, overrides)
-        # The audit log needs an entry also where the answer to an earlier attempt was lost.
-        sequence, was_new = self._latest.note(call.order, (account, "changed"), is_new)
+            write = partial(self._write_change, partition, call, record, overrides)
+            is_new = self._latest.change(call.order, account, "the account's subscription", write)
         timeline = (
             ()
             if record is None
@@ -175,7 +172,7 @@ class SubscriptionCalls:
         return SubscriptionsResult(
             self._listed(partition, account),
             subscription_in(partition, account, timeline, self._now_ns(partition)),
-            is_new or (sequence == call.order.sequence and bool(was_new)),
+            is_new,
         )
 
     async def _overrides(self, partition: Partition, call: SubscriptionChange) -> dict[int, Allowance] | None:

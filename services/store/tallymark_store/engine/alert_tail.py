@@ -26,7 +26,7 @@ from tallymark_protocol.errors import (
     to_wire,
 )
 from tallymark_protocol.messages import StoreTail, TailPart, TailResult
-from tallymark_store.partition.named_records import named
+from tallymark_store.partition.named_records import named_alerts
 from tallymark_store.partition.partition import Partition
 
 WAITING_MAX: Final = 64  # calls: one from each instance of the alerts role, and those they have given up
@@ -199,7 +199,7 @@ class _News(NamedTuple):
     def part(self, share: int) -> TailPart:
         """Return the answer with the first `share` of the records."""
         alerts = self.partition.fold.alerts.at(range(self.number, self.number + share))
-        alerts = named(self.partition.judged.names, alerts)
+        alerts = named_alerts(self.partition.judged, alerts)
         start = self.start if self.start > self.asked else -1
         return TailPart(self.partition.partition, alerts, self.start + self.length, start)
 

@@ -29,7 +29,7 @@ from tallymark_store.fold.unit_files import damage
 
 Ints = npt.NDArray[np.int64]
 
-_BELOW = 2  # the core's POSTING_BELOW
+_BELOW, _CAP = 2, 3  # the core's POSTING_BELOW and POSTING_CAP
 
 
 class AlertChoice:
@@ -211,10 +211,13 @@ class AlertRecords:
         record = self._schemas.record(slot)
         first_multiple = data[8 * Alert.FIRST_MULTIPLE_LO : 8 * Alert.FIRST_MULTIPLE_HI + 8]
         last_multiple = data[8 * Alert.LAST_MULTIPLE_LO : 8 * Alert.LAST_MULTIPLE_HI + 8]
-        standing = None
+        standing, label = None, 0
         if kind_of(record.schema.code) is MetricKind.ALERTS:
             threshold, standing = _mark_of(row)
             first_multiple = last_multiple = int128.to_bytes(1)
+            if index == _CAP:
+                amount, label = row[Alert.LAST_MULTIPLE_LO : Alert.LAST_MULTIPLE_HI + 1]
+                standing = amount, max(amount - row[Alert.VALUE_LO], 0)
         else:
             threshold = record.schema.thresholds[index]
         offset = row[Alert.OFFSET]
@@ -234,6 +237,7 @@ class AlertRecords:
             partition=self.files.partition,
             position=self.positions.position(number),
             standing=standing,
+            cap_label=label,
         )
 
 

@@ -22,7 +22,7 @@ Every log begins with version 1. Each later version applies from its first offse
 - Version 11: a metric may use the aggregations from MIN on, the log may contain THRESHOLDS records (`fold.reached_totals`), and a
   correction may give a sealed value to an event that it covers (`corrections.plans`).
 - Version 12: features with monthly tracking are recounted (`partition.ledger.versions`), the billing months of accounts have
-  cells (`fold.billings`), and accounts may subscribe to plans (`partition.ledger.subscriptions`).
+  cells (`fold.billings`), and accounts may subscribe to plans and have caps (`partition.ledger`).
 
 After an earlier state of a log is restored, the log begins a new **history** (`engine.histories`): its alerts get names and
 positions that no alert in the lost part had. After a backup is restored, the periods that were open at the end of the restored log
@@ -67,7 +67,7 @@ NEVER: Final = 2**63 - 1  # an offset that no log reaches
 
 def version_for(record: FeatureRecord) -> int:
     """Return the first version by which a log may have a feature."""
-    if record.plan is not None:
+    if record.plan is not None or record.feature.caps:
         return BILLS
     if record.books is not None:
         return PLANS

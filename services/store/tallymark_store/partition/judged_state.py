@@ -162,7 +162,7 @@ class JudgedState:
         self.names.take(change, offset)
         if change.erased:
             self.erased = self.erased.plus(change.erased, offset)
-            self.ledger.end_subscriptions(change.erased, offset, append_ns)
+            self.ledger.erase(change.erased, offset, append_ns)
 
     def take_run(self, run: Run, metas: list[RecordMeta], index: PartitionIndex) -> None:
         """Take in a run of event batches of the log, which begins at `end`."""

@@ -8,7 +8,7 @@ import msgspec
 
 from tallymark_protocol.definitions.plans import PlanRecord
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.model import Allowance
+from tallymark_protocol.model import Allowance, Cap
 from tallymark_protocol.periods.names import CYCLE_DAY_MAX
 from tallymark_protocol.periods.zones import ZoneTable
 
@@ -155,7 +155,23 @@ class SubscriptionChanges(
     billing: SetBilling | None = None  # takes effect first
 
 
-LedgerChange = SetBilling | Review | DropPostings | Recount | SubscriptionChanges
+class OwnCap(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A cap of one account."""
+
+    cap: Cap
+    expires_ns: _Word  # 0: never
+    by_customer: bool
+
+
+class SetCaps(msgspec.Struct, frozen=True, tag="caps", forbid_unknown_fields=True):
+    """These are an account's own caps of a feature."""
+
+    account: Annotated[int, msgspec.Meta(ge=0)]
+    feature: int  # its uid
+    caps: list[OwnCap]
+
+
+LedgerChange = SetBilling | Review | DropPostings | Recount | SubscriptionChanges | SetCaps
 
 encode_ledger_change = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(LedgerChange).decode

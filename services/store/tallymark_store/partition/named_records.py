@@ -20,6 +20,7 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.values.account_names import NAMED_MIN
 from tallymark_store.partition.account_names import AccountNames
+from tallymark_store.partition.judged_state import JudgedState
 
 R = TypeVar("R", Row, EventRecord, AlertRecord, MonthRow, TotalChange)
 
@@ -36,13 +37,25 @@ def named(names: AccountNames, records: Sequence[R]) -> list[R]:
     ]
 
 
-def with_names(names: AccountNames, answer: Message) -> Message:
+def named_alerts(judged: JudgedState, alerts: Sequence[AlertRecord]) -> list[AlertRecord]:
+    """Return alerts with the names of their accounts, and with the caps that they are about."""
+    labels = judged.ledger.account_caps.labels
+    return [
+        msgspec.structs.replace(alert, cap=label.cap, cap_value=label.value, cap_label=0)
+        if (label := labels.get(alert.cap_label))
+        else alert
+        for alert in named(judged.names, alerts)
+    ]
+
+
+def with_names(judged: JudgedState, answer: Message) -> Message:
     """Return the answer to a read with the names of the accounts in it."""
+    names = judged.names
     match answer:
         case TotalsResult() if answer.rows and answer.rows[0].account_id >= 0:
             return msgspec.structs.replace(answer, rows=named(names, answer.rows))
         case EventsResult():
             return msgspec.structs.replace(answer, events=named(names, answer.events))
         case AlertsResult():
-            return msgspec.structs.replace(answer, alerts=named(names, answer.alerts))
+            return msgspec.structs.replace(answer, alerts=named_alerts(judged, answer.alerts))
     return answer

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from tallymark_protocol import limits
 from tallymark_protocol.messages import RefusalRow, RefusalsResult
 
-_ROW: Final = struct.Struct("<4q?")  # the fields of a `RefusalRow`
+_ROW: Final = struct.Struct("<4q?")  # the numbers of a `RefusalRow`
 
 
 class _Refused(NamedTuple):
@@ -22,6 +22,7 @@ class _Refused(NamedTuple):
     number: int
     since_ns: int
     rows: bytes  # the newest first
+    caps: tuple[str, ...]  # by row
 
 
 class Refusals:
@@ -35,12 +36,15 @@ class Refusals:
 
     def note(self, account: int, place: int, row: RefusalRow) -> None:
         """Remember a refusal; `place` is that of its feature."""
-        number, since_ns, rows = self._known.pop((account, place), (0, self._since_ns, b""))
+        number, since_ns, rows, caps = self._known.pop((account, place), (0, self._since_ns, b"", ()))
         newest = _ROW.pack(
             row.time_ns, min(row.amount, limits.VALUE_MAX), row.left, row.over, row.is_reservation
         )
         self._known[account, place] = _Refused(
-            number + 1, since_ns, (newest + rows)[: limits.REFUSALS_MAX * _ROW.size]
+            number + 1,
+            since_ns,
+            (newest + rows)[: limits.REFUSALS_MAX * _ROW.size],
+            (row.cap, *caps)[: limits.REFUSALS_MAX],
         )
         if len(self._known) > limits.REFUSED_ACCOUNTS_MAX:
             _, dropped = self._known.popitem(last=False)
@@ -48,5 +52,10 @@ class Refusals:
 
     def of(self, account: int, place: int, feature: str) -> RefusalsResult:
         """Return an account's refusals of a feature."""
-        number, since_ns, rows = self._known.get((account, place), (0, self._since_ns, b""))
-        return RefusalsResult(feature, number, since_ns, [RefusalRow(*row) for row in _ROW.iter_unpack(rows)])
+        number, since_ns, rows, caps = self._known.get((account, place), (0, self._since_ns, b"", ()))
+        return RefusalsResult(
+            feature,
+            number,
+            since_ns,
+            [RefusalRow(*(*row, cap)) for row, cap in zip(_ROW.iter_unpack(rows), caps, strict=True)],
+        )

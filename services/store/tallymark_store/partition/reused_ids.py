@@ -158,11 +158,12 @@ def merged(answer: Appended, usage: NewUsage, stored: Appended) -> Appended:
         outcome = msgspec.structs.replace(before, exceptions=sorted(exceptions))
     chunks = list(answer.chunks)
     chunks[usage.chunk] = outcome
-    rooms, overs = list(answer.rooms), dict(answer.overs)
+    rooms, overs, caps = list(answer.rooms), dict(answer.overs), dict(answer.caps)
     for at, (row, room) in enumerate(zip(usage.rows, stored.rooms, strict=False)):
         if row < len(rooms):
             rooms[row], overs[row] = room, stored.overs.get(at, 0)
-    return Appended(chunks, answer.base_offset, rooms, overs)
+            caps |= {row: stored.caps[at]} if at in stored.caps else {}
+    return Appended(chunks, answer.base_offset, rooms, overs, caps)
 
 
 class _Voided:

@@ -31,6 +31,7 @@ from tallymark_store.partition.ledger.subscriptions import (
 from tallymark_store.partition.ledger.windows import NOTHING, DefaultAllowance
 from tallymark_store.partition.ledger_changes import Phase, TimelineChange
 
+_ENDLESS: Final = float("inf")
 _NO_PLAN: Final = Phase(0, 0)
 _PER_CENTURY: Final = {"day": 36_525, "month": 1_200, "year": 100, None: 1}
 
@@ -149,6 +150,10 @@ class Schedule:
                 ended = replace(current, trial_ends_ns=end_ns, continues=False)
                 new = [*phases_before(timeline, end_ns), *_after_trial(timeline, ended)]
             else:
+                if (
+                    when is None and current.trial_ends_ns and not current.continues
+                ):  # the former plan has its month
+                    end_ns = max(end_ns, self._instant(when, waits=True))
                 new = [*phases_before(timeline, end_ns), Phase(0, end_ns)]
             found.append(self._change(group, new))
         return [change for change in found if change is not None]
@@ -195,10 +200,30 @@ class Schedule:
         loses = False
         for uid in features_of(current, self._plans):
             had, gets = (included_by(phase, self._plans, uid) for phase in (current, wanted))
-            if _size_of(gets) > _size_of(had):
+            sizes = [(_size_of(had), _size_of(gets)), *self._cap_sizes(current, wanted, uid)]
+            if any(after > before for before, after in sizes):
                 return False
-            loses |= _size_of(gets) < _size_of(had)
+            loses |= any(after < before for before, after in sizes)
         return loses
+
+    def _cap_sizes(
+        self, current: Phase, wanted: Phase, uid: int
+    ) -> list[tuple[tuple[float, float], tuple[float, float]]]:
+        """Return the amounts of the caps that two phases have under the same code, as `_size_of` does."""
+        allowances = (
+            one.overrides.get(uid) or self._plans[one.plan, one.version].allowances.get(uid)
+            for one in (current, wanted)
+        )
+        had, gets = ({cap.code: cap for cap in one.caps} if one else {} for one in allowances)
+        amounts = [
+            (had[code].amount, gets[code].amount)
+            for code in had
+            if code in gets and had[code].every == gets[code].every
+        ]
+        return [
+            ((_ENDLESS if before is None else before, 0), (_ENDLESS if after is None else after, 0))
+            for before, after in amounts
+        ]
 
     # ------------------------------------------------------------ from a timeline to a change
 
@@ -317,7 +342,7 @@ def _size_of(included: Included | None) -> tuple[float, float]:
     if included is None:
         return -1, -1
     amount, overage = (
-        float("inf") if one == UNLIMITED else one for one in (included.amount, included.overage_max)
+        _ENDLESS if one == UNLIMITED else one for one in (included.amount, included.overage_max)
     )
     return amount * _PER_CENTURY[included.every], overage
 

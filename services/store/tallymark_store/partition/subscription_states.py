@@ -37,7 +37,7 @@ def subscriptions_of(partition: Partition, account: int, now_ns: int) -> list[Su
 def default_subscription(partition: Partition, account: int, now_ns: int) -> list[SubscriptionInfo]:
     """Return the default plan as a subscription, if it holds for an account."""
     defaults = partition.judged.ledger.versions.default_plans
-    if not defaults or (plan := defaults[-1][1]) is None:
+    if not defaults or (plan := defaults[-1][1]) is None or partition.judged.erased.offset_of(account) >= 0:
         return []
     last = phase_at(partition.judged.ledger.subscriptions.of(account).get(plan.group, ()), now_ns) or Phase(
         0, 0

@@ -2,27 +2,36 @@
 
 Takes are judged sequentially, each seeing the effect of earlier takes, so that no two takes spend the same balance. An event either
 takes its cost from a feature or reserves an amount of the feature. Under a soft limit, the available amount extends beyond the
-grants, as overage.
+grants, as overage. A take also needs room in each of its account's caps.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
+import msgspec
 import numpy as np
 
 from tallymark_protocol import limits
 from tallymark_protocol.chunks.layout import ABSENT, TIME_ABSENT
 from tallymark_protocol.chunks.payload import C_TIME_ENCODING, parse_properties
-from tallymark_protocol.chunks.single_events import SingleEvent, read_event, taking_columns
+from tallymark_protocol.chunks.sections import property_set
+from tallymark_protocol.chunks.single_events import (
+    SingleEvent,
+    property_numbers,
+    property_set_at,
+    read_event,
+    taking_columns,
+)
 from tallymark_protocol.definitions.features import UNLIMITED, hold_of, terms_of
 from tallymark_protocol.errors import Reason
-from tallymark_protocol.messages import Appended, ChunkOutcome, RefusalRow
+from tallymark_protocol.messages import Appended, CapRefusal, ChunkOutcome, RefusalRow
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
 from tallymark_store.partition.ledger import Ledger, key_of
 from tallymark_store.partition.ledger.balances import PAST, PRESENT, Standing
+from tallymark_store.partition.ledger.caps import Caps
 from tallymark_store.partition.ledger.draws import Drawing, event_cost
 from tallymark_store.partition.ledger.windows import NOTHING
 from tallymark_store.partition.prepared import Bytes, Ints
@@ -37,15 +46,17 @@ _RIVALS: Final = {
 }
 
 
-# An account's room after an event, as in `messages.Room`: the amount that is left, when it resets, and the overage.
-Room = tuple[int, int, int]
-_NO_ROOM: Final = (0, TIME_END_NS, 0)
+# An account's room after an event, as in `messages.Room`: the amount that is left, when it resets, the overage, and a cap that refuses.
+Room = tuple[int, int, int, CapRefusal | None]
+_NO_ROOM: Final = (0, TIME_END_NS, 0, None)
+_REPEAT: Final = int(Reason.REPEAT)
 
 
 def answer_with_rooms(chunks: list[ChunkOutcome] | None, base_offset: int, rooms: list[Room]) -> Appended:
     """Return the answer to a payload, with what each of its events leaves; no rooms: its events don't take."""
-    overs = {event: over for event, (_, _, over) in enumerate(rooms) if over}
-    return Appended(chunks, base_offset, [room[:2] for room in rooms], overs)
+    overs = {event: over for event, (_, _, over, _) in enumerate(rooms) if over}
+    caps = {event: cap for event, (_, _, _, cap) in enumerate(rooms) if cap is not None}
+    return Appended(chunks, base_offset, [room[:2] for room in rooms], overs, caps)
 
 
 # ---------------------------------------------------------------- grants
@@ -111,7 +122,63 @@ def lone_room(
     event = read_event(data, columns, 0)
     cost = _cost(drawing, data, columns, 0, event.value)
     standing = ledger.standing(event.account, drawing.place, append_ns, append_ns)
-    return _room_after(standing, cost, 0) if cost >= 0 and _has_room(standing, 0, cost) else None
+    if cost < 0 or not _has_room(standing, 0, cost):
+        return None
+    if cost and (caps := ledger.caps) is not None and drawing.place in caps.places:
+        over = _overage_of(standing, 0, cost)
+        if standing.held or caps.judge(
+            event.account,
+            drawing.place,
+            cost,
+            over,
+            append_ns,
+            append_ns,
+            event.properties,
+            checks=True,
+            counts=False,
+        ):
+            return None
+    return _room_after(standing, cost, 0)
+
+
+class _CapJudge:
+    """Judges the events of one payload by their caps. Accepted events and reservations count until `Caps.end_judging`."""
+
+    def __init__(self, ledger: Ledger, caps: Caps, data: Bytes, columns: Ints, append_ns: int) -> None:
+        self._ledger, self._caps, self._data, self._columns, self._append_ns = (
+            ledger,
+            caps,
+            data,
+            columns,
+            append_ns,
+        )
+        self._numbers: list[int] = property_numbers(data, columns).tolist()
+        self._held: set[tuple[int, int]] = set()  # the accounts and features whose reservations count
+
+    def refusal(
+        self,
+        event: int,
+        account: int,
+        place: int,
+        standing: Standing,
+        taken: int,
+        cost: int,
+        time_ns: int,
+        *,
+        is_hold: bool,
+        counts: bool,
+    ) -> CapRefusal | None:
+        """Return why a cap refuses an event, after earlier events have taken some amount; else count the event, if it `counts`."""
+        if standing.held and (account, place) not in self._held:
+            self._held.add((account, place))
+            self._ledger.count_reservations(account, place, self._append_ns)
+        properties = property_set_at(self._data, self._columns, self._numbers[event])
+        if is_hold and (hold := hold_of(parse_properties(properties))) is not None:
+            properties, time_ns = property_set(hold.properties.items()), self._append_ns
+        over = _overage_of(standing, taken, cost)
+        return self._caps.judge(
+            account, place, cost, over, time_ns, self._append_ns, properties, checks=True, counts=counts
+        )
 
 
 def judge_takes(
@@ -138,6 +205,24 @@ def judge_takes(
         keys: of the events' ids; (0, 0) for none. A repeat of an accepted one takes nothing: the judge finds it later.
         refusals: gets the events for which too little is left.
     """
+    try:
+        return _judge_takes(ledger, data, columns, schemas, slots, append_ns, verdicts, keys, refusals)
+    finally:
+        if ledger.caps is not None:
+            ledger.caps.end_judging()
+
+
+def _judge_takes(
+    ledger: Ledger,
+    data: Bytes,
+    columns: Ints,
+    schemas: SchemaTable,
+    slots: Ints,
+    append_ns: int,
+    verdicts: Bytes,
+    keys: list[tuple[int, int]],
+    refusals: Refusals,
+) -> list[Room]:
     rooms: list[Room] = []
     # By account, feature and reach, what the rivals in this payload have used, and what they have reserved.
     taken: dict[tuple[int, int, int], tuple[int, int]] = {}
@@ -154,6 +239,8 @@ def judge_takes(
     standings = ledger.standings(
         np.array(accounts, np.uint64), np.array(places, np.int64)[metrics], append_ns
     )
+    capped = frozenset() if ledger.caps is None else ledger.caps.places.intersection(places)
+    by_caps = _CapJudge(ledger, ledger.caps, data, columns, append_ns) if capped and ledger.caps else None
     events = zip(accounts, metrics, values, times, verdicts.tolist(), keys, standings, strict=True)
     for event, (account, metric, value, sent_ns, verdict, key, present) in enumerate(events):
         drawing, place = drawings[metric], places[metric]
@@ -175,10 +262,30 @@ def judge_takes(
             else ledger.standing(account, place, append_ns, time_ns)
         )
         used, reserved = taken.get((account, place, standing.reach), (0, 0))
-        if verdict == _ACCEPTED and key not in known:
+        is_new, has_room, cap = (
+            verdict == _ACCEPTED and key not in known,
+            _has_room(standing, used + reserved, cost),
+            None,
+        )
+        # The answer to a repeated chunk names the cap too, in case that its event was refused.
+        if by_caps is not None and place in capped and cost > 0 and (is_new or verdict == _REPEAT):
+            cap = by_caps.refusal(
+                event,
+                account,
+                place,
+                standing,
+                used + reserved,
+                cost,
+                time_ns,
+                is_hold=until_ns >= 0,
+                counts=is_new and has_room,
+            )
+            if cap is not None and not has_room:
+                cap = msgspec.structs.replace(cap, retry_ns=max(cap.retry_ns, standing.resets_ns))
+        if is_new:
             if cost < 0:
                 verdicts[event] = int(Reason.VALUE_OUT_OF_RANGE)
-            elif _has_room(standing, used + reserved, cost):
+            elif has_room and cap is None:
                 uses, reserves = (cost, 0) if until_ns < 0 else (0, cost)
                 used, reserved = used + uses, reserved + reserves
                 for reach in _RIVALS[standing.reach]:
@@ -188,10 +295,15 @@ def judge_takes(
                     known.add(key)
             else:
                 verdicts[event] = int(Reason.LIMIT_REACHED)
-                left, _, over = _room_after(standing, used, reserved)
-                refusals.note(account, place, RefusalRow(append_ns, cost, left, over, until_ns >= 0))
-        room = _room_after(standing, used, reserved)
-        rooms.append(room if until_ns < 0 else (room[0], until_ns, room[2]))
+                left, _, over, _ = _room_after(standing, used, reserved)
+                refusals.note(
+                    account,
+                    place,
+                    RefusalRow(append_ns, cost, left, over, until_ns >= 0, "" if cap is None else cap.code),
+                )
+        left, resets_ns, over, _ = _room_after(standing, used, reserved)
+        is_held = until_ns >= 0 and not (is_new and (cap is not None or not has_room))
+        rooms.append((left, until_ns if is_held else resets_ns, over, cap))
     return rooms
 
 
@@ -207,14 +319,19 @@ def _has_room(standing: Standing, taken: int, cost: int) -> bool:
     return cost <= max(left + max(overage_max - over, 0) - held - taken, 0)
 
 
+def _overage_of(standing: Standing, taken: int, cost: int) -> int:
+    """Return the overage that a cost adds, together with that of reservations and of earlier events of the payload."""
+    return 0 if standing.left == UNLIMITED else max(standing.held + taken + cost - max(standing.left, 0), 0)
+
+
 def _room_after(standing: Standing, used: int, reserved: int) -> Room:
     """Return what an account has left once events of a payload have used and reserved some amounts."""
     left, resets_ns, over, _, held, _ = standing
     if left == UNLIMITED:
-        return left, resets_ns, over
+        return left, resets_ns, over, None
     if used <= left - held - reserved:
-        return left - held - reserved - used, resets_ns, over
-    return 0, resets_ns, min(over + max(used - max(left, 0), 0), limits.VALUE_MAX)
+        return left - held - reserved - used, resets_ns, over, None
+    return 0, resets_ns, min(over + max(used - max(left, 0), 0), limits.VALUE_MAX), None
 
 
 def _cost(drawing: Drawing, data: Bytes, columns: Ints, event: int, value: int) -> int:

@@ -15,6 +15,8 @@ from tallymark_store.fold import Fold
 from tallymark_store.fold.correction_steps import SealedValue
 from tallymark_store.fold.corrections import Correction, Corrections
 from tallymark_store.partition.account_names import AccountNames, Table
+from tallymark_store.partition.ledger.cap_counts import kept
+from tallymark_store.partition.ledger.cap_sources import AccountCaps
 from tallymark_store.partition.ledger.notes import Notes
 from tallymark_store.partition.ledger.subscriptions import Subscriptions
 from tallymark_store.partition.ledger.tables import Rows
@@ -100,6 +102,18 @@ class AccountState:
             own["ledger.subscriptions"] = (
                 subscriptions.encode(self._fold.applied, partial(self._is_of, place)) or None
             )
+        if "ledger.caps" in parts:
+            own["ledger.caps"] = (
+                AccountCaps(bytes(parts["ledger.caps"])).encode(
+                    self._fold.applied, partial(self._is_of, place)
+                )
+                or None
+            )
+        if "ledger.counts" in own:
+            counts, texts = np.asarray(parts["ledger.counts"]), np.asarray(parts["ledger.count_texts"])
+            own["ledger.counts"], own["ledger.count_texts"] = kept(
+                counts, texts, np.flatnonzero(is_own["ledger.counts"])
+            )
         if "ledger.grants" in own:
             _renumber(own["ledger.grants"], "next", is_own["ledger.grants"])
             own["ledger.reservations"] = self._reservations_of(place)
@@ -180,7 +194,7 @@ class AccountState:
 
 # The ledger's tables that name accounts.
 _OF_ACCOUNTS: Final = frozenset(
-    {"grants", "months", "usages", "postings", "billings", "opening_grants", "opening_months"}
+    {"grants", "months", "usages", "postings", "billings", "counts", "opening_grants", "opening_months"}
 )
 
 

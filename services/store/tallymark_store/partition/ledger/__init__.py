@@ -19,6 +19,8 @@ also holds each account's months and alert thresholds (ADR 27). Any backdated ch
     months             reads what accounts used in each month
     postings           overage and alerts, which the leader stores as events
     reservations       amounts that are held and can't be taken by other calls
+    caps               judges and counts usage by caps: `cap_sources` says which hold, `cap_rules` and `cap_counts` are the core's tables,
+                       and `cap_states` reads them
     checkpoint_parts   the ledger in checkpoints and digests
 """
 

@@ -14,6 +14,8 @@ import numpy as np
 
 from tallymark_core.library import core
 from tallymark_protocol.definitions.features import decode_feature, encode_feature
+from tallymark_store.partition.ledger.cap_counts import check_texts
+from tallymark_store.partition.ledger.cap_sources import AccountCaps
 from tallymark_store.partition.ledger.notes import Notes
 from tallymark_store.partition.ledger.openings import Openings
 from tallymark_store.partition.ledger.postings import Postings
@@ -42,16 +44,24 @@ def ledger_parts(ledger: Ledger, applied: int, last_ns: int) -> dict[str, Rows |
         "ledger.reservations": ledger.reservations.encode(applied, last_ns),
         **_tracking_parts(ledger, applied),
         **_account_parts(ledger, applied),
+        **_count_parts(ledger, applied, last_ns),
     }
+
+
+def _count_parts(ledger: Ledger, applied: int, last_ns: int) -> dict[str, Rows]:
+    if ledger.caps is None:
+        return {}
+    counts, texts = ledger.caps.counts.earlier(applied, last_ns)
+    return {"ledger.counts": counts, "ledger.count_texts": texts} if len(counts) else {}
 
 
 def _account_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
     """Return the parts that a ledger without features may have."""
-    subscriptions = ledger.subscriptions.encode(applied)
-    return {
-        **ledger.billings.parts(applied),
-        **({"ledger.subscriptions": subscriptions} if subscriptions else {}),
+    encoded = {
+        "ledger.subscriptions": ledger.subscriptions.encode(applied),
+        "ledger.caps": ledger.account_caps.encode(applied),
     }
+    return {**ledger.billings.parts(applied), **{name: part for name, part in encoded.items() if part}}
 
 
 def _tracking_parts(ledger: Ledger, applied: int) -> dict[str, Rows | bytes]:
@@ -94,6 +104,7 @@ def restored_ledger(parts: Mapping[str, Any], salt: int) -> Ledger:
     ledger = Ledger(salt)
     ledger.billings.load(parts)
     ledger.subscriptions = Subscriptions(bytes(parts.get("ledger.subscriptions", b"")))
+    ledger.account_caps = AccountCaps(bytes(parts.get("ledger.caps", b"")))
     if "ledger.features" not in parts:
         return ledger
     log = msgspec.msgpack.decode(bytes(parts["ledger.features"]), type=list[tuple[int, bytes]])
@@ -115,6 +126,10 @@ def restored_ledger(parts: Mapping[str, Any], salt: int) -> Ledger:
     )
     ledger.postings = Postings(ledger.tables, int.from_bytes(parts.get("ledger.posted", b""), "little"))
     ledger.reservations.load(bytes(parts["ledger.reservations"]))
+    if "ledger.counts" in parts:
+        counts, texts = np.asarray(parts["ledger.counts"]), np.asarray(parts["ledger.count_texts"])
+        check_texts(counts, texts)
+        ledger.restore_counts(counts, texts)
     return ledger
 
 
@@ -125,6 +140,10 @@ def ledger_digest(ledger: Ledger, applied: int, last_ns: int) -> int:
     if pieces:
         grants = ledger.tables.earlier_grants(applied)
         of_grants = core.digest_grants(grants, len(grants))
+        if counted := _count_parts(ledger, applied, last_ns):
+            of_grants += core.digest_counts(
+                counted["ledger.counts"], counted["ledger.count_texts"], len(counted["ledger.counts"])
+            )
         pieces.append(ledger.reservations.encode(applied, last_ns))
     others = _tracking_parts(ledger, applied) | _account_parts(ledger, applied)
     pieces += [part if isinstance(part, bytes) else part.tobytes() for part in others.values()]

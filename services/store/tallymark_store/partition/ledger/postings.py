@@ -23,7 +23,7 @@ from tallymark_store.partition.ledger.tables import Row, Rows, Tables
 PRODUCER: Final = int.from_bytes(
     b"postings", "little"
 )  # of the chunks; a chunk's sequence is the number behind its last posting
-OVERAGE, PERCENT, BELOW = range(3)  # the kinds of postings, as in the core
+OVERAGE, PERCENT, BELOW, CAP = range(4)  # the kinds of postings, as in the core
 
 
 class Postings:
@@ -126,6 +126,8 @@ def _properties_of(alert: Row, month_of: Callable[[int, int, int], Period]) -> S
     if not period.end_ns:
         period = month_of(int(alert["account"]), int(alert["feature"]), int(alert["time"]))
     numbers = {name: alert[name] for name in ("used", "included", "left")}
-    numbers |= {"percent" if alert["kind"] == PERCENT else "below": alert["value"]}
+    numbers |= {"below" if alert["kind"] == BELOW else "percent": alert["value"]}
+    if alert["kind"] == CAP:  # `left` has the number of the alert's label
+        numbers["cap"] = numbers.pop("left")
     numbers |= {"from_ns": max(period.start_ns, 0), "to_ns": period.end_ns}
     return [(name, str(number)) for name, number in numbers.items()]

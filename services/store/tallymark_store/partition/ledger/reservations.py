@@ -7,7 +7,6 @@ Expiry is passive: a reservation no longer counts for records appended at or aft
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 import msgspec
@@ -20,6 +19,7 @@ class Held(NamedTuple):
 
     amount: int
     expires_ns: int
+    properties: bytes = b""  # of the usage, encoded
 
 
 class ReservationRow(NamedTuple):
@@ -29,6 +29,15 @@ class ReservationRow(NamedTuple):
     place: int  # of the feature
     key: bytes  # of the reservation's id
     held: Held
+
+
+class _Stored(msgspec.Struct, array_like=True):
+    account: int
+    place: int
+    key: bytes
+    amount: int
+    expires_ns: int
+    properties: bytes = b""
 
 
 class Reservations:
@@ -48,6 +57,10 @@ class Reservations:
         """Return how much an account has reserved of a feature."""
         held = self._held.get((account, place))
         return 0 if held is None else sum(one.amount for one in held.values() if one.expires_ns > now_ns)
+
+    def of(self, account: int, place: int) -> dict[bytes, Held]:
+        """Return by key an account's reservations of a feature, also those that have expired."""
+        return self._held.get((account, place), {})
 
     def find(self, account: int, place: int, key: bytes, now_ns: int) -> Held | None:
         """Return a reservation; None where there is none, or has expired."""
@@ -100,7 +113,7 @@ class Reservations:
             if offset >= applied:
                 known[account, place, key] = before
         listed = sorted(
-            (*name, held.amount, held.expires_ns)
+            (*name, *(held if held.properties else held[:2]))
             for name, held in known.items()
             if held is not None and held.expires_ns > last_ns
         )
@@ -108,8 +121,5 @@ class Reservations:
 
     def load(self, data: bytes) -> None:
         """Take what `encode` has returned. Raises msgspec.DecodeError for other bytes."""
-        listed: Iterable[tuple[int, int, bytes, int, int]] = (
-            msgspec.msgpack.decode(data, type=list[tuple[int, int, bytes, int, int]]) if data else ()
-        )
-        for account, place, key, amount, expires_ns in listed:
-            self._set(account, place, key, Held(amount, expires_ns))
+        for one in msgspec.msgpack.decode(data, type=list[_Stored]) if data else ():
+            self._set(one.account, one.place, one.key, Held(one.amount, one.expires_ns, one.properties))

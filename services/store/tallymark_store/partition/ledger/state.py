@@ -14,6 +14,7 @@ from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.chunks.layout import CHUNK_ENTRY, TIME_ABSENT
 from tallymark_protocol.chunks.payload import C_CHUNK_TABLE, C_EVENTS, parse_properties
+from tallymark_protocol.chunks.sections import property_set
 from tallymark_protocol.chunks.single_events import (
     SingleEvent,
     account_numbers,
@@ -38,6 +39,8 @@ from tallymark_store.fold.cell_stats import aggregation
 from tallymark_store.fold.correction_steps import Charged, Charges, Step, unpacked
 from tallymark_store.fold.rules import BILLS, EXACT_GIVING_BACK, GIVING_BACK, VERSION
 from tallymark_store.partition.ledger.balances import PRESENT, Balance, Standing, balances_of, standing_of
+from tallymark_store.partition.ledger.cap_sources import AccountCaps
+from tallymark_store.partition.ledger.caps import Caps
 from tallymark_store.partition.ledger.corrected_uses import CorrectedUses
 from tallymark_store.partition.ledger.draws import Drawing, draw_tables, event_cost
 from tallymark_store.partition.ledger.feature_rows import FeatureRows
@@ -60,7 +63,7 @@ from tallymark_store.partition.ledger.plan_rows import PlanRows, same_rows
 from tallymark_store.partition.ledger.postings import PRODUCER, Postings
 from tallymark_store.partition.ledger.reservations import Held, Reservations
 from tallymark_store.partition.ledger.subscriptions import Subscriptions, phases_from
-from tallymark_store.partition.ledger.tables import HARD, Tables, number_of
+from tallymark_store.partition.ledger.tables import HARD, Rows, Tables, number_of
 from tallymark_store.partition.ledger.terms import DEFAULT
 from tallymark_store.partition.ledger.usage_rows import make_usage_row, take_recount, usage_rows
 from tallymark_store.partition.ledger.versions import OWN, Beginning, Charge, Usage, UsageSlot, Versions
@@ -70,6 +73,7 @@ from tallymark_store.partition.ledger_changes import (
     Recount,
     Review,
     SetBilling,
+    SetCaps,
     SubscriptionChanges,
     TimelineChange,
 )
@@ -94,6 +98,8 @@ class Ledger:
         reservations: of the accounts.
         billings: of the accounts.
         subscriptions: of the accounts.
+        account_caps: the caps of single accounts.
+        caps: counts usage; None while no feature has had a cap.
         tables: grants, months and postings; from the first feature on, as `postings`.
         postings: says which postings the leader has yet to store.
         is_unreviewed: whether some account may lack a review by the present marks; the leader clears it.
@@ -111,6 +117,8 @@ class Ledger:
         self.reservations = Reservations()
         self.billings = Billings(salt)
         self.subscriptions = Subscriptions()
+        self.account_caps = AccountCaps()
+        self.caps: Caps | None = None
         self.tables: Tables
         self.postings: Postings
         self.is_unreviewed = False
@@ -144,7 +152,7 @@ class Ledger:
     def restore_features(self, records: list[tuple[int, FeatureRecord]]) -> None:
         """Add FEATURE records with their offsets, whose other effects the ledger has."""
         if not self.feature_log:
-            self.tables = Tables(self._salt)
+            self.tables, self.caps = Tables(self._salt), None
             self.postings = Postings(self.tables)
         self.feature_log += records
         self._use_features()
@@ -177,6 +185,56 @@ class Ledger:
         self.tables.use(features=self._rows.array, billings=self.billings.native)
         self._metrics.schema_changes = -1
         self.is_unreviewed = True
+        self._use_caps()
+
+    def _use_caps(self) -> None:
+        """Find the features that some account may have a cap for."""
+        uids = {
+            one.uid for one in self.features if one.feature.caps or (one.plan and one.plan.allowance.caps)
+        }
+        uids |= {
+            uid for caps in self.account_caps.by_account.values() for uid in caps
+        } | self.subscriptions.capped
+        if uids and self.caps is None and self.feature_log:
+            self.caps = Caps(self.tables, self.subscriptions, self.account_caps, self._salt)
+        if self.caps is not None:
+            self.caps.use_features(self.features, uids)
+
+    def restore_counts(self, counts: Rows, texts: Bytes) -> None:
+        """Take the counts of a checkpoint. They may be of caps that were removed since."""
+        self.caps = Caps(self.tables, self.subscriptions, self.account_caps, self._salt)
+        self.caps.counts.fill(counts, texts)
+        self._use_caps()
+
+    def _follow_caps(self, account: int, uids: set[int]) -> None:
+        """Take notice that an account's caps may have changed; `uids` are those of features with caps."""
+        places = {
+            place
+            for place in map(self.place_of, uids)
+            if place >= 0 and self.features[place].books and not self.features[place].deleted
+        }
+        if not places <= (frozenset() if self.caps is None else self.caps.places):
+            self._use_caps()
+        if self.caps is not None:
+            self.caps.forget(account, self.caps.places)
+
+    def move_to(self, now_ns: int) -> None:
+        """Have the features' windows and months contain an instant."""
+        self._rows.move_to(now_ns)
+
+    def count_reservations(self, account: int, place: int, now_ns: int) -> bool:
+        """Count an account's reservations towards its caps, until `Caps.end_judging`. Return whether it has any."""
+        assert self.caps is not None, "the feature has caps"
+        running = [
+            one
+            for one in self.reservations.of(account, place).values()
+            if one.expires_ns > now_ns and one.amount
+        ]
+        for one in running:
+            self.caps.judge(
+                account, place, one.amount, 0, now_ns, now_ns, one.properties, checks=False, counts=True
+            )
+        return bool(running)
 
     def take_schema(self, schemas: SchemaTable, before: Sources, offset: int) -> None:
         """Make recounts due for the loads that the SCHEMA record at an offset has applied or reverted; `before` is `sources` without it."""
@@ -418,6 +476,8 @@ class Ledger:
                 stays = self._give_back(voided, cost, amended, base_offset, append_ns, is_exact=is_exact)
                 if stays:
                     kept[voided.amended] = stays
+        if draws and self.caps is not None:
+            self.caps.count(data, columns, slots, verdicts, base_offset, append_ns)
         done = 0
         if has_grants:
             found = self.grant_events(data, columns, slots, verdicts, append_ns, adds=gives_back)
@@ -448,6 +508,9 @@ class Ledger:
             self._set_billing(change, offset, append_ns)
         elif isinstance(change, SubscriptionChanges):
             self._take_subscriptions(change, offset, append_ns)
+        elif isinstance(change, SetCaps):
+            self.account_caps.put(change.account, change.feature, change.caps, offset)
+            self._follow_caps(change.account, {change.feature})
         elif isinstance(change, Recount):
             if (place := self.place_of(change.feature)) in self.versions.beginnings:
                 for recount in change.accounts:
@@ -505,6 +568,8 @@ class Ledger:
         uid, times = int(schemas.uids[voided.slot]), (voided.time_ns, voided.stored_ns)
         charge = self.versions.charge_of(Usage(uid, OWN, voided.offset, *times, value, voided.properties))
         if charge is not None:
+            if self.caps is not None and charge.place in self.caps.places:
+                self.caps.refund(voided, charge.place, charge.cost, offset, append_ns)
             self._add_cost(voided.account, charge._replace(cost=-charge.cost), offset, append_ns)
         earlier = cost_of(voided, self.feature_log, schemas)
         return earlier is None or earlier.uid in self.beginnings
@@ -541,8 +606,16 @@ class Ledger:
             if is_first:
                 self._review([account], place, offset, append_ns)
 
-    def end_subscriptions(self, accounts: Iterable[int], offset: int, append_ns: int) -> None:
-        """End the subscriptions of the accounts that the record at an offset erases."""
+    def erase(self, accounts: list[int], offset: int, append_ns: int) -> None:
+        """End the subscriptions of the accounts that the record at an offset erases, and remove the values that caps know of them."""
+        for account in accounts:
+            self.account_caps.erase(account, offset)
+            for place in range(len(self.features)) if self.reservations else ():
+                for key, held in list(self.reservations.of(account, place).items()):
+                    if held.properties:
+                        self.reservations.put(offset, account, place, key, held._replace(properties=b""))
+        if self.caps is not None:
+            self.caps.erase(accounts, offset)
         changes = [
             change for account in accounts for change in self.subscriptions.endings(account, append_ns + 1)
         ]
@@ -571,6 +644,7 @@ class Ledger:
             for place in places:
                 self._review([account], place, offset, append_ns)
             self.subscriptions.change(change, offset)
+            self._follow_caps(account, self.subscriptions.capped)
             after = self.subscriptions.of(account)[group]
             for place in places:
                 old, new = (
@@ -599,7 +673,6 @@ class Ledger:
             first = core.first_grant(tables.native, account, place)
             if change.from_ns < append_ns or beginning.has_opening or tables.annexes[first]["usage"]:
                 self._make_stale(first, offset)
-                return  # the recount reviews the account
         self._review([account], place, offset, append_ns)
 
     def _note_windows(self, rows: Iterable[int], from_ns: int, offset: int) -> None:
@@ -727,7 +800,11 @@ class Ledger:
         elif hold := hold_of(properties):
             key = key_of(event.account, record.uid, event.id).tobytes()
             self.reservations.put(
-                offset, event.account, place, key, Held(hold.amount, append_ns + hold.for_ns)
+                offset,
+                event.account,
+                place,
+                key,
+                Held(hold.amount, append_ns + hold.for_ns, property_set(hold.properties.items())),
             )
         elif (terms := terms_of(event.value, properties)) is not None and terms.changes:
             row = self.find(event.account, place, key_of(event.account, record.uid, terms.changes))
@@ -840,6 +917,9 @@ class Ledger:
     def settle(self, end_offset: int, append_ns: int) -> None:
         """Forget the rows as they were before the committed records below an offset; the last one was appended at `append_ns`."""
         self.subscriptions.settle(end_offset)
+        if self.caps is not None:
+            self.account_caps.settle(end_offset)
+            self.caps.counts.settle(end_offset, append_ns)
         if self.feature_log:
             self.reservations.settle(end_offset, append_ns)
             self.tables.settle(end_offset)
@@ -849,6 +929,9 @@ class Ledger:
         """Take back the changes of the records from an offset on."""
         self.billings.take_back(applied)
         self.subscriptions.take_back(applied)
+        self.account_caps.take_back(applied)
+        if self.caps is not None:
+            self.caps.counts.take_back(applied)
         if not self.feature_log:
             return
         self.reservations.take_back(applied)

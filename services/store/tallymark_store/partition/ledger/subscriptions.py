@@ -55,6 +55,7 @@ class Subscriptions:
     Attributes:
         plans: by code and version.
         accounts: that have ever subscribed, in the order of the log.
+        capped: the uids of the features that some plan or override has had caps for.
     """
 
     def __init__(self, encoded: bytes = b"") -> None:
@@ -66,8 +67,15 @@ class Subscriptions:
         self._replaced: list[
             tuple[int, int, Timelines]
         ] = []  # by uncommitted records: offset, account, former timelines
+        self.capped: set[int] = set()
         for offset, record in stored.plans:
             self.add_plan(record, offset)
+        for timelines in stored.timelines.values():
+            for timeline in timelines.values():
+                self._note_caps(timeline)
+
+    def _note_caps(self, phases: Timeline) -> None:
+        self.capped.update(uid for phase in phases for uid, one in phase.overrides.items() if one.caps)
 
     def of(self, account: int) -> Timelines:
         """Return an account's timelines."""
@@ -89,13 +97,15 @@ class Subscriptions:
     def add_plan(self, record: PlanRecord, offset: int) -> None:
         """Keep a version of a plan, unless it is known."""
         if (record.plan.code, record.plan.version) not in self.plans:
-            self.plans[record.plan.code, record.plan.version] = version_of(record, offset)
+            self.plans[record.plan.code, record.plan.version] = version = version_of(record, offset)
+            self.capped.update(uid for uid, one in version.allowances.items() if one.caps)
 
     def change(self, change: TimelineChange, offset: int) -> None:
         """Apply a change of the record at an offset."""
         former = self.of(change.account)
         if former is _NONE:
             self.accounts.append(change.account)
+        self._note_caps(change.phases)
         self._replaced.append((offset, change.account, former))
         timeline = [*phases_before(former.get(change.group, ()), change.from_ns), *change.phases]
         self._timelines[change.account] = {**former, change.group: timeline}

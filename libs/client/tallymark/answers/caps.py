@@ -1,0 +1,71 @@
+"""The result types for caps, and their conversion from wire messages."""
+
+from __future__ import annotations
+
+import datetime as dt
+
+import msgspec
+
+from tallymark_protocol import limits, messages
+from tallymark_protocol.model import Cap
+from tallymark_protocol.periods.instants import from_ns
+
+
+class CapUsage(msgspec.Struct, frozen=True, kw_only=True):
+    """What is used of a cap in its running window. Amounts are stored integers, as in `grant`."""
+
+    value: (
+        str | None
+    )  # of the cap's `per` dimension; None for the whole account, or for events without the dimension
+    amount: int | None  # None if unlimited
+    used: int
+    held: int  # by reservations
+    left: int | None  # None if unlimited
+    resets_at: dt.datetime | None  # when the window ends; None if no window is open
+
+
+class CapState(CapUsage, frozen=True, kw_only=True):
+    """A cap that holds for an account, with its usage."""
+
+    feature: str
+    cap: Cap
+    source: messages.CapSource  # where the cap was set
+    expires_at: dt.datetime | None  # when an account's own cap ends; None means never
+    values: list[CapUsage]  # for a cap with `per`: the values with the most usage first
+    value_count: int  # how many values have usage in their running windows
+
+
+def cap_state_of(info: messages.CapInfo) -> CapState:
+    """Read a cap from a message."""
+    return CapState(
+        **msgspec.structs.asdict(_usage_of(info.count)),
+        feature=info.feature,
+        cap=info.cap,
+        source=info.source,
+        expires_at=from_ns(info.expires_ns) if info.expires_ns else None,
+        values=[*map(_usage_of, info.values)],
+        value_count=info.value_count,
+    )
+
+
+def _usage_of(count: messages.CapCount) -> CapUsage:
+    return CapUsage(
+        value=count.value,
+        amount=count.amount,
+        used=count.used,
+        held=count.held,
+        left=None if count.amount is None else max(count.amount - count.used - count.held, 0),
+        resets_at=from_ns(count.resets_ns) if count.resets_ns else None,
+    )
+
+
+def refusal_text(refusal: messages.CapRefusal) -> str:
+    """Return why a cap has refused, as a sentence."""
+    cap, dimensions = f"the cap {refusal.code!r}", " and ".join(map(repr, refusal.dimensions))
+    return {
+        "full": f"{cap} has too little left in its window",
+        "too_large": f"the amount is larger than {cap} allows in a whole window",
+        "missing": f"{cap} needs the property {dimensions}",
+        "late": f"the timestamp is before the running window of {cap}: omit the timestamp, or use ingest",
+        "values": f"{cap} counts {limits.CAP_VALUES_MAX:,} values of the account already",
+    }[refusal.reason]

@@ -1,0 +1,73 @@
+"""Messages that set an account's caps, and read how much of them is used (ADR 38)."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from tallymark_protocol.messages.base import Message
+from tallymark_protocol.messages.single_changes import CallOrder
+from tallymark_protocol.model import Cap
+
+CapSource = Literal["feature", "plan", "account", "customer"]
+
+
+class CapSet(Message, frozen=True, tag="cap_set"):
+    """Set one of an account's own caps, or remove it. The answer is a CapsResult with the feature's caps."""
+
+    account_id: int
+    feature: str
+    code: str
+    cap: Cap | None  # None: remove it
+    expires_ns: int = 0  # 0: never
+    by_customer: bool = False
+    order: CallOrder = CallOrder()
+
+
+class CapList(Message, frozen=True, tag="cap_list"):
+    """Ask for the caps that hold for an account. The answer is a CapsResult."""
+
+    account_id: int
+    feature: str = ""  # "": of all features
+    value: str | None = (
+        None  # only this value of the dimensions that caps count by; None: those with the most usage
+    )
+    limit: int = 100  # of values, for each cap
+
+
+class CapCount(Message, frozen=True):
+    """What is used of a cap in its running window."""
+
+    value: str | None  # None: the account's count, or that of events without the dimension
+    amount: int | None
+    used: int
+    held: int
+    resets_ns: int  # 0: no window is open
+
+
+class CapInfo(Message, frozen=True):
+    """A cap that holds for an account."""
+
+    feature: str
+    cap: Cap
+    source: CapSource
+    expires_ns: int
+    count: CapCount
+    values: list[CapCount] = []
+    value_count: int = 0  # with usage in their running windows
+
+
+class CapsResult(Message, frozen=True):
+    """Caps, by feature and code."""
+
+    caps: list[CapInfo]
+    is_new: bool = False  # whether a CapSet, or an earlier attempt at it, has changed something
+
+
+CapCall = CapSet | CapList
+
+
+class StoreCaps(Message, frozen=True, tag="store_caps"):
+    """Pass a call on to the leader of its account."""
+
+    partition: int
+    call: CapCall

@@ -1,0 +1,149 @@
+"""Which caps hold for an account: those of the feature, of its plans, of the account, and of its customer (ADR 38)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+import msgspec
+
+from tallymark_protocol.definitions.features import FeatureRecord
+from tallymark_protocol.messages import CapSource
+from tallymark_protocol.model import Allowance, Cap
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.partition.ledger.subscriptions import Subscriptions, phases_from
+from tallymark_store.partition.ledger_changes import OwnCap
+
+OwnCaps = Mapping[int, list[OwnCap]]  # of one account, by the uid of a feature; replaced, and never changed
+_NONE: Final[OwnCaps] = {}
+
+
+class HeldCap(NamedTuple):
+    """A cap that holds for an account."""
+
+    cap: Cap
+    source: CapSource
+    expires_ns: int = 0
+
+
+class Label(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What the alerts of one count are about. An alert's row has only the label's number."""
+
+    offset: int  # of the first record with such an alert
+    account: int
+    cap: str
+    value: str | None
+
+
+class AccountCaps:
+    """The caps of single accounts, and the labels of alerts.
+
+    Attributes:
+        by_account: their own caps.
+        labels: by number.
+    """
+
+    def __init__(self, encoded: bytes = b"") -> None:
+        """Begin with what `encode` has returned. Raises msgspec.DecodeError for other bytes."""
+        own, labels = (
+            msgspec.msgpack.decode(encoded, type=tuple[dict[int, dict[int, list[OwnCap]]], dict[int, Label]])
+            if encoded
+            else ({}, {})
+        )
+        self.by_account: dict[int, OwnCaps] = dict(own)
+        self.labels: dict[int, Label] = labels
+        self._undo: list[
+            tuple[int, int, OwnCaps, dict[int, Label]]
+        ] = []  # an offset, an account, and what the account had
+
+    def of(self, account: int, uid: int) -> list[OwnCap]:
+        """Return an account's own caps of a feature, also those that have expired."""
+        return self.by_account.get(account, _NONE).get(uid, [])
+
+    def put(self, account: int, uid: int, caps: list[OwnCap], offset: int) -> None:
+        """Replace an account's own caps of a feature, by the record at an offset."""
+        former = self.by_account.get(account, _NONE)
+        self._undo.append((offset, account, former, {}))
+        self.by_account[account] = {key: one for key, one in {**former, uid: caps}.items() if one}
+
+    def erase(self, account: int, offset: int) -> None:
+        """Remove an account's caps, and the values in its labels: they may name people."""
+        labels = {number: one for number, one in self.labels.items() if one.account == account and one.value}
+        if labels or account in self.by_account:
+            self._undo.append((offset, account, self.by_account.pop(account, _NONE), labels))
+            self.labels |= {
+                number: msgspec.structs.replace(one, value=None) for number, one in labels.items()
+            }
+
+    def settle(self, end_offset: int) -> None:
+        """Forget what the committed records below an offset have replaced."""
+        if self._undo and self._undo[0][0] < end_offset:
+            self._undo = [one for one in self._undo if one[0] >= end_offset]
+
+    def _earlier(self, applied: int) -> tuple[dict[int, OwnCaps], dict[int, Label]]:
+        own, labels = dict(self.by_account), dict(self.labels)
+        for offset, account, former, former_labels in reversed(self._undo):
+            if offset >= applied:
+                own[account] = former
+                labels |= former_labels
+        return (
+            {account: own[account] for account in sorted(own) if own[account]},
+            {number: one for number, one in labels.items() if one.offset < applied},
+        )
+
+    def take_back(self, applied: int) -> None:
+        """Take back the changes of the records from an offset on."""
+        self.by_account, self.labels = self._earlier(applied)
+        self._undo = [one for one in self._undo if one[0] < applied]
+
+    def encode(self, applied: int, keeps: Callable[[int], bool] = lambda _: True) -> bytes:
+        """Return the state as of the folded offset, of all accounts or of some; empty where there is nothing."""
+        own, labels = self._earlier(applied)
+        own = {account: caps for account, caps in own.items() if keeps(account)}
+        labels = {number: one for number, one in labels.items() if keeps(one.account)}
+        return msgspec.msgpack.encode((own, labels)) if own or labels else b""
+
+
+def caps_of(
+    record: FeatureRecord, subscriptions: Subscriptions, own: AccountCaps, account: int, now_ns: int
+) -> tuple[list[HeldCap], int]:
+    """Return the caps of a feature that hold for an account, and until when at least. -1 stands for an account without any state.
+
+    A cap replaces those with its code that come before it: the feature's, the plan's, an add-on's, the account's, and the account's
+    with an end. A customer's caps replace nothing.
+    """
+    found = {(False, cap.code): HeldCap(cap, "feature") for cap in record.feature.caps}
+    timelines = [phases_from(one, now_ns) for _, one in sorted(subscriptions.of(account).items())]
+    found |= {
+        (False, cap.code): HeldCap(cap, "plan") for cap in _of_plans(record, subscriptions, account, now_ns)
+    }
+    running = [one for one in own.of(account, record.uid) if not 0 < one.expires_ns <= now_ns]
+    for one in sorted(running, key=lambda one: one.expires_ns > 0):
+        found[one.by_customer, one.cap.code] = HeldCap(
+            one.cap, "customer" if one.by_customer else "account", one.expires_ns
+        )
+    changes = [
+        *(phase.start_ns for phases in timelines for phase in phases[:2]),
+        *(one.expires_ns for one in running),
+    ]
+    return [found[key] for key in sorted(found)], min(
+        (one for one in changes if one > now_ns), default=TIME_END_NS
+    )
+
+
+def _of_plans(
+    record: FeatureRecord, subscriptions: Subscriptions, account: int, now_ns: int
+) -> Iterator[Cap]:
+    of_base, of_add_ons = list[Allowance](), list[Allowance]()
+    for _, timeline in sorted(subscriptions.of(account).items()):
+        for phase in phases_from(timeline, now_ns)[:1]:
+            if phase.plan and phase.start_ns <= now_ns:
+                plan = subscriptions.plans[phase.plan, phase.version]
+                if (
+                    allowance := phase.overrides.get(record.uid) or plan.allowances.get(record.uid)
+                ) is not None:
+                    (of_add_ons if plan.record.plan.kind == "add_on" else of_base).append(allowance)
+    if not of_base and record.plan is not None:
+        of_base.append(record.plan.allowance)
+    for allowance in (*of_base, *of_add_ons):
+        yield from allowance.caps
