@@ -26,7 +26,6 @@ from tallymark import (
     last_month,
 )
 from tallymark_alerts.senders import spans
-from tallymark_alerts.senders.report_log import report_log_schema
 from tallymark_alerts.senders.spans import DELAY_NS
 from tallymark_protocol import limits
 from tallymark_protocol.messages import Amendment
@@ -90,11 +89,11 @@ def test_a_sender_from_its_creation_to_its_deletion(tally, client, stripe, tmp_p
     made = ("senders", "create", "gb", "--kind", "stripe", "--url", url, "--event-name", METER)
     made += ("--secret", KEY, "--start", START)
     shown = tally(*made).stdout
-    assert "is reported as" not in shown
+    assert "one unit of gb is reported as 100" in shown
     assert KEY not in shown
     (sender,) = json.loads(tally("senders", "list", "--json").stdout)
     sender_id = sender["id"]
-    wait_for(lambda: account.sums() == {("cus_1", NOW_NS - 5 * HOUR): Decimal("2.5")})
+    wait_for(lambda: account.sums() == {("cus_1", NOW_NS - 5 * HOUR): 250})
     wait_for(lambda: client.senders.get(sender_id).behind.accounts == 1)
     assert "0.25 from 1 account" in (shown := tally("senders", "show", sender_id).stdout)
     assert "acme" in shown
@@ -104,7 +103,7 @@ def test_a_sender_from_its_creation_to_its_deletion(tally, client, stripe, tmp_p
     file.write_text("account,customer\nacme,cus_acme\n12,cus_12\n")
     assert "2 accounts have a customer" in tally("senders", "customers", file).stdout
     assert client.senders.customers()[12] == "cus_12"
-    wait_for(lambda: account.totals["cus_acme", NOW_NS - 3 * HOUR] == Decimal("0.25"))
+    wait_for(lambda: account.totals["cus_acme", NOW_NS - 3 * HOUR] == 25)
     wait_for(lambda: not client.senders.get(sender_id).behind.accounts)
 
     assert "paused by a person" in tally("senders", "pause", sender_id).stdout
@@ -117,8 +116,8 @@ def test_a_sender_from_its_creation_to_its_deletion(tally, client, stripe, tmp_p
     assert "deleted sender" in tally("senders", "delete", sender_id, "--yes").stdout
     client.ingest(Event("cus_1", "gb", 4, timestamp=NOW_NS - HOUR))
     assert sender_id in tally(*made).stdout
-    wait_for(lambda: account.totals["cus_1", NOW_NS - HOUR] == Decimal("0.05"))
-    assert account.sums()["cus_1", NOW_NS - 5 * HOUR] == Decimal("2.5")
+    wait_for(lambda: account.totals["cus_1", NOW_NS - HOUR] == 5)
+    assert account.sums()["cus_1", NOW_NS - 5 * HOUR] == 250
     ledger = f"tallymark.sent.{sender_id}"
     assert client.query("cus_1", ledger, (NOW_NS - 10 * HOUR, NOW_NS)).sum == 255
     assert ledger not in tally("export", "current").stdout
@@ -158,7 +157,7 @@ def test_an_amount_is_reported_hour_by_hour_without_losing_fractions(client, str
     sender = client.senders.create("held", kind="stripe", url=url, secret=KEY, event_name=METER, start=first)
 
     def sums():
-        return [10 * account.totals["cus_held", first + hour * HOUR] for hour in range(36)]
+        return [account.totals["cus_held", first + hour * HOUR] for hour in range(36)]
 
     wait_for(lambda: sums() == [0, 1, 1, 1, 1, 1] * 6)
     client.ingest(Event("cus_held", "held", -20, timestamp=first + 12 * HOUR))
@@ -237,27 +236,25 @@ def test_an_hour_in_which_a_billing_period_ends_is_reported_in_two_parts(client,
     assert client.senders.create("halves", **terms, report_time="end").report_time == "end"
     with pytest.raises(InvalidRequestError, match="the end or the start"):
         client.senders.create("halves", **terms, report_time="noon")
+    client.metrics.create(MetricSchema(code="halves.fine", agg_type=AggType.SUM, decimals=2))
+    with pytest.raises(InvalidRequestError, match=r"as 1 from another sender.*'halves.fine' as 100: give"):
+        client.senders.create("halves.fine", **terms)
 
 
-def test_a_sender_of_an_earlier_release_keeps_reporting_stored_integers(client, stripe):
-    """Its meter's price is set for them, so its successor and other senders to that meter report them too."""
+def test_a_sender_reports_decimal_values_if_it_is_asked_to(client, stripe):
+    """The meter's price fits one kind of value, so the choice stays, also for the sender's successor."""
     account, url = stripe
     terms = {"kind": "stripe", "url": url, "secret": KEY, "event_name": METER, "start": NOW_NS - 2 * HOUR}
     for other in client.senders.list():
         client.senders.delete(other.id)
-    for code, decimals in (("old", 2), ("old.too", 2), ("old.fine", 3)):
-        client.metrics.create(MetricSchema(code=code, agg_type=AggType.SUM, decimals=decimals))
-    first = client.senders.create("old", **terms)
-    client.senders.delete(first.id)
-    client.metrics.update(report_log_schema(first.id, client.metrics.get("old")))  # as that release wrote it
-    made = [client.senders.create(code, **terms) for code in ("old", "old.too")]
-    assert all("is reported as 100," in one.notes[-1] for one in made)
-    with pytest.raises(InvalidRequestError, match=r"as 100 from another sender.*'old.fine' as 1,000: give"):
-        client.senders.create("old.fine", **terms)
-    client.ingest([Event("cus_old", code, 125, timestamp=NOW_NS - 2 * HOUR) for code in ("old", "old.too")])
-    wait_for(lambda: account.totals["cus_old", NOW_NS - 2 * HOUR] == 250)
-    for one in made:
-        client.senders.delete(one.id)
+    client.metrics.create(MetricSchema(code="fine", agg_type=AggType.SUM, decimals=2))
+    client.ingest(Event("cus_fine", "fine", 125, timestamp=NOW_NS - 2 * HOUR))
+    made = client.senders.create("fine", **terms, in_units=True)
+    assert (made.in_units, made.notes) == (True, [])
+    wait_for(lambda: account.totals["cus_fine", NOW_NS - 2 * HOUR] == Decimal("1.25"))
+    client.senders.delete(made.id)
+    with pytest.raises(InvalidRequestError, match="has received values in units"):
+        client.senders.create("fine", **terms)
 
 
 def test_cloud_events_carry_totals_to_another_server(client, api):
@@ -318,7 +315,7 @@ def test_a_metric_that_changes_pauses_its_sender(client, stripe):
     client.senders.resume(made.id)
     again = client.senders.create("changing", **terms, start=NOW_NS - 4 * HOUR)
     assert again.id == made.id
-    wait_for(lambda: stripe[0].totals["cus_2", NOW_NS - 3 * HOUR] == Decimal("12.5"))
+    wait_for(lambda: stripe[0].totals["cus_2", NOW_NS - 3 * HOUR] == 1_250)
     assert str(client.query("cus_2", made.ledger_code, (NOW_NS - 4 * HOUR, NOW_NS)).total) == "12.5"
 
 
@@ -401,7 +398,7 @@ def test_senders_over_http(api, client, stripe):
     assert api("POST", f"{path}/pause")[1]["paused"] == "paused by a person"
     assert api("PUT", "/v1/customers", {"paper": "cus_paper"})[0] == 200
     assert api("POST", f"{path}/resume", {})[1]["paused"] == ""
-    wait_for(lambda: stripe[0].totals["cus_paper", NOW_NS - HOUR] == Decimal("0.5"))
+    wait_for(lambda: stripe[0].totals["cus_paper", NOW_NS - HOUR] == 5)
     assert api("POST", f"{path}/settle", {"identifier": "x", "taken": True})[0] == 400
     assert made["id"] in {one["id"] for one in api("GET", "/v1/senders")[1]["senders"]}
     assert (api("DELETE", path)[0], api("GET", path)[0]) == (204, 404)
@@ -472,16 +469,14 @@ def test_a_correction_moves_usage_below_an_equal_sum(client, stripe):
     client.metrics.create(MetricSchema(code="shifted", agg_type=AggType.SUM, decimals=2))
     client.ingest(Event("cus_shifted", "shifted", 5, timestamp=NOW_NS - 4 * HOUR))
     sender = _report(client, stripe, "shifted")
-    wait_for(lambda: stripe[0].totals["cus_shifted", NOW_NS - 4 * HOUR] == Decimal("0.05"))
+    wait_for(lambda: stripe[0].totals["cus_shifted", NOW_NS - 4 * HOUR] == 5)
     (event,) = client.list_events("cus_shifted", 0, NOW_NS, metric_code="shifted")
     terms = client.corrections.preview("shifted", event, value=5).terms
     client.corrections.apply(
         msgspec.structs.replace(terms, amendment=Amendment(time_ns=NOW_NS - 3 * HOUR), may_adjust=False),
         "later",
     )
-    wait_for(
-        lambda: [100 * stripe[0].totals["cus_shifted", NOW_NS - hours * HOUR] for hours in (4, 3)] == [0, 5]
-    )
+    wait_for(lambda: [stripe[0].totals["cus_shifted", NOW_NS - hours * HOUR] for hours in (4, 3)] == [0, 5])
     client.senders.delete(sender.id)
 
 
@@ -499,8 +494,7 @@ def test_a_sender_settles_adjustments_and_reports_them(client, stripe, monkeypat
     sender = _report(client, stripe, "tallymark.adjustments.peak", report_time="start")
     wait_for(
         lambda: (
-            [amount for (customer, _), amount in stripe[0].sums().items() if customer == "cus_peak"]
-            == [Decimal("-0.73")]
+            [amount for (customer, _), amount in stripe[0].sums().items() if customer == "cus_peak"] == [-73]
         )
     )
     assert [one.reference for one in client.adjustments.list("peak", settled=True)] == ["CN-1", sender.id]

@@ -70,6 +70,7 @@ class Sender(msgspec.Struct, frozen=True, kw_only=True):
     created_at: dt.datetime
     ledger_code: str  # the code of the metric that holds the sender's report log
     report_time: str  # whether reports are stamped with the "end" or the "start" of their hour
+    in_units: bool = False  # whether reports have decimal values, rather than stored integers
     paused: str  # why the sender is paused; "" if it is running
     last_error: str  # "" if the endpoint accepted the last report
     owner: str  # the alerts instance that runs the sender
@@ -115,6 +116,7 @@ class AsyncSenders:
         account_ids: Iterable[Account] | Account | None = None,
         start: Instant | None = None,
         report_time: str | None = None,
+        in_units: bool = False,
         timeout: float | None = None,
     ) -> Sender:
         """Create a sender that reports a metric's usage hour by hour, each unit exactly once, and return it.
@@ -123,8 +125,7 @@ class AsyncSenders:
         is deleted and created again reports nothing twice. With a `start` before the deletion, it also misses nothing.
 
         Args:
-            metric_code: a COUNT or SUM metric. Stripe accepts only integers, so it receives stored integers: 1250 for 12.5
-                with two decimals.
+            metric_code: a COUNT or SUM metric.
             secret: the Stripe secret key. For another URL, a bearer token or "". The service never returns it.
             kind: "stripe" or "cloudevents". None means CloudEvents if `url` is given, and Stripe otherwise.
             url: where to send reports; "" uses Stripe's address.
@@ -134,6 +135,8 @@ class AsyncSenders:
             start: report usage from the start of the hour that contains this instant; None means now.
             report_time: "end" stamps reports with the last second of their hour, "start" with the first. None keeps an
                 existing sender's setting, and means "end" for a new sender.
+            in_units: report decimal values to Stripe, such as 12.5. Otherwise Stripe receives stored integers: 1250 with two
+                decimals. The choice can't change for a meter, because the meter's price depends on it.
             timeout: in seconds, including retries.
 
         Raises:
@@ -156,8 +159,14 @@ class AsyncSenders:
             [str(account) for account in wished],
             0 if start is None else instant_of_argument(start),
             report_time=report_time or "",
+            in_units=bool(in_units),
         )
         made = await self._change(message, timeout)
+        if in_units and not made.in_units and made.kind == "stripe":
+            await self.delete(made.id, timeout=timeout)
+            raise ServerError(
+                "the service is of an earlier release, which reports only stored integers: upgrade it first"
+            )
         if report_time and made.report_time != report_time:
             raise ServerError(
                 f"the service is of an earlier release, whose reports carry the {made.report_time} of their hour: upgrade it first"
@@ -291,6 +300,7 @@ def sender_of(info: SenderInfo) -> Sender:
         created_at=from_ns(info.created_at_ns),
         ledger_code=info.ledger_code,
         report_time=info.report_time,
+        in_units=info.in_units,
         paused=info.paused,
         last_error=info.last_error,
         owner=info.owner,

@@ -19,6 +19,7 @@ class SenderCreate(Message, frozen=True, tag="sender_create"):
     start_ns: int = 0  # 0: from now on
     as_of: int = 0
     report_time: str = ""  # which second of an hour reports carry: "start" or "end"; "": as before, or "end"
+    in_units: bool = False  # whether Stripe gets decimal values, rather than stored integers
 
 
 class SenderList(Message, frozen=True, tag="sender_list"):
@@ -108,6 +109,7 @@ class SenderInfo(Message, frozen=True):
     unclear_count: int = 0
     notes: list[str] = []  # what people should know, though reports go on
     report_time: str = "end"  # which second of an hour its reports carry: "start" or "end"
+    in_units: bool = False
 
 
 class SendersResult(Message, frozen=True):

@@ -159,9 +159,12 @@ class SenderCalls:
         siblings = [one for one in every if (one.url, one.secret, one.event_name) == meter]
         # A meter's price fits the numbers that the meter got before, from this sender's predecessor or from another sender.
         earlier = await read_metric(self._coordinator, ledger_code(sender_id))
-        sends_units = kind == "stripe" and (
-            all(one.scale == 1 for one in siblings) if earlier is None else is_in_units(earlier.schema)
-        )
+        sends_units = kind == "stripe" and call.in_units
+        if earlier is not None and is_in_units(earlier.schema) != sends_units:
+            raise InvalidRequestError(
+                f"{event_name!r} has received {'stored integers' if sends_units else 'values in units'}, and its price fits those: "
+                f"{'omit' if sends_units else 'set'} in_units, or report to a meter with another event name"
+            )
         for sibling in siblings if len(others) == len(present) else ():
             _check_scale(
                 sibling, 1 if sends_units or kind != "stripe" else 10 ** (metric.schema.places or 0), metric

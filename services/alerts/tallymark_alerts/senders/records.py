@@ -45,7 +45,7 @@ class Sender(msgspec.Struct, frozen=True, kw_only=True):
     report_time: str = "end"  # which second of an hour its reports carry
     retried_ns: int = 0  # when accounts that Stripe had refused were to be tried again
     is_over_time: bool = False  # whether the metric's totals are amount times time
-    # Whether Stripe gets the metric's units. Else it gets stored integers, for which the prices of earlier senders are set.
+    # Whether Stripe gets the metric's units. Else it gets stored integers.
     sends_units: bool = False
 
     @property
@@ -92,7 +92,9 @@ def state_in(item: KeyValue | None) -> State:
 
 def describe(sender_id: str, sender: Sender, state: State) -> SenderInfo:
     """Return a sender as callers see it, without its secret."""
-    scaled = f"one unit of {sender.metric_code} is reported as {sender.scale:,}, because the meter's price was set for whole numbers"
+    scaled = (
+        f"one unit of {sender.metric_code} is reported as {sender.scale:,}: set the meter's price accordingly"
+    )
     return SenderInfo(
         id=sender_id,
         kind=sender.kind,
@@ -118,6 +120,7 @@ def describe(sender_id: str, sender: Sender, state: State) -> SenderInfo:
         unclear_count=state.unclear_count,
         notes=state.notes if sender.scale == 1 else [*state.notes, scaled],
         report_time=sender.report_time,
+        in_units=sender.sends_units or sender.kind != "stripe",
     )
 
 

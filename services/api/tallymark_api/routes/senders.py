@@ -35,6 +35,9 @@ class NewSender(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     start: Annotated[str | None, Meta(description="Report usage from this time on; null: from now on.")] = (
         None
     )
+    in_units: Annotated[
+        bool, Meta(description="Report decimal values to Stripe, rather than stored integers.")
+    ] = False
     report_time: Annotated[
         ReportTime | None,
         Meta(
@@ -88,6 +91,7 @@ class SenderOut(msgspec.Struct, frozen=True, kw_only=True):
     accounts: list[str]
     start: str
     created_at: str
+    in_units: bool
     report_time: str  # which second of an hour its reports carry: "end" or "start"
     paused: str  # why nothing is sent; "" while it is
     last_error: str
@@ -129,6 +133,7 @@ def _document(sender: Sender) -> SenderOut:
         start=rfc3339(to_ns(sender.start)),
         created_at=rfc3339(to_ns(sender.created_at)),
         report_time=sender.report_time,
+        in_units=sender.in_units,
         paused=sender.paused,
         last_error=sender.last_error,
         checked_at=None if sender.checked_at is None else rfc3339(to_ns(sender.checked_at)),
@@ -170,6 +175,7 @@ async def create_sender(context: ApiContext, call: Call) -> Answer:
         account_ids=wanted.accounts,
         start=wanted.start,
         report_time=wanted.report_time,
+        in_units=wanted.in_units,
         timeout=limits.CALL_SECONDS,
     )
     return Answer(201, _document(made))

@@ -54,6 +54,11 @@ def senders() -> None:
     help="Report usage from this time on, at most 34 days ago. [default: now]",
 )
 @click.option(
+    "--in-units",
+    is_flag=True,
+    help="Report decimal values to Stripe, such as 12.5, rather than stored integers.",
+)
+@click.option(
     "--report-time",
     type=click.Choice(REPORT_TIMES),
     help="Whether a report is timestamped with the last or the first second of its hour. [default: end]",
@@ -74,6 +79,7 @@ async def create(
     accounts: tuple[int | str, ...],
     start: int | None,
     report_time: str | None,
+    in_units: bool,
     name: str,
 ) -> int | None:
     """Create a sender that reports the usage of METRIC per hour, each unit exactly once. METRIC must be a count or a sum."""
@@ -90,6 +96,7 @@ async def create(
             account_ids=accounts,
             start=await instant_by_clocks(client, metric, start),
             report_time=report_time,
+            in_units=in_units,
         )
     if options.as_json:
         output.document(sender_json(made))
@@ -326,6 +333,7 @@ def sender_json(sender: Sender) -> dict[str, Any]:
         "start": _time(sender.start),
         "created_at": _time(sender.created_at),
         "report_time": sender.report_time,
+        "in_units": sender.in_units,
         "ledger": sender.ledger_code,
         "paused": sender.paused or None,
         "last_error": sender.last_error or None,
