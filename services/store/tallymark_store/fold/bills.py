@@ -134,6 +134,7 @@ class Bills(msgspec.Struct):
                 self.levels.metrics,
                 {account: self.levels.accounts[account] for account in shifted[is_own(shifted)].tolist()},
                 self.levels.loads,
+                self.levels.latest_ns,
             ),
         )
 

@@ -10,8 +10,8 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_protocol.chunks import layout as lay
-from tallymark_protocol.chunks.payload import C_ACCOUNT, C_EVENTS, C_PROPERTY_BYTES
-from tallymark_protocol.chunks.single_events import account_numbers, metric_numbers, sent_times
+from tallymark_protocol.chunks.payload import C_ACCOUNT, C_EVENTS, C_PROPERTY_BYTES, C_TIME_ENCODING
+from tallymark_protocol.chunks.single_events import account_numbers, metric_numbers, read_time, sent_times
 from tallymark_store.fold.schemas import SchemaTable
 
 LEVEL: Final = "tallymark.level"  # the property of a change that has the level
@@ -42,6 +42,7 @@ class LevelMarks(msgspec.Struct):
     loads: dict[
         int, tuple[int, int]
     ] = {}  # by the uid of a load that was switched: that of its metric, and the offset
+    latest_ns: int = 0  # no level is timed later, so a later change shifts none
 
     def take(self, change: LevelsWatch | LevelsRestored) -> None:
         """Take in a record."""
@@ -79,11 +80,15 @@ class LevelMarks(msgspec.Struct):
             columns[C_EVENTS] <= 2
             and _LEVEL_BYTES in data[columns[C_PROPERTY_BYTES] : columns[C_ACCOUNT]].tobytes()
         ):
+            self.latest_ns = max(self.latest_ns, read_time(data, columns, 0))
             return  # the leader has set a level, and has cared for the next one
+        if columns[C_TIME_ENCODING] == lay.ABSENT and append_ns > self.latest_ns:
+            return
         is_watched = np.isin(schemas.metrics_of(data, columns).slots, list(slots))[
             metric_numbers(data, columns)
         ]
         times = sent_times(data, columns)[is_watched]
-        if len(times):
-            since_ns = int(np.where(times == lay.TIME_ABSENT, append_ns, times).min())
-            self.mark(np.unique(account_numbers(data, columns)[is_watched]).tolist(), since_ns, offset)
+        times = np.where(times == lay.TIME_ABSENT, append_ns, times)
+        if (is_early := times <= self.latest_ns).any():
+            accounts = account_numbers(data, columns)[is_watched][is_early]
+            self.mark(np.unique(accounts).tolist(), int(times.min()), offset)
