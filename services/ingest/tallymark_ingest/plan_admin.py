@@ -152,7 +152,11 @@ def _check_beside_others(
 ) -> None:
     others = [one.plan for one in known.all_current() if one.plan.code != plan.code]
     if old is not None and plan.version != old.plan.version and (must_name_version or plan.version):
-        raise changed(f"the plan {plan.code!r}", "was changed by another administrator")
+        if must_name_version:
+            raise changed(f"the plan {plan.code!r}", "was changed by another administrator")
+        raise _invalid(
+            f"the plan {plan.code!r} is at version {old.plan.version}, not {plan.version}: read it again"
+        )
     if old is not None and (old.plan.kind, old.plan.group) != (plan.kind, plan.group):
         raise _invalid("the kind and the group of a plan can't change: create another plan")
     if len(others) >= limits.PLANS_MAX or known.count >= limits.PLAN_VERSIONS_MAX:

@@ -89,9 +89,7 @@ class History:
         facts = self.facts
         subscriber = self.subscribers[account] = Subscriber(account, facts, self._rng, plans, done)
         if account not in facts.billing or self._rng.random() < 0.7:
-            _, zone = facts.billing.setdefault(
-                account, (self._rng.choice((9, 17)), self._rng.choice(ZONES))
-            )
+            _, zone = facts.billing.setdefault(account, (self._rng.choice((9, 17)), self._rng.choice(ZONES)))
             await subscriber.begin(self.client, facts.month(account, self._start)[0], zone)
 
     async def step(self, *, may_join: bool) -> None:

@@ -7,7 +7,7 @@ import random
 from dataclasses import replace
 from typing import Any
 
-from tallymark import Allowance, AsyncClient, Plan, Rollover
+from tallymark import Allowance, AsyncClient, Cap, Plan, Rollover
 
 from .model import FEATURE, Facts
 from .plan_model import Term, Version, term_at
@@ -27,10 +27,14 @@ def draw_version(rng: random.Random, plan: str, number: int) -> Version:
 def plan_of(version: Version) -> Plan:
     """Return a version as the SDK has it."""
     rollover = Rollover(version.cap, version.months) if version.months else None
+    caps = [
+        Cap("hourly", 5, "hour", per="model", alert_at_percent=[50]),
+        Cap("monthly", 20, "month"),
+    ]  # they change no bill
     features = (
         {}
         if version.amount is None
-        else {FEATURE: Allowance(version.amount, limit="soft", per_seat=True, rollover=rollover)}
+        else {FEATURE: Allowance(version.amount, limit="soft", per_seat=True, rollover=rollover, caps=caps)}
     )
     return Plan(
         version.plan,
@@ -122,8 +126,9 @@ class Subscriber:
             self._from(plan, Term(month_end, was_scheduled=True))
         else:  # after a trial the former plan holds again
             await self._call(client.cancel, self._account, plan, when="now")
-            after = self._terms(plan)[-1] if current.is_trial else Term(now)
-            self._from(plan, replace(after, starts=now, was_scheduled=False))
+            later = [one for one in self._terms(plan) if one.starts > now and not one.is_trial]
+            first, *others = later if current.is_trial else [Term(now)]
+            self._from(plan, replace(first, starts=now, was_scheduled=False), *others)
         self._migrate_again(now)
 
     def erase(self, now: dt.datetime) -> None:
@@ -153,8 +158,9 @@ class Subscriber:
 
     def _migrate_again(self, now: dt.datetime) -> None:
         """Keep the scheduled migrations of plans that the account stays on."""
+        for since, version in self._migrations:
+            if since > now:
+                self._migrate(version, since, waits=True)
         self._migrations = [
-            (since, version)
-            for since, version in self._migrations
-            if since > now and self._migrate(version, since, waits=True)
+            one for one in self._migrations if term_at(self._terms(one[1].plan), one[0]).version == one[1]
         ]

@@ -25,6 +25,7 @@ from tallymark import (
     Allowance,
     AsyncClient,
     Bill,
+    Cap,
     DimensionFilter,
     Draw,
     EventSource,
@@ -152,7 +153,8 @@ class BillSimulation(CallSimulation):
         return {model: self.rng.randint(1, 4) for model in MODELS}
 
     def _feature(self) -> Feature:
-        return Feature(FEATURE, [Draw("sum", by="model", rates=self._rates[-1][1], otherwise=1)])
+        caps = [Cap("weekly", 30, "week", where={"model": "large"})] * self.options.plans
+        return Feature(FEATURE, [Draw("sum", by="model", rates=self._rates[-1][1], otherwise=1)], caps=caps)
 
     async def _create(self, code: str, aggregation: str, **more: Any) -> None:
         schema = MetricSchema(
@@ -170,7 +172,9 @@ class BillSimulation(CallSimulation):
         for code in METRICS:
             await self._create(code, code, **({"time_unit": "hour"} if code == "time_sum" else {}))
         await client.features.create(self._feature())
-        if self._default:
+        if self._default:  # a partition's first version of a feature holds for all earlier time
+            for account in (one for history in self._histories for one in history.facts.accounts):
+                await client.entitlement(account, FEATURE)
             await client.plans.create(Plan("free", {FEATURE: Allowance(self._default)}, default=True))
         for code in (*BASE_PLANS, ADD_ON) if self.options.plans else ():
             self._plans[code] = draw_version(self.rng, code, 1)

@@ -111,6 +111,7 @@ class GrantWindows:
         self._zone = record.zone
         self._has_books = record.books is not None
         self._months = months if self._has_books else NO_BILLINGS
+        self._plan_months = months
 
     def default_window(self, time_ns: int) -> Period:
         """Return the default allowance's window that has an instant, for accounts without a billing day."""
@@ -136,9 +137,10 @@ class GrantWindows:
             base = partial(window_of, starts_ns, every, zone=self._zone)
             if grant["every"] & EVERY_PLAN and every != "year":  # as the bill does, before a billing day
                 base = partial(period_of, period_type=_PERIODS[every], billing_cycle_day=1, zone=self._zone)
+        months = self._plan_months if grant["every"] & EVERY_PLAN else self._months
         if every == "month":
-            return self._months.month_at(time_ns, base)
-        return self._months.day_at(time_ns, base) if every == "day" else base(time_ns)
+            return months.month_at(time_ns, base)
+        return months.day_at(time_ns, base) if every == "day" else base(time_ns)
 
     def is_running(self, grant: Row, now_ns: int) -> bool:
         """Return whether a grant's row has the window of an instant."""
