@@ -31,6 +31,7 @@ GAUGE = {
     "gauge": {"dataPoints": [{"asInt": 1, "timeUnixNano": 10**18, "attributes": ATTRIBUTES}]},
 }
 SPAN = {"traceId": "01", "spanId": "01", "endTimeUnixNano": 10**18, "attributes": ATTRIBUTES}
+CAP = {"code": "monthly", "amount": 800, "every": "month"}
 # A request for each route: the path, where it isn't the route's, and the document. `<name>` is what an earlier answer has as its `name`.
 REQUESTS = [
     ("POST /v1/metrics", "", {"code": "gb", "aggregation": "sum"}),
@@ -56,6 +57,9 @@ REQUESTS = [
     ("PUT /v1/billing", "", {"account": "globex", "day": 17, "time_zone": "UTC", "since": "2026-01-17"}),
     ("POST /v1/grants", "", {"account": "acme", "feature": "plan", "id": "trial", "amount": 1000}),
     ("PUT /v1/grants", "", {"account": "acme", "feature": "plan", "id": "trial", "amount": 900}),
+    ("PUT /v1/caps", "", {"account": "acme", "feature": "plan", "cap": CAP}),
+    ("POST /v1/caps/remove", "", {"account": "acme", "feature": "plan", "code": "monthly"}),
+    ("PUT /v1/caps", "", {"account": "acme", "feature": "plan", "cap": CAP | {"amount": 700}}),
     ("POST /v1/events", "", [{"account": "acme", "metric": "gb", "value": 3, "id": one} for one in "abc"]),
     ("POST /v1/events", "", {"account": "acme", "metric": "gb", "value": 3}),
     ("POST /v1/cloudevents", "", {"account": "acme", "metric": "gb", "value": 4}),
@@ -159,6 +163,7 @@ STATE = [
     "/v1/usage?account=acme&metric=gb&period=all",
     "/v1/entitlements?account=acme&feature=plan",
     "/v1/grants?account=acme&feature=plan",
+    "/v1/caps?account=acme",
 ]
 OF_THE_MOMENT = {"as_of", "checked_at", "behind", "last_error", "created_at", "resets_at"}
 

@@ -14,6 +14,7 @@ import pytest
 from tallymark import (
     AggType,
     AsyncClient,
+    Cap,
     Draw,
     Event,
     EventSource,
@@ -59,6 +60,7 @@ LAGO = {"transaction_id": "1", "external_subscription_id": "acme", "code": "requ
 METRIC = {"code": "gb", "aggregation": "sum"}
 FEATURE = {"code": "plan", "draws": [{"metric": "gb"}]}
 OF_PLAN = {"account": "acme", "feature": "plan", "id": "1"}
+CAP = {"code": "daily", "amount": 900, "every": "day"}
 CHOICE = {"account": "acme", "period": "all", "id_prefix": "none"}
 NOWHERE = "ftp://127.0.0.1/"  # refused after the key was looked at
 
@@ -245,6 +247,23 @@ RULES = {
     "PUT /v1/grants": Rule(
         "c", "am", "", OF_PLAN | {"amount": 9}, lambda c: c.change_grant("acme", "plan", "1", amount=9)
     ),
+    "GET /v1/caps": Rule(
+        "r", "amc", "?account=acme&feature=plan", None, lambda c: c.caps.list("acme", "plan")
+    ),
+    "PUT /v1/caps": Rule(
+        "c",
+        "am",
+        "",
+        {"account": "acme", "feature": "plan", "cap": CAP},
+        lambda c: c.caps.set("acme", "plan", Cap(**CAP)),
+    ),
+    "POST /v1/caps/remove": Rule(
+        "c",
+        "am",
+        "",
+        {"account": "acme", "feature": "plan", "code": "daily"},
+        lambda c: c.caps.remove("acme", "plan", "daily"),
+    ),
     "GET /v1/entitlements": Rule(
         "r", "amc", "?account=acme&feature=plan", None, lambda c: c.entitlement("acme", "plan")
     ),
@@ -311,6 +330,7 @@ RULES = {
     ),
     "DELETE /v1/keys/{name}": Rule("a", "", "/v1/keys/x", None, lambda c: c.keys.revoke("x")),
     "POST /v1/tokens": Rule("r", "amM", "", {"account": "acme"}, lambda c: c.keys.token("acme")),
+    "GET /v1/rights": Rule("irmca", "amcAMC"),
     "GET /v1/cluster": Rule("a", "", "", None, lambda c: c._call(ClusterStatus(), ClusterInfo, None)),
     "POST /v1/cloudevents": Rule("i", "am", "", [{"account": "acme", "metric": "gb", "value": 1}]),
     "POST /otlp/v1/metrics": Rule(
@@ -584,6 +604,76 @@ async def test_narrow_keys_read_their_own_month_and_correct_the_copies_of_their_
                 await status("POST /v1/events/amend", "for gb", body=event | {"id": "900", "value": 9}) == 200
             )
         assert (await client.query("acme", "peak", ALL)).total == 9
+
+
+async def answer_to(node, secret, route, **changes):
+    """Send a route's request with other fields in its body; return the answer's status and document."""
+    rule = RULES[route]._replace(body=RULES[route].body and RULES[route].body | changes)
+    with contextlib.closing(http.client.HTTPConnection(node.api_address, timeout=30)) as connection:
+        status, text = await asyncio.to_thread(over_http, connection, route, rule, Key("", "", "", secret))
+    return status, json.loads(text or "null")
+
+
+@pytest.mark.ci
+async def test_a_token_that_sets_caps_changes_only_the_customers_own_caps(node):
+    """Whatever `by_customer` says. A plain token and a read-only key change none, and that key issues no such token."""
+    secrets = {key.name: key.secret for key in await created(node)}
+    setting, removing = "PUT /v1/caps", "POST /v1/caps/remove"
+    assert (await answer_to(node, secrets["read"], "POST /v1/tokens", sets_caps=True))[0] == 403
+    token = (await answer_to(node, secrets["for acme"], "POST /v1/tokens", sets_caps=True))[1]["token"]
+    async with AsyncClient(node.address, key=ADMIN) as admin:
+
+        async def caps(account):
+            return [(one.source, one.cap.amount) for one in await admin.caps.list(account)]
+
+        for account in ("acme", "rival"):
+            await admin.caps.set(account, "plan", Cap(**CAP))
+        await admin.caps.set("rival", "plan", Cap("daily", 7, "day"), by_customer=True)
+        lower = CAP | {"amount": 5}
+        assert (await answer_to(node, token, setting, cap=lower, by_customer=False))[0] == 200
+        assert (await answer_to(node, token, setting, cap=CAP | {"amount": 901}))[0] == 400
+        for route in (setting, removing):
+            assert (await answer_to(node, token, route, account="rival"))[0] == 403
+            for name in ("acme's token", "read"):
+                for by_customer in (False, True):
+                    assert (await answer_to(node, secrets[name], route, by_customer=by_customer))[0] == 403
+        assert (await answer_to(node, token, "POST /v1/grants"))[0] == 403
+        assert await caps("acme") == [("account", 900), ("customer", 5)]
+        assert (await answer_to(node, token, setting, cap=CAP | {"amount": None}))[0] == 200
+        assert await caps("acme") == [("account", 900), ("customer", None)]
+        assert (await answer_to(node, token, removing, by_customer=False))[0] == 200
+        assert (await answer_to(node, token, removing))[0] == 400
+        assert await caps("acme") == [("account", 900)]
+        assert await caps("rival") == [("account", 900), ("customer", 7)]
+
+
+@pytest.mark.ci
+async def test_a_caller_learns_its_own_rights(node):
+    secrets = {key.name: key.secret for key in await created(node)}
+    secrets["setter"] = (await answer_to(node, ADMIN, "POST /v1/tokens", sets_caps=True))[1]["token"]
+    reader = {"allow": ["read"], "accounts": None, "metrics": None, "is_customer": False, "sets_caps": False}
+    every = {"allow": [right.value for right in Right], "sets_caps": True}
+    for name, differences in {
+        "read": {},
+        "credit": {"allow": ["credit"], "sets_caps": True},
+        "for acme": every | {"accounts": ["acme"]},
+        "for secrets": every | {"metrics": ["secrets"]},
+        "acme's token": {"accounts": ["acme"], "is_customer": True},
+        "setter": {"accounts": ["acme"], "is_customer": True, "sets_caps": True},
+    }.items():
+        assert await answer_to(node, secrets[name], "GET /v1/rights") == (200, reader | differences), name
+
+
+@pytest.mark.ci
+async def test_a_key_that_only_credits_changes_a_grant_by_the_id_that_lists_show(node):
+    """The SDK gives a grant without an id an integer."""
+    secrets = {key.name: key.secret for key in await created(node)}
+    async with AsyncClient(node.address, key=ADMIN) as admin:
+        await admin.grant("acme", "plan", 5)
+        (shown,) = (await answer_to(node, ADMIN, "GET /v1/grants"))[1]["grants"]
+        assert await answer_to(node, secrets["credit"], "PUT /v1/grants", id=shown["id"]) == (204, None)
+        assert [one.amount for one in await admin.grants("acme", "plan")] == [9]
+        assert (await answer_to(node, secrets["credit"], "PUT /v1/grants", id="12"))[0] == 404
 
 
 @pytest.mark.ci

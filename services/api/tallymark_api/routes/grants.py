@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from functools import partial
 from typing import Annotated, Any
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
+from tallymark import NotFoundError
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route, always
 from tallymark_api.routes.features import decimals_of
@@ -18,6 +21,7 @@ from tallymark_documents.usage import Account
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.model import Every, Limit
 from tallymark_protocol.rules.access import Right
+from tallymark_protocol.values.identifiers import decode_event_id, event_ids_named
 
 
 class NewGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -91,16 +95,23 @@ async def change_grant(context: ApiContext, call: Call) -> Answer:
     account = values.account(wanted.account)
     decimals = await decimals_of(context, wanted.feature)
     amount = UNSET if isinstance(wanted.amount, UnsetType) else amount_of(wanted.amount, decimals)
-    await context.client.change_grant(
+    change = partial(
+        context.client.change_grant,
         account,
         wanted.feature,
-        wanted.id,
         amount=amount,
         limit=wanted.limit,
         max_overage=amount_of(wanted.max_overage, decimals),
         expires_at=wanted.expires_at,
         timeout=limits.CALL_SECONDS,
     )
+    # A list shows every id as text, such as the integer that the SDK gives a grant without an id.
+    *first, last = [*map(decode_event_id, event_ids_named(wanted.id))] or [wanted.id]
+    for grant_id in first:
+        with suppress(NotFoundError):
+            await change(grant_id)
+            return Answer(204)
+    await change(last)
     return Answer(204)
 
 

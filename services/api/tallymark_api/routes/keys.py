@@ -1,4 +1,4 @@
-"""`/v1/keys` and `POST /v1/tokens`: manages keys and issues customer tokens."""
+"""`/v1/keys`, `/v1/tokens` and `/v1/rights`: manages keys, issues customer tokens, and tells a caller its rights."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from tallymark_api.requests.route import (
     Route,
     always,
     covered_metrics,
+    nothing,
 )
 from tallymark_documents import values
 from tallymark_protocol.limits import TOKEN_SECONDS_MAX
@@ -71,6 +72,18 @@ class TokenOut(msgspec.Struct, frozen=True):
     """A customer token. It reads the totals of one account, and is valid only as long as the key that issued it."""
 
     token: str
+
+
+class RightsOut(msgspec.Struct, frozen=True, kw_only=True):
+    """What the caller's key or customer token allows."""
+
+    allow: list[RightName]
+    accounts: Annotated[list[str] | None, Meta(description="The only accounts that it covers. Null: all.")]
+    metrics: Annotated[list[str] | None, Meta(description="The only metrics that it covers. Null: all.")]
+    is_customer: Annotated[bool, Meta(description="Whether it is a customer token.")]
+    sets_caps: Annotated[
+        bool, Meta(description="Whether it may set caps; a customer token sets only the customer's own.")
+    ]
 
 
 def _document(key: Key) -> KeyOut:
@@ -130,6 +143,23 @@ async def issue_token(context: ApiContext, call: Call) -> Answer:
     return Answer(201, TokenOut(token))
 
 
+async def show_rights(_: ApiContext, call: Call) -> Answer:
+    """Return what the caller may do."""
+    grants = call.grants
+    return Answer(
+        200,
+        RightsOut(
+            allow=[right.value for right in Right if right in grants.rights],
+            accounts=None
+            if grants.accounts is None
+            else sorted(name or str(number) for number, name in grants.accounts.items()),
+            metrics=None if grants.metrics is None else sorted(grants.metrics),
+            is_customer=grants.is_customer,
+            sets_caps=grants.sets_caps if grants.is_customer else Right.CREDIT in grants.rights,
+        ),
+    )
+
+
 ROUTES = [
     Route("GET", "/v1/keys", "List keys", list_keys, {200: KeysOut}, ADMINISTERING),
     Route("POST", "/v1/keys", "Create a key", create_key, {201: KeyOut}, ADMINISTERING, body=NewKey),
@@ -145,5 +175,14 @@ ROUTES = [
         repeats=Repeats.HARMLESS,
         body=NewToken,
         description="For code that runs on the customer's side, such as a usage page in a browser.",
+    ),
+    Route(
+        "GET",
+        "/v1/rights",
+        "Show the caller's rights",
+        show_rights,
+        {200: RightsOut},
+        Permit(tuple(Right), nothing, nothing, for_customers=True),
+        description="Open to every valid key and customer token.",
     ),
 ]
