@@ -113,7 +113,7 @@ async def test_a_plan_is_made_changed_migrated_and_deleted(world):
     await client.plans.update(msgspec.structs.replace(made, name="Team", version=0))
     await page.fill("api amount", "700", OPEN)
     await page.click("Change the plan")
-    await page.text_with("changed by another administrator")
+    await page.text_with("is at version 3, not 2")
     await submit(page, "Migrate subscribers", "Migrate", {"to": "2"})
     assert "1 account of version 1: immediately" in await confirm(page, "Migrate", "Migrated 1 account")
     assert (await client.entitlement(SCRIPT, "api")).left == 1_600

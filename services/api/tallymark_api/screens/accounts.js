@@ -1,9 +1,10 @@
-// The account screen: usage, remaining allowances, subscriptions, grants, and the events behind each total.
+// The account screen: usage, remaining allowances, caps, subscriptions, grants, and the events behind each total.
 
 import { adjustments, correctionForm, corrections } from "./adjustments.js";
 import { latestAlerts } from "./alerts.js";
 import { allowance } from "./allowances.js";
-import { allFeatures, allMetrics, ask, isSealing, isUnknown, key, metricOf, namesLike } from "./api.js";
+import { allFeatures, allMetrics, ask, isSealing, isUnknown, key, may, metricOf, namesLike } from "./api.js";
+import { capSection } from "./caps.js";
 import { sparkline } from "./chart.js";
 import { explanation, statement } from "./corrections.js";
 import { accountLinks } from "./customers.js";
@@ -12,7 +13,7 @@ import { eventList } from "./events.js";
 import { change, day, dayInWords, difference, number, time } from "./format.js";
 import { grantSection } from "./grants.js";
 import { latestEvents } from "./log.js";
-import { act, each, live } from "./parts.js";
+import { act, each, input, live } from "./parts.js";
 import { asked, before, chosen, days, daysLater, later, spanLinks, spanOf, thisMonth } from "./spans.js";
 import { subscriptionSection } from "./subscriptions.js";
 import { breakdowns, course, hasUsage, shownSpan, totals } from "./usage.js";
@@ -63,20 +64,22 @@ async function months(account, features, billing) {
 async function refusals(account, features, billing) {
   const found = await each(features, ({ code }) => ask("/v1/refusals", { account, feature: code }));
   const zone = billing.time_zone ?? "UTC";
-  const rows = found.flatMap(({ feature, last }) => last.map((one) => [moment(one.at, time(one.at, zone)), feature, one.is_reservation ? "reservation" : "take", one.amount, one.left, one.over]));
+  const rows = found.flatMap(({ feature, last }) => last.map((one) => [moment(one.at, time(one.at, zone)), feature, one.is_reservation ? "reservation" : "take", one.cap ? `the cap ${one.cap}` : "the limit", one.amount, one.left, one.over]));
   const since = found.map((one) => one.since).sort().at(-1);
-  return [table([["time", false], ["feature", false], ["call", false], ["requested", true], ["left", true], ["over", true]], rows, `Nothing was refused since ${time(since, zone)}.`),
+  return [table([["time", false], ["feature", false], ["call", false], ["refused by", false], ["requested", true], ["left", true], ["over", true]], rows, `Nothing was refused since ${time(since, zone)}.`),
     found.filter((one) => one.count).map((one) => h("p", { class: "soft" }, `${one.feature}: ${number(String(one.count))} refused since ${time(one.since, zone)}.`))];
 }
 
 /** Returns a section that makes a link to the customer's own page. Only a key can issue its token. */
-function ownPage(name, features) {
+function ownPage(name, features, mayCredit) {
+  const setsCaps = input("sets_caps", "The customer may set their own caps, such as a budget for overage", { type: "checkbox" });
   const made = h("p", { role: "status" });
   const codes = (some) => some.map(({ code }) => code).join(",");
   return h("section", { class: "wide" }, h("h2", {}, "Customer page"),
     h("p", { class: "soft" }, "The link shows only this account's usage, and is valid for one day."),
+    mayCredit && features.length > 0 && h("div", { class: "row" }, setsCaps),
     act("Create a link", async () => {
-      const [{ token }, metrics] = await Promise.all([ask("/v1/tokens", {}, { method: "POST", document: { account: name, expires_in: 86_400 } }), allMetrics()]);
+      const [{ token }, metrics] = await Promise.all([ask("/v1/tokens", {}, { method: "POST", document: { account: name, expires_in: 86_400, sets_caps: setsCaps.control.checked } }), allMetrics()]);
       made.replaceChildren(h("a", { href: `/customer#${new URLSearchParams({ token, metrics: codes(metrics), features: codes(features) })}` }, `Usage of ${name}`));
     }), made);
 }
@@ -103,20 +106,24 @@ const withoutUsage = (name, tiles) => live("", async () => {
 export async function account([name], settings) {
   const unless = (nothing) => (error) => (error.status === 401 ? Promise.reject(error) : nothing);
   const metrics = await allMetrics();
-  const [features, billing, joined, { span, note, isEmpty }] = await Promise.all([
-    allFeatures().catch(unless([])), ask("/v1/billing", { account: name }).catch(unless({})), joins(name), shownSpan(settings, metrics, name),
+  const [mayCredit, features, billing, joined, { span, note, isEmpty }] = await Promise.all([
+    may("credit", { account: name }), allFeatures().catch(unless([])), ask("/v1/billing", { account: name }).catch(unless({})), joins(name), shownSpan(settings, metrics, name),
   ]);
   const drawn = features.filter((one) => one.draws.length);
   const timeOf = (feature) => (instant) => dayInWords(instant, billing.time_zone ?? feature.time_zone);
   const hasNone = isEmpty && !joined.some(Boolean);
   const tiles = features.length > 0 && h("div", { class: "tiles wide", hidden: hasNone }, features.map((one) => allowance(name, one.code, timeOf(one), () => curve(name, one, metrics))));
-  const [subscribed, granted] = await Promise.all([subscriptionSection(name, features), features.length > 0 && grantSection(name, features, billing)]);
+  const viewer = { account: name, isCustomer: false, maySet: mayCredit, timeOf: dayInWords, zoneOf: (code) => billing.time_zone ?? drawn.find((one) => one.code === code).time_zone };
+  const [capped, subscribed, granted] = await Promise.all([
+    drawn.length > 0 && capSection(viewer, drawn.map(({ code }) => code)), subscriptionSection(name, features), features.length > 0 && grantSection(name, features, billing),
+  ]);
   return [name,
     h("h1", {}, name, h("small", {}, `Usage in ${note} `, billing.day && (billing.day !== 1 || billing.time_zone !== "UTC") && "Its bills follow its billing day, not these calendar months. ", link(["bills", name], "Its bill", span.period?.length === 7 && span.period !== thisMonth("UTC") ? { period: span.period } : {}), " · ", link(["events"], "All its events", { account: name, ...span.settings }))),
     hasNone && withoutUsage(name, tiles),
     ...joined,
     tiles,
     subscribed,
+    capped,
     spanLinks(span, "UTC", ["accounts", name]),
     live("Usage", () => usage(name, new URLSearchParams(span.settings)), { class: "wide" }),
     drawn.length > 0 && live("Refusals", () => refusals(name, drawn, billing), { class: "wide" }),
@@ -124,7 +131,7 @@ export async function account([name], settings) {
     latestEvents("Latest events", { account: name, limit: LINES }),
     drawn.length > 0 && live("Billing months", () => months(name, drawn, billing), { class: "wide" }),
     granted,
-    key.get() && ownPage(name, features)];
+    key.get() && ownPage(name, features, mayCredit)];
 }
 
 /** One metric of an account: its total over some days, what that is made of, and its events. */

@@ -13,7 +13,9 @@ function cells(alert, zone) {
   const period = alert.period.end ? days(alert.period, zone) : "its lifetime";
   if (!alert.feature) return [link(["accounts", alert.account, alert.metric], alert.metric), alert.threshold, alert.threshold_value, alert.value, period];
   const left = alert.left === null ? "" : `, ${number(alert.left)} left`;
-  return [link(["accounts", alert.account], alert.feature), `${alert.threshold}${left}`, alert.threshold_value, alert.used, period];
+  const cap = alert.cap ? ` of the cap ${alert.cap}${alert.cap_value ? ` for ${alert.cap_value}` : ""}` : "";
+  const window = alert.cap && `until ${time(alert.period.end, zone).slice(0, -3)}`; // a cap's window may be shorter than a day
+  return [link(["accounts", alert.account], alert.feature), `${alert.threshold}${cap}${left}`, alert.threshold_value, alert.used, window || period];
 }
 
 /** Returns the zone of an alert's days. A feature's alert is about the account's billing month, if it has one. `known` keeps answers. */

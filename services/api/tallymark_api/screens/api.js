@@ -98,20 +98,27 @@ export const versionsOf = async (code) => (await ask(`${pathOf("plans", code)}/v
 /** Returns a handler that answers with `otherwise` if the key doesn't cover a request. */
 export const ifForbidden = (otherwise) => (error) => (error.status === 403 ? otherwise : Promise.reject(error));
 
-const permitted = new Map(); // by key and request; a key's rights never change
+const rightsByKey = new Map(); // a key's rights never change
+
+/** Returns what the key allows: the answer of /v1/rights. */
+export function rights() {
+  const own = key.get();
+  if (!rightsByKey.has(own)) {
+    rightsByKey.set(own, ask("/v1/rights").catch((error) => {
+      rightsByKey.delete(own);
+      throw error;
+    }));
+  }
+  return rightsByKey.get(own);
+}
 
 /**
- * Returns whether the key may use a route. The server checks the key before it validates a request, so an invalid request shows the
- * key's rights and changes nothing.
- * @param {object} invalid the body. One with all required fields also shows whether the key covers the accounts and metrics.
+ * Returns whether the key has a right, to decide which forms a screen offers.
+ * @param {object} scope `account`: the only account that a change concerns; none: all. `isOfPlans`: the change concerns all metrics.
  */
-export async function may(method, path, invalid = {}) {
-  if (!key.get()) return true; // a cluster that serves callers without a key lets them do everything
-  const name = JSON.stringify([key.get(), method, path, invalid]);
-  if (permitted.has(name)) return permitted.get(name);
-  const status = await ask(path, {}, { method, document: invalid }).then(() => 200, (error) => error.status);
-  if ([400, 403, 422].includes(status)) permitted.set(name, status !== 403);
-  return status !== 403;
+export async function may(right, { account, isOfPlans = false } = {}) {
+  const { allow, accounts, metrics } = await rights();
+  return allow.includes(right) && (!accounts || accounts.includes(account)) && !(metrics && isOfPlans);
 }
 
 /** Forgets the metrics, which may have changed. */

@@ -3,10 +3,11 @@
 // The URL says what to show: /customer#token=…&metrics=tokens,storage_gb&features=plan&lang=de&theme=dark. The part after # is never sent to a server.
 
 import { allowance } from "./allowances.js";
-import { ask, ifForbidden, key } from "./api.js";
+import { ask, ifForbidden, key, rights } from "./api.js";
+import { capSection } from "./caps.js";
 import { chart } from "./chart.js";
 import { badge, figure, h } from "./elements.js";
-import { change, dateIn, day, number, speak } from "./format.js";
+import { change, dateIn, day, number, speak, time } from "./format.js";
 import { showFreshness } from "./freshness.js";
 import { linesOf, stateOf } from "./lines.js";
 import { allLoaded, leave, live, renewAll } from "./parts.js";
@@ -68,6 +69,13 @@ function plans() {
   }, { class: "wide" });
   section.hidden = true;
   return section;
+}
+
+/** Returns the section with the caps of some features. The other sections say what is wrong with a token. */
+async function caps(features) {
+  const found = await rights().catch(() => null);
+  const timeOf = (instant, zone) => `${dateOf(day(instant, zone))}, ${time(instant, zone).slice(11, 16)}`;
+  return found?.is_customer && capSection({ account: found.accounts[0], isCustomer: true, maySet: found.sets_caps, timeOf, zoneOf: () => own?.time_zone ?? undefined }, features);
 }
 
 /** Returns the bill of the chosen month, with the lines that the address names. It is hidden until the bill is closed or has adjustments. */
@@ -134,10 +142,12 @@ async function show() {
   const [metrics, features] = ["metrics", "features"].map((name) => (token ? (settings.get(name) ?? "").split(",").filter(Boolean) : []));
   const isNamed = metrics.length + features.length > 0;
   if (isNamed && !laterOwn.length) own = await ask("/v1/billing").catch(() => undefined); // the sections say what is wrong with a token
+  const capped = features.length > 0 && await caps(features);
   const shown = () => [
     h("img", { class: "logo wide", alt: "" }),
     plans(),
     features.length > 0 && h("div", { class: "tiles wide" }, features.map((code) => allowance(undefined, code, (instant) => dateOf(day(instant, own?.time_zone ?? undefined))))),
+    capped,
     metrics.length > 0 && (own?.day ? [ownMonths(), metrics.map(ownUsage)] : [months(), metrics.map(usage)]),
     bill(metrics, features),
   ];

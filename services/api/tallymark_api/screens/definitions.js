@@ -94,7 +94,7 @@ export const codesOf = async (aggregations = Object.keys(UNITS)) => (await allMe
 /** Returns the section with the metrics, and the forms that the key may use. */
 export async function metricSection() {
   const section = live("Metrics", metricList, { class: "wide" });
-  if (await may("POST", "/v1/metrics")) {
+  if (await may("manage")) {
     section.append(folded("New metric", async () => newMetric()), folded("Change a metric", async () => changedMetric(some(await codesOf(), "a metric"))),
       folded("New threshold", async () => newThreshold(some(await codesOf(), "a metric"))));
   }

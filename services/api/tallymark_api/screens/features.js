@@ -1,12 +1,12 @@
-// The section that lists, creates and changes features: their rates, alert thresholds and default allowances.
+// The section that lists, creates and changes features: their rates, alert thresholds, caps and default allowances.
 
 import { allFeatures, allMetrics, allPlans, ifForbidden, may, pathOf } from "./api.js";
 import { deleteUnused, reaching } from "./definitions.js";
-import { allowanceEditor } from "./editors.js";
+import { PERCENTS, allowanceEditor, capsEditor, pairsEditor } from "./editors.js";
 import { h, link, table } from "./elements.js";
 import { listOf, number } from "./format.js";
 import { asking, changing, folded, group, input, live, opening, shownIf } from "./parts.js";
-import { differences, termsOf } from "./terms.js";
+import { capEntries, capLines, differences, termsOf } from "./terms.js";
 
 const GRANTS = "tallymark.grants."; // begins the code of the metric that has a feature's grants
 const DRAWING = ["count", "sum"]; // the aggregations of the metrics that can draw on a feature
@@ -23,6 +23,7 @@ const alertsOf = ({ alert_at_percent: percents = [], alert_below: amounts = [] }
 /** Returns a feature's settings in words, by name. */
 const settingsOf = (feature) => new Map([
   ...feature.draws.flatMap(ratesOf).map(([name, rate]) => [`Rate of ${name}`, rate]),
+  ...capEntries(feature),
   ["Alerts", alertsOf(feature)], ["Default allowance", feature.default && termsOf(feature.default)], ["Description", feature.description],
 ].filter(([, words]) => words));
 
@@ -32,19 +33,17 @@ const defaultPlanWith = (plans, code) => plans.find((plan) => plan.default && Ob
 /** Returns the `fields` for the rates of a metric, and `read`, which returns the draw in a form's values, or null. */
 function drawEditor(metric, dimensions, known) {
   const name = (text) => `${metric} ${text}`;
-  let count = 0;
-  const pair = ([value, rate] = []) => h("div", { class: "whole pair" }, input(name(`value ${++count}`), "Value", { value }), input(name(`rate ${count}`), "Its rate; 0 is free", { ...RATE, required: false, value: rate }));
-  const add = h("button", { type: "button", class: "whole", click: () => add.before(pair()) }, "Add a value");
+  const rates = pairsEditor(name(""), known?.rates, ["rate", "Its rate; 0 is free", { ...RATE, required: false }]);
   const choices = [["", "no"], ["flat", "at one rate"], ...[...new Set([...dimensions, known?.by].filter(Boolean))].map((key) => [BY + key, `at a rate by ${key}`])];
   const fields = group(`Metric ${metric}`,
     input(name("draws"), "Uses the feature up", { options: choices, value: known && (known.by ? BY + known.by : "flat") }),
     shownIf((valueOf) => valueOf(name("draws")) === "flat", input(name("rate"), "Rate", { ...RATE, value: known?.rate ?? 1 })),
     shownIf((valueOf) => valueOf(name("draws")).startsWith(BY),
-      input(name("otherwise"), "Rate of all other values", { ...RATE, value: known?.otherwise ?? known?.rate ?? 1 }), [...Object.entries(known?.rates ?? {}), []].map(pair), add));
+      input(name("otherwise"), "Rate of all other values", { ...RATE, value: known?.otherwise ?? known?.rate ?? 1 }), rates.fields));
   const read = (values) => {
     const how = values[name("draws")];
     if (!how.startsWith(BY)) return how ? { metric, rate: Number(values[name("rate")]) } : null;
-    const pairs = Array.from({ length: count }, (_, place) => ["value", "rate"].map((part) => values[name(`${part} ${place + 1}`)])).filter(([value, rate]) => value || rate);
+    const pairs = rates.read(values);
     if (pairs.some(([value, rate]) => !value || !rate)) throw new Error(`a row of ${metric} lacks its value or its rate: fill in both, or empty both`);
     if (new Set(pairs.map(([value]) => value)).size < pairs.length) throw new Error(`a value of ${metric} has two rates: empty one of the rows`);
     return { metric, by: how.slice(BY.length), rates: Object.fromEntries(pairs.map(([value, rate]) => [value, Number(rate)])), otherwise: Number(values[name("otherwise")]) };
@@ -63,13 +62,18 @@ function featureForm(metrics, known) {
   const codes = new Set([...known?.draws.map(({ metric }) => metric) ?? [], ...metrics.filter((one) => DRAWING.includes(one.aggregation)).map(({ code }) => code)]);
   const draws = [...codes].map((code) => drawEditor(code, metrics.find((one) => one.code === code)?.dimensions.map(({ key }) => key) ?? [], known?.draws.find(({ metric }) => metric === code)));
   const allowance = allowanceEditor("Default allowance, for accounts without a plan", "", known?.default, { none: "nothing" });
+  const caps = capsEditor("", known?.caps);
+  const shown = new Set(known?.caps?.map(({ code }) => code)); // a cap that somebody adds while the form is open stays
   return asking([], known ? "Change the feature" : "Create the feature", async (values) => {
     const { code = known.code, time_zone: zone = known.time_zone, description, percents, below } = values;
     const [features, plans] = await Promise.all([allFeatures(), allPlans()]);
     const before = features.find((one) => one.code === code);
     if (before && !known) throw new Error(`there is a feature ${code} already`);
+    const edited = caps.read(values);
+    const unseen = (before?.caps ?? []).filter((cap) => !shown.has(cap.code) && !edited.some((one) => one.code === cap.code));
     const feature = {
       code, time_zone: zone, description, draws: draws.map(({ read }) => read(values)).filter(Boolean), default: allowance.read(values), alert_at_percent: listOf(percents).map(Number), alert_below: listOf(below),
+      caps: [...edited, ...unseen],
     };
     const changes = differences(before && settingsOf(before), settingsOf(feature));
     if (before && !changes.length) throw new Error("the form has no changes");
@@ -80,7 +84,10 @@ function featureForm(metrics, known) {
       says: before ? `The change of ${code} applies to later events of all accounts${users.length ? `, including the subscribers of every version of ${users.join(", ")}` : ""}.`
         : feature.draws.length ? `The feature ${code} counts usage from now on.` : `No metric uses ${code} up, so an account either has access or doesn't.`,
       notes: [...changes, isNewDefault && (plan ? `The default allowance has no effect while the default plan ${plan.code} includes ${code}.` : await reached(feature))],
-      work: () => (known ? changing("PUT", path, feature) : changing("POST", "/v1/features", feature)),
+      work: async () => {
+        await (known ? changing("PUT", path, feature) : changing("POST", "/v1/features", feature));
+        for (const cap of edited) shown.add(cap.code);
+      },
       undo: () => (known ? changing("PUT", path, before) : deleteNew(code)),
     };
   },
@@ -89,25 +96,27 @@ function featureForm(metrics, known) {
   h("p", { class: "soft" }, "A rate is how much of the feature one event of a count uses, or one unit of a sum."),
   draws.map(({ fields }) => fields),
   group("Alert thresholds, comma-separated",
-    input("percents", "Percent used", { value: known?.alert_at_percent?.join(", "), placeholder: "80, 100", pattern: "[\\d, ]*", title: "Whole numbers such as 80, 100" }),
+    input("percents", "Percent used", { value: known?.alert_at_percent?.join(", "), ...PERCENTS }),
     input("below", "Amount left", { value: known?.alert_below?.join(", "), placeholder: "1000", pattern: "[\\d., ]*", title: "Numbers such as 1000, 2.5" })),
-  allowance.fields);
+  allowance.fields,
+  group("Caps for every account", caps.fields));
 }
 
 const deleteNew = (code) => deleteUnused(pathOf("features", code), GRANTS + code, "grant");
 
 /** Returns the section with the features, and the forms that the key may use. */
 export async function featureSection() {
-  const [mayChange, place] = [await may("POST", "/v1/features"), h("div", { class: "opened" })];
+  const [mayChange, place] = [await may("manage"), h("div", { class: "opened" })];
   const section = live("Features and rates", async () => {
     const [features, metrics, plans] = await Promise.all([allFeatures(), allMetrics(), allPlans().catch(ifForbidden([]))]);
     const rows = features.map((one) => {
       const [plan, rates] = [defaultPlanWith(plans, one.code), one.draws.flatMap(ratesOf)];
       return [h("span", {}, one.code, h("small", {}, one.description)), rates.length ? h("div", {}, rates.map(([name, rate]) => h("div", {}, `${name} × ${rate}`))) : "none: access only",
         alertsOf(one) || "–", plan ? h("span", {}, "as in ", link(["plans", plan.code], plan.code)) : one.default ? termsOf(one.default) : "nothing",
+        one.caps ? h("div", {}, capLines(one).map((line) => h("div", {}, line))) : "–",
         mayChange && opening("Change", place, `Change ${one.code}`, () => featureForm(metrics, one))];
     });
-    return table([["feature", false], ["rates", false], ["alerts", false], ["default allowance", false], ["", false]], rows, "No features yet. A feature limits what accounts may use.");
+    return table([["feature", false], ["rates", false], ["alerts", false], ["default allowance", false], ["caps", false], ["", false]], rows, "No features yet. A feature limits what accounts may use.");
   }, { class: "wide" });
   if (mayChange) section.append(place, folded("New feature", async () => featureForm(await allMetrics())));
   return section;

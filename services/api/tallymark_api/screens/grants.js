@@ -66,7 +66,7 @@ function changeForm(account, { feature, id, ...opened }, zone) {
 
 /** Returns the section with an account's grants, and the forms that the key may use. */
 export async function grantSection(account, features, billing) {
-  const [mayChange, place] = [await may("POST", "/v1/grants"), h("div", { class: "opened" })];
+  const [mayChange, place] = [await may("credit", { account }), h("div", { class: "opened" })];
   const zoneOf = (feature) => billing.time_zone ?? features.find(({ code }) => code === feature).time_zone;
   const actions = (one) => mayChange && one.id !== null && one.state !== "ended" && h("span", { class: "row" },
     opening("Change", place, `Change the grant ${one.id}`, () => changeForm(account, one, zoneOf(one.feature))), sure("End", () => end({ account, ...one })));

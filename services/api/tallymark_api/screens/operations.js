@@ -15,6 +15,8 @@ const KINDS = { // the kinds whose own names say too little
   plan_create: "plan created",
   plan_update: "plan changed",
   plan_delete: "plan deleted",
+  cap_set: "cap set",
+  cap_remove: "cap removed",
 };
 const BETWEEN = { join: "into", separate: "from" }; // the two accounts
 

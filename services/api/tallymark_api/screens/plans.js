@@ -7,14 +7,14 @@ import { featureSection } from "./features.js";
 import { day, dayInWords, many, number, wordsOf } from "./format.js";
 import { folded, live } from "./parts.js";
 import { stateOf } from "./subscriptions.js";
-import { amountOf, conditionsOf, scheduleOf } from "./terms.js";
+import { amountOf, capLines, conditionsOf, scheduleOf } from "./terms.js";
 import { KINDS, deletionForm, migrationForm, planChanges, planForm, subscriberCounts, totalOf } from "./versions.js";
 
 const LISTED = 200; // subscribers, at least
 const SIDE_BY_SIDE = 5; // plans in one table
 const TITLES = [["base", "Base plans"], ["add_on", "Add-ons"], ["pack", "Credit packs"]];
 
-const mayChangePlans = () => may("POST", "/v1/plans", { code: "" });
+const mayChangePlans = () => may("manage", { isOfPlans: true });
 
 /** Returns the subscribers by version, as `subscriberCounts` does; nothing for a key that covers only some accounts. */
 const knownCounts = () => subscriberCounts().catch(ifForbidden(null));
@@ -28,7 +28,7 @@ function subscribersOf(plan, counts) {
 /** Returns a table with a column for each plan, and a row for each feature. */
 function comparison(plans, countsOf) {
   const features = [...new Set(plans.flatMap((one) => Object.keys(one.features)))].sort();
-  const allowance = (code) => ({ kind, features: { [code]: one } }) => (one?.amount === undefined ? "–" : [amountOf(one), kind !== "pack" && h("small", {}, conditionsOf(one))]);
+  const allowance = (code) => ({ kind, features: { [code]: one } }) => (one?.amount === undefined ? "–" : [amountOf(one), kind !== "pack" && h("small", {}, conditionsOf(one)), ...capLines(one).map((line) => h("small", {}, line))]);
   const isPack = plans[0].kind === "pack";
   const rows = [
     ["code", (one) => [link(["plans", one.code], one.code), " ", one.default && badge("default"), h("small", {}, one.description)]],
@@ -94,7 +94,7 @@ async function subscriberList(code, first) {
 /** One plan: what it includes, its versions and its subscribers. */
 export async function plan([code], settings) {
   const read = () => ask(pathOf("plans", code));
-  const [{ kind }, mayChange, mayCredit] = await Promise.all([read(), mayChangePlans(), may("POST", "/v1/grants")]);
+  const [{ kind }, mayChange, mayCredit] = await Promise.all([read(), mayChangePlans(), may("credit")]);
   const current = live("Current version", async () => comparison([await read()], await knownCounts()), { class: "wide" });
   const versions = live("Versions", () => versionList(code), { class: "wide" });
   if (mayChange) current.append(folded("Change this plan", async () => planForm(...await Promise.all([allFeatures(), read()]))), folded("Delete this plan", async () => deletionForm(code)));

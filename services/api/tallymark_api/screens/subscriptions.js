@@ -7,7 +7,7 @@ import { badge, h, link, table } from "./elements.js";
 import { day, dayInWords, many, midnight, wordsOf } from "./format.js";
 import { grantsOf, subscriptionsOf } from "./holdings.js";
 import { asking, changing, folded, group, input, live, opening, shownIf, sure } from "./parts.js";
-import { allowanceChanges, amountOf, conditionsOf, planInWords, scheduleOf, termsOf } from "./terms.js";
+import { allowanceChanges, amountOf, capLines, conditionsOf, planInWords, scheduleOf, termsOf } from "./terms.js";
 
 const STRIPE = "stripe"; // the source of the subscriptions that follow Stripe
 const BADGES = { trial: "warn", scheduled: "plain", default: "plain" };
@@ -63,6 +63,8 @@ async function subscribeForm(account, features) {
         `The change takes effect ${values.when ? whenInWords(values) : mayWait ? "now, or at the month's end if it is a downgrade" : "now"}.`].join(" "),
       notes: [
         ...allowanceChanges(old?.allowances, { ...plan.features, ...request.overrides ?? staying?.overrides }),
+        ...Object.entries(request.overrides ?? {}).flatMap(([code, { caps = [] }]) => (plan.features[code]?.caps ?? []).filter((cap) => !caps.some((one) => one.code === cap.code))
+          .map((cap) => `The exception for ${code} lacks the plan's cap ${cap.code}, so that cap won't hold. To keep the cap, add it to the exception.`)),
         `For the month of the change, the account gets ${wordsOf(FIRST_MONTH, values.first_month)}.`,
         request.trial_days && `After a trial of ${many(request.trial_days, "day")}, it will ${wordsOf(AFTER_TRIAL, values.after_trial)}.`,
         values.ends && `The subscription ends on ${values.ends}.`,
@@ -127,11 +129,11 @@ function billingInWords(billing) {
 }
 
 const included = ({ allowances, overrides }) => h("div", {}, Object.entries(allowances).map(([code, one]) =>
-  h("div", {}, `${code}: ${amountOf(one)} `, Object.hasOwn(overrides, code) && badge("exception", "warn"), h("small", {}, conditionsOf(one)))));
+  h("div", {}, `${code}: ${amountOf(one)} `, Object.hasOwn(overrides, code) && badge("exception", "warn"), [conditionsOf(one), ...capLines(one)].map((line) => h("small", {}, line)))));
 
 /** Returns the section with an account's subscriptions and billing day, and the forms that the key may use. */
 export async function subscriptionSection(account, features) {
-  const [mayChange, place] = [await may("POST", "/v1/subscriptions", { account, plan: "" }), h("div", { class: "opened" })];
+  const [mayChange, place] = [await may("credit", { account, isOfPlans: true }), h("div", { class: "opened" })];
   const section = live("Subscriptions", async () => {
     const [subscriptions, billing] = await Promise.all([subscriptionsOf(account).catch(ifForbidden(null)), billingOf(account)]);
     const actions = (one) => mayChange && one.state !== "default" && h("span", { class: "row" },

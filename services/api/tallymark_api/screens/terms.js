@@ -1,4 +1,4 @@
-// Describes allowances and subscriptions in words, for the screens and the customer page.
+// Describes allowances, caps and subscriptions in words, for the screens and the customer page.
 
 import { many, number, wordsOf } from "./format.js";
 
@@ -13,7 +13,26 @@ export function conditionsOf({ amount, limit = "hard", max_overage: most, rollov
   return amount === null ? "" : `${limit} limit${most ? ` with up to ${number(most)} over` : ""}${carried || ""}`;
 }
 
-/** Returns all terms of an allowance or a grant. */
+/** Returns a cap's amount. */
+export const limitInWords = (amount) => (amount === null ? "no limit" : number(amount));
+
+/** Returns the terms of a cap. Of its amounts for named values, only the first `namedMax` are listed. */
+export function capInWords({ amount, every, from_first_use: isFromUse, per, amounts = {}, where = {}, if_missing: missing, counts, alert_at_percent: marks = [] }, namedMax = 3) {
+  const named = Object.entries(amounts).map(([value, one]) => `${value}: ${limitInWords(one)}`);
+  const listed = [...named.slice(0, namedMax), named.length > namedMax && `and ${number(named.length - namedMax)} more`].filter(Boolean).join(", ");
+  return [
+    limitInWords(amount), counts === "overage" && " of overage", ` ${/^\d/.test(every) ? "every" : "each"} ${every}`, isFromUse && " from the first use", per && ` per ${per}`, listed && ` (${listed})`,
+    ...Object.entries(where).map(([key, value]) => ` where ${key} = ${value}`), missing === "share" && ", events without the dimension share one count", marks.length > 0 && `, alerts at ${marks.join(", ")} %`,
+  ].filter(Boolean).join("");
+}
+
+/** Returns a line for each cap of a feature or of an allowance. */
+export const capLines = ({ caps = [] }) => caps.map((cap) => `cap ${cap.code}: ${capInWords(cap)}`);
+
+/** Returns the caps of a feature or of an allowance in full, by name, for `differences`. */
+export const capEntries = ({ caps = [] }, of = "") => caps.map((cap) => [`Cap ${cap.code}${of}`, capInWords(cap, Infinity)]);
+
+/** Returns all terms of an allowance or a grant, without its caps. */
 export const termsOf = (allowance) => (allowance ? [amountOf(allowance), conditionsOf(allowance)].filter(Boolean).join(", ") : "not included");
 
 /**
@@ -27,9 +46,10 @@ export function differences(before, after, missing = "none") {
 }
 
 const byFeature = (allowances) => allowances && new Map(Object.entries(allowances).map(([code, one]) => [code, termsOf(one)]));
+const byCap = (allowances) => allowances && new Map(Object.entries(allowances).flatMap(([code, one]) => capEntries(one, ` of ${code}`)));
 
-/** Returns a line for each feature whose allowance differs. */
-export const allowanceChanges = (before, after) => differences(byFeature(before), byFeature(after), termsOf(null));
+/** Returns a line for each feature whose allowance differs, and for each cap that does. */
+export const allowanceChanges = (before, after) => [...differences(byFeature(before), byFeature(after), termsOf(null)), ...differences(byCap(before), byCap(after))];
 
 /** Returns the plan, the version and the quantity of a subscription or of a bill's line. */
 export const planInWords = ({ plan, version, quantity }) => `${plan}${quantity > 1 ? ` × ${number(quantity)}` : ""}, version ${version}`;

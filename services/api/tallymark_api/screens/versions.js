@@ -5,7 +5,7 @@ import { allowancesEditor } from "./editors.js";
 import { address } from "./elements.js";
 import { listOf, many } from "./format.js";
 import { asking, changing, group, input, shownIf } from "./parts.js";
-import { allowanceChanges, differences, termsOf } from "./terms.js";
+import { allowanceChanges, capLines, differences, termsOf } from "./terms.js";
 
 export const KINDS = [["base", "base plan"], ["add_on", "add-on"], ["pack", "credit pack"]];
 const WHEN = [["", "now, but a smaller allowance at the month's end"], ["now", "now"], ["month_end", "at the end of each account's month"]];
@@ -33,9 +33,7 @@ export function planForm(features, known) {
   const ofKind = (kinds, ...fields) => shownIf((valueOf) => kinds.includes(valueOf("kind")), fields);
   return asking([], known ? "Change the plan" : "Create the plan", async (values) => {
     const { code = known.code, kind = known.kind, group: ofGroup = known?.group, name, description, prices, days } = values;
-    const current = (await allPlans()).find((one) => one.code === code);
-    if (current && !known) throw new Error(`there is a plan ${code} already`);
-    if (current?.version !== known?.version) throw new Error(`${code} was changed by another administrator: close the form, and open it again`);
+    if (!known && (await allPlans()).some((one) => one.code === code)) throw new Error(`there is a plan ${code} already`);
     const path = pathOf("plans", code);
     const wanted = {
       code, kind, group: ofGroup, name, description, default: Boolean(values.default), features: allowances.read(values), stripe_prices: listOf(prices), valid_days: days ? Number(days) : null, version: known?.version,
@@ -68,6 +66,7 @@ export function planForm(features, known) {
   allowances.fields);
 }
 
+const withCaps = (allowance) => [termsOf(allowance), ...capLines(allowance ?? {})].join("; ");
 const byVersion = (counts, when) => Object.entries(counts).map(([version, count]) => `${many(count, "account")} of version ${version}: ${when}`);
 
 /** Returns the form that moves a plan's subscribers to another version. */
@@ -84,7 +83,7 @@ export async function migrationForm(code) {
     return {
       says: `${many(found.accounts, "account")} will move to version ${found.version}. Usage, rollover, quantities and exceptions stay.`,
       notes: [...byVersion(found.at_once, "immediately"), ...byVersion(found.scheduled, "later, mostly at the month's end"),
-        ...found.changes.map((one) => `${one.feature}, from version ${one.from_version}: ${termsOf(one.before)} → ${termsOf(one.after)}`)],
+        ...found.changes.map((one) => `${one.feature}, from version ${one.from_version}: ${withCaps(one.before)} → ${withCaps(one.after)}`)],
       work: () => changing("POST", path, { ...request, version: found.version }),
       done: (result) => `Migrated ${many(totalOf(result.at_once), "account")}, and scheduled ${many(totalOf(result.scheduled), "account")}.`,
       isFinal: false,

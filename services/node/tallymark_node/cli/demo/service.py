@@ -1,4 +1,4 @@
-"""`tallymark demo`: four months of usage of a fictional service, with plans, limits and alerts.
+"""`tallymark demo`: four months of usage of a fictional service, with plans, limits, caps and alerts.
 
 The service has sold plans since the start of last month. From that date it records tokens with `take`, so hard limits
 refuse some requests, and usage beyond a paid plan is overage. Earlier usage is stored before the feature is created,
@@ -18,6 +18,7 @@ from tallymark import (
     Allowance,
     AlreadyExistsError,
     AsyncClient,
+    Cap,
     Draw,
     Event,
     Feature,
@@ -61,6 +62,17 @@ _PLANS: Final = [
     ),
     Plan("extra_tokens", {FEATURE: Allowance(250_000, per_seat=True)}, name="Extra tokens", kind="add_on"),
     Plan("token_pack", {FEATURE: Allowance(500_000, every=None)}, name="Token pack", kind="pack"),
+]
+CAPPED: Final = ACCOUNTS[0]  # the account with a team, and with caps
+_MEMBERS: Final = ("ada", "ben", "chloe", "dev", "ci-bot")  # who take turns by the day
+# Each with whether the customer has set it. They are monthly, because a cap refuses a take from before its running window.
+_CAPS: Final = [
+    (
+        Cap("member", 900_000, "month", per="member", amounts={"ci-bot": 1_200_000}, alert_at_percent=[80]),
+        False,
+    ),
+    (Cap("large_model", 3_000_000, "month", where={"model": "large"}), False),
+    (Cap("overage_budget", 3_000_000, "month", counts="overage"), True),
 ]
 
 
@@ -106,15 +118,37 @@ async def fill(client: AsyncClient, now_ns: int) -> None:
     events = await _missing_events(client, Period(months[0].start_ns, months[-1].end_ns), now_ns)
     await _ingest(client, [event for at, event in events if event.metric_code == TOKENS and at < plans_ns])
     await _create_plans(client, plans_ns)
-    taken = await client.take_all(
-        event for at, event in events if event.metric_code == TOKENS and at >= plans_ns
-    )
+    takes = [
+        (at, _with_member(event, at))
+        for at, event in events
+        if event.metric_code == TOKENS and at >= plans_ns
+    ]
+    refused = await _take(client, takes, months[-1].start_ns)
     await _ingest(client, [event for _, event in events if event.metric_code != TOKENS])
-    refused = sum(not answer for answer in taken)
     output.line(
         f"{len(events) - refused:,} events of {len(ACCOUNTS)} customers are stored, and limits refused "
         f"{refused:,}. All names and numbers are made up."
     )
+
+
+def _with_member(event: Event, at_ns: int) -> Event:
+    if event.account_id != CAPPED:
+        return event
+    member = _MEMBERS[at_ns // DAY_NS % len(_MEMBERS)]
+    return msgspec.structs.replace(event, properties={**(event.properties or {}), "member": member})
+
+
+async def _take(client: AsyncClient, takes: list[tuple[int, Event]], month_ns: int) -> int:
+    """Take the tokens, with caps from the start of the running month. Return how many takes were refused."""
+    taken = []
+    if earlier := [event for at, event in takes if at < month_ns]:
+        for cap, by_customer in _CAPS:  # an earlier run's
+            await client.caps.remove(CAPPED, FEATURE, cap.code, by_customer=by_customer)
+        taken += await client.take_all(earlier)
+    for cap, by_customer in _CAPS:
+        await client.caps.set(CAPPED, FEATURE, cap, by_customer=by_customer)
+    taken += await client.take_all(event for at, event in takes if at >= month_ns)
+    return sum(not answer for answer in taken)
 
 
 async def _check_data(client: AsyncClient) -> None:

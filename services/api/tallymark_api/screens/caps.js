@@ -1,0 +1,150 @@
+// The section with an account's caps and their usage, and the forms that change them, for support staff and for the customer.
+
+import { ask } from "./api.js";
+import { capEditor } from "./editors.js";
+import { badge, h, meter, table } from "./elements.js";
+import { day, midnight, number } from "./format.js";
+import { AMOUNT, asking, changing, folded, form, group, input, live, opening, sure } from "./parts.js";
+import { capInWords, limitInWords } from "./terms.js";
+
+const VALUES = 10; // listed for each cap
+const NEARLY = 0.8; // of a cap's amount
+const BUDGET = "overage_budget"; // the code of a budget that the customer page creates
+const SOURCES = { feature: "the feature", plan: "the plan", account: "support", customer: "the customer" };
+const FOR_CUSTOMER = { feature: "your provider", plan: "your plan", account: "your provider", customer: "you" };
+const USAGE = [["used", "mixed"], ["held", "mixed"], ["left", "mixed"], ["resets", false]];
+
+/**
+ * @typedef {object} Viewer who looks at the caps
+ * @property {string} account
+ * @property {boolean} isCustomer
+ * @property {boolean} maySet
+ * @property {(feature: string) => string|undefined} zoneOf returns the zone of the account's days
+ * @property {(instant: string, zone: string|undefined) => string} timeOf says an instant
+ */
+
+const capsOf = async (account, choice) => (await ask("/v1/caps", { account, limit: 0, ...choice })).caps;
+const isCustomers = ({ source }) => source === "customer";
+const put = (account, feature, cap, more) => changing("PUT", "/v1/caps", { account, feature, cap, ...more });
+const ENDS = ["ends", "Ends on, if ever"];
+
+/** Returns the cap that holds now under a code: the customer's own, or the other one. */
+const present = async (account, feature, code, byCustomer) => (await capsOf(account, { feature })).find((one) => one.cap.code === code && isCustomers(one) === byCustomer);
+
+/** Returns the notes on how long a new or changed cap holds. `known` is the cap that it replaces. */
+const durationOf = (known, ends) => [
+  ends && `This ends when ${ends} begins.${known ? " Then the cap without an end holds again, if there is one." : ""}`,
+  ["feature", "plan"].includes(known?.source) && `${ends ? "Until then" : "Until you remove it"}, changes to this cap in ${SOURCES[known.source]} don't reach the account.`,
+];
+
+/** Returns the form that changes a cap's amount, or its amount for one `value` of its dimension. */
+function amountForm({ account, zoneOf }, opened, value) {
+  const { feature, cap: { code, per } } = opened;
+  const dayOf = ({ expires_at: instant }) => (instant ? day(instant, zoneOf(feature)) : "");
+  return asking([
+    ["amount", "Amount", { ...AMOUNT, required: false, value: (value ?? opened.cap).amount, placeholder: "no limit" }], [...ENDS, { type: "date", value: dayOf(opened) }],
+  ], "Change the cap", async ({ amount: typed, ends }) => {
+    const [amount, known] = [typed || null, await present(account, feature, code, isCustomers(opened))];
+    if (!known) throw new Error(`the cap ${code} was removed`);
+    const cap = value ? { ...known.cap, amounts: { ...known.cap.amounts, [value.value]: amount } } : { ...known.cap, amount };
+    const before = value && Object.hasOwn(known.cap.amounts ?? {}, value.value) ? known.cap.amounts[value.value] : known.cap.amount;
+    const expiry = ends === dayOf(known) ? known.expires_at : ends ? midnight(ends, zoneOf(feature)) : null;
+    if (amount === before && expiry === known.expires_at) throw new Error("the form has no changes");
+    return {
+      says: `The cap ${code} changes from ${limitInWords(before)} to ${limitInWords(amount)}${value ? ` for ${per} ${value.value}` : ""}. What was used stays.`,
+      notes: durationOf(known, ends),
+      work: () => put(account, feature, cap, { expires_at: expiry, by_customer: isCustomers(known) }),
+      isFinal: false,
+    };
+  });
+}
+
+function newForm({ account, isCustomer, zoneOf }, features) {
+  const editor = capEditor("");
+  return asking([], "Add the cap", async (values) => {
+    const [{ feature, ends }, cap] = [values, editor.read(values)];
+    const known = await present(account, feature, cap.code, isCustomer);
+    return {
+      says: `${feature} gets the cap ${cap.code}: ${capInWords(cap)}.`,
+      notes: [known && `It replaces the cap with this code: ${capInWords(known.cap)}.`, ...durationOf(known, ends)],
+      work: () => put(account, feature, cap, { expires_at: ends ? midnight(ends, zoneOf(feature)) : null }),
+      isFinal: false,
+    };
+  }, group("Cap", input("feature", "Feature", { options: features }), input(...ENDS, { type: "date" }), editor.fields));
+}
+
+/** Returns the customer's form for a budget; nothing for a feature that allows no overage. */
+async function budgetForm(account, feature) {
+  if ((await ask("/v1/entitlements", { account, feature })).limit !== "soft") return null;
+  const said = h("p", { role: "status" });
+  return h("div", { class: "opened" }, h("h3", {}, `Budget for overage of ${feature}`),
+    form([["budget", "The most to use each month beyond what is included", AMOUNT]], "Set the budget", async ({ budget: amount }) => {
+      said.replaceChildren();
+      const known = (await capsOf(account, { feature })).find((one) => isCustomers(one) && one.cap.counts === "overage");
+      await put(account, feature, { code: known?.cap.code ?? BUDGET, amount, every: "month", counts: "overage" });
+      said.replaceChildren("It is done.");
+    }), said);
+}
+
+/** Returns the cells for `USAGE`. */
+const usageCells = ({ timeOf, zoneOf }, feature, { used, held, left, resets_at: reset }) => [used, held, left ?? "no limit", reset ? timeOf(reset, zoneOf(feature)) : "no window is open"];
+
+/** Returns a name with a bar that shows how full a count is. */
+function withMeter(name, { amount, left }) {
+  const part = Number(left) > 0 ? 1 - Number(left) / Number(amount) : 1;
+  return h("div", {}, name, amount !== null && meter(part, part >= 1 ? "bad" : part >= NEARLY ? "warn" : ""));
+}
+
+const mayChange = ({ maySet, isCustomer }, state) => maySet && (!isCustomer || isCustomers(state));
+
+function capTable(viewer, caps, place) {
+  const { account, isCustomer, timeOf, zoneOf } = viewer;
+  const rows = caps.map((one) => {
+    const { feature, cap, source, expires_at: end } = one;
+    const name = h("span", {}, cap.code, h("small", {}, `${feature}: ${capInWords(cap)}`));
+    const actions = mayChange(viewer, one) && h("span", { class: "row" }, opening("Raise or lower", place, `Change the cap ${cap.code}`, () => amountForm(viewer, one)),
+      ["account", "customer"].includes(source) && sure("Remove", () => changing("POST", "/v1/caps/remove", { account, feature, code: cap.code, by_customer: isCustomers(one) })));
+    return [cap.per ? name : withMeter(name, one), h("span", {}, badge((isCustomer ? FOR_CUSTOMER : SOURCES)[source], "plain"), end && h("small", {}, `until ${timeOf(end, zoneOf(feature))}`)),
+      ...(cap.per ? [null, null, null, `by ${cap.per}, below`] : usageCells(viewer, feature, one)), actions];
+  });
+  return table([["cap", false], ["set by", false], ...USAGE, ["", false]], rows, "No caps. A cap limits how fast, and by whom, a feature may be used.");
+}
+
+/** Returns the usage of a cap by the values of its dimension. Events without the dimension have the cap's own count. */
+function valueTable(viewer, state, place, wanted) {
+  const { feature, cap, values, value_count: count } = state;
+  const rows = [...values, ...(!wanted && Number(state.used) + Number(state.held) > 0 ? [state] : [])].map((one) => [
+    withMeter(one.value ?? h("em", {}, `without ${cap.per}`), one), one.amount ?? "no limit", ...usageCells(viewer, feature, one),
+    one.value !== null && mayChange(viewer, state) && opening("Set its amount", place, `Change the cap ${cap.code} for ${one.value}`, () => amountForm(viewer, state, one))]);
+  const part = !wanted && count > values.length ? `: the ${values.length} of ${number(count)} with the most usage` : "";
+  return h("div", { class: "opened" }, h("h3", {}, `Cap ${cap.code}, for each ${cap.per}${part}`),
+    table([[cap.per, false], ["amount", "mixed"], ...USAGE, ["", false]], rows, "Nothing is used in the running window."));
+}
+
+/**
+ * Returns the section with an account's caps, and the forms that the viewer may use. A customer who has no caps and sets none doesn't see it.
+ * @param {Viewer} viewer
+ * @param {string[]} features the codes of those whose caps are shown
+ */
+export async function capSection(viewer, features) {
+  const { account, isCustomer, maySet } = viewer;
+  const budgets = isCustomer && maySet ? await Promise.all(features.map((code) => budgetForm(account, code).catch(() => null))) : []; // a feature's tile says what is wrong
+  const place = h("div", { class: "opened" });
+  let wanted = "";
+  const search = h("form", { class: "row tools", hidden: true, submit: (event) => {
+    event.preventDefault();
+    wanted = event.target.elements.value.value;
+    section.refill().catch(() => {}); // the next refresh finds that the key has ended
+  } }, input("value", "Find a member or another value", { type: "search", placeholder: "its exact name" }), h("button", {}, "Find"));
+  const section = live("Caps", async () => {
+    const value = wanted;
+    const caps = (await capsOf(account, { value, limit: VALUES })).filter(({ feature }) => features.includes(feature));
+    const byValue = caps.filter(({ cap }) => cap.per);
+    [section.hidden, search.hidden] = [isCustomer && !maySet && !caps.length, !byValue.length];
+    return [capTable(viewer, caps, place), byValue.map((one) => valueTable(viewer, one, place, value))];
+  }, { class: "wide", hidden: isCustomer && !maySet });
+  section.firstChild.after(h("div", { class: "budgets" }, budgets));
+  section.append(search);
+  if (maySet) section.append(place, folded("New cap", async () => newForm(viewer, features)));
+  return section;
+}
