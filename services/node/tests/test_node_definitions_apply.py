@@ -6,12 +6,14 @@ import re
 import socket
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
+import jsonschema
 import pytest
 from click.testing import CliRunner
 
-from tallymark import AggType, AsyncClient, Client
+from tallymark import AggType, AsyncClient, Cap, Client
 from tallymark.cluster.webhooks import secret_of
 from tallymark_node import dev
 from tallymark_node.cli.definitions.commands import TEMPLATES
@@ -217,3 +219,45 @@ def test_dev_applies_a_file_before_it_is_ready(tmp_path, monkeypatch, processes)
         finally:
             server.terminate()
     assert server.returncode == 0
+
+
+async def test_caps_are_applied_compared_and_pulled(run, client):
+    text = """
+[metrics.gb]
+aggregation = "sum"
+decimals = 1
+[features.disk]
+draws = ["gb"]
+[[features.disk.caps]]
+code = "member"
+amount = 1.5
+every = "hour"
+per = "teamMember"
+amounts = { bigBoss = "unlimited", "ann@example.com" = 3, code = 4 }
+[plans.pro]
+features.disk.amount = "unlimited"
+features.disk.caps = [{ code = "fast", amount = 7, every = "week", where = { diskType = "unlimited" } }]
+"""
+    write(text)
+    await run("apply --yes")
+    amounts = {"bigBoss": None, "ann@example.com": 30, "code": 40}
+    assert (await client.features.get("disk")).caps == [
+        Cap("member", 15, "hour", per="teamMember", amounts=amounts)
+    ]
+    assert (await client.plans.get("pro")).features["disk"].caps == [
+        Cap("fast", 70, "week", where={"diskType": "unlimited"})
+    ]
+    await run("pull --force")
+    assert "no changes" in await run("apply --check")
+    for valid in (text, read("tallymark.toml")):
+        jsonschema.Draft7Validator(json.loads(read("tallymark.schema.json"))).validate(tomllib.loads(valid))
+    write(text.replace("amount = 7", "amount = 8").replace("1.5", "2"))
+    shown = await run("apply --check", status=1)
+    assert "features.disk.caps[fast]: { amount = 7," in shown
+    assert "the caps change immediately" in shown
+    for mistake, said in (
+        (("per =", "pre ="), ":11: features.disk.caps[0].pre"),
+        (('"week"', '"year"'), "every must be like"),
+    ):
+        write(text.replace(*mistake))
+        assert said in await run("apply --check", status=2)

@@ -334,6 +334,10 @@ def alert_row(alert: Alert, zones: dict[str, ZoneTable], units: Units) -> tuple[
         threshold = f"{alert.threshold_code} ({reached}, every {value})"
     else:
         threshold = f"{alert.threshold_code} ({value})"
+    if alert.cap is not None:
+        threshold += f" of the cap {alert.cap}" + (
+            "" if alert.cap_value is None else f" for {alert.cap_value}"
+        )
     if alert.left is not None:
         threshold += f", {output.number(alert.left, decimals)} left"
     zone = zones.get(alert.metric_code)
@@ -357,7 +361,8 @@ def _of_feature(alert: Alert, units: Units) -> dict[str, Any]:
     shown = {
         name: amount and output.plain(amount, units.of(alert.metric_code)) for name, amount in amounts.items()
     }
-    return {"feature": alert.feature, **output.exact(**shown)}
+    of_cap = {} if alert.cap is None else {"cap": alert.cap, "cap_value": alert.cap_value}
+    return {"feature": alert.feature, **output.exact(**shown), **of_cap}
 
 
 def alert_json(alert: Alert, units: Units) -> dict[str, Any]:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-import click
-
 from tallymark_node.cli import parse
+from tallymark_node.cli.amounts import UNLIMITED, parse_amount
+from tallymark_node.cli.cap_text import caps_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     from tallymark import Allowance, AsyncClient
 
 EVERY: Final = ("day", "month", "year")
-UNLIMITED: Final = "unlimited"
 METAVAR: Final = "FEATURE[=AMOUNT[/EVERY][,TERM...]]"
 _TERMS: Final = "soft, overage=AMOUNT, per-seat, rollover, rollover=MAX and rollover-months=N"
 
@@ -30,15 +29,13 @@ async def feature_decimals(client: AsyncClient) -> dict[str, int | None]:
     }
 
 
-def parse_amount(text: str, decimals: int | None) -> int | None:
-    """Return an amount of a feature as a stored whole number; None for `unlimited`."""
-    if text == UNLIMITED:
-        return None
-    if not decimals and "." in text:
-        raise click.UsageError(
-            f"{text}: amounts of this feature are whole numbers, because its metrics have no decimals"
-        )
-    return parse.amount(text, decimals or 0)
+def decimals_of(feature: str, decimals: Mapping[str, int | None]) -> int | None:
+    """Return a feature's entry in the result of `feature_decimals`. Raises NotFoundError."""
+    from tallymark import NotFoundError
+
+    if feature not in decimals:
+        raise NotFoundError(f"there is no feature {feature!r:.80}{parse.closest(feature, [*decimals])}")
+    return decimals[feature]
 
 
 def limit_terms(overage: str | None, decimals: int | None) -> dict[str, Any]:
@@ -53,17 +50,16 @@ def parse_allowances(items: Iterable[str], decimals: Mapping[str, int | None]) -
         NotFoundError: `decimals` lacks a feature.
         InvalidRequestError: an item isn't of that form, or a feature is given twice.
     """
-    from tallymark import Allowance, InvalidRequestError, NotFoundError
+    from tallymark import Allowance, InvalidRequestError
 
     found = {}
     for item in items:
         code, equals, text = item.partition("=")
-        if code not in decimals:
-            raise NotFoundError(f"there is no feature {code!r:.80}{parse.closest(code, [*decimals])}")
+        places = decimals_of(code, decimals)
         if code in found:
             raise InvalidRequestError(f"the feature {code!r} is given twice")
         try:
-            found[code] = _allowance(text, decimals[code]) if equals else Allowance(None)
+            found[code] = _allowance(text, places) if equals else Allowance(None)
         except InvalidRequestError as error:
             raise InvalidRequestError(f"{item!s:.100}: {error.message}") from None
     return found
@@ -102,10 +98,14 @@ def _allowance(text: str, decimals: int | None) -> Allowance:
 
 def allowance_text(allowance: Allowance | None, decimals: int | None) -> str:
     """Return an allowance for people."""
-    from tallymark_node import output
-
     if allowance is None:
         return "nothing"
+    return ", ".join(filter(None, [_included_text(allowance, decimals), caps_text(allowance.caps, decimals)]))
+
+
+def _included_text(allowance: Allowance, decimals: int | None) -> str:
+    from tallymark_node import output
+
     if allowance.amount is None:
         return UNLIMITED
     text = output.number(allowance.amount, decimals or 0) + " per seat" * allowance.per_seat

@@ -6,7 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tallymark_node.cli.allowances import UNLIMITED, feature_decimals
+from tallymark_node.cli.allowances import feature_decimals
+from tallymark_node.cli.amounts import UNLIMITED
+from tallymark_node.cli.caps import caps_json, known_caps, show_caps
 from tallymark_node.cli.common import ACCOUNT, Options, client_command, connected
 from tallymark_node.cli.feature_usage import known_refusals, refusals_json, show_months, show_refusals
 from tallymark_node.cli.subscriptions import show_subscriptions, subscriptions_json
@@ -27,8 +29,8 @@ if TYPE_CHECKING:
 async def entitlement(options: Options, account: int | str, feature: str | None, period: str | None) -> int:
     """Show what an account has left of its features.
 
-    Without FEATURE, shows all features and the subscriptions of ACCOUNT. With FEATURE, also lists its grants and the latest
-    refusals.
+    Without FEATURE, shows all features, the caps and the subscriptions of ACCOUNT. With FEATURE, also lists its grants and
+    the latest refusals.
 
     Exit status: 1 if the account may not use FEATURE.
     """
@@ -41,7 +43,8 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
         await _show_all(options, account)
         return 0
     async with connected(options) as client:
-        decimals = (await feature_decimals(client)).get(feature) or 0
+        by_feature = await feature_decimals(client)
+        decimals = by_feature.get(feature) or 0
         if period is not None:
             show_months(
                 await client.feature_usage(account, feature, period), decimals, as_json=options.as_json
@@ -50,9 +53,11 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
         found = await client.entitlement(account, feature)
         grants = await client.grants(account, feature)
         refusals = await known_refusals(client, account, feature)
+        caps = await known_caps(client, account, feature)
     resets_ns = None if found.resets_at is None else to_ns(found.resets_at)
     if options.as_json:
-        output.document({**_json(found), **refusals_json(refusals)})
+        of_caps = {"caps": caps_json(caps, by_feature)} if caps else {}
+        output.document({**_json(found), **of_caps, **refusals_json(refusals)})
         return 0 if found.allowed else 1
 
     def shown(amount: int | None) -> str:
@@ -84,6 +89,7 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
             rest = found.left + found.held - sum(one.left or 0 for one in grants)
             rows += [("the default allowance", "", shown(rest), "", "")] if rest > 0 else []
         output.table(("grant", "amount", "left", "since", "until"), rows)
+    show_caps(caps, by_feature)
     show_refusals(refusals, decimals)
     return 0 if found.allowed else 1
 
@@ -108,11 +114,13 @@ async def _show_all(options: Options, account: int | str) -> None:
     async with connected(options) as client:
         decimals = await feature_decimals(client)
         found, subscriptions = await client.entitlements(account), await client.subscriptions(account)
+        caps = await known_caps(client, account, None)
     if options.as_json:
         output.document(
             {
                 "entitlements": {code: _json(one) for code, one in found.items()},
                 "subscriptions": subscriptions_json(subscriptions, decimals),
+                **({"caps": caps_json(caps, decimals)} if caps else {}),
             }
         )
         return
@@ -138,3 +146,4 @@ async def _show_all(options: Options, account: int | str) -> None:
     output.table(
         ("feature", "allowed", "left", "used", "overage", "limit", "resets"), rows, numbers={2, 3, 4}
     )
+    show_caps(caps, decimals)

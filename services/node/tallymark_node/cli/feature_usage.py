@@ -63,6 +63,7 @@ def refusals_json(refusals: Refusals | None) -> dict[str, Any]:
             "at": output.iso(to_ns(one.at)),
             **output.exact(amount=one.amount, left=one.left, over=one.over),
             "is_reservation": one.is_reservation,
+            **({"cap": one.cap} if one.cap else {}),
         }
         for one in refusals.last
     ]
@@ -89,7 +90,8 @@ def show_refusals(refusals: Refusals | None, decimals: int) -> None:
     rows = [
         (
             output.moment(to_ns(one.at)),
-            "reservation" if one.is_reservation else "take",
+            ("reservation" if one.is_reservation else "take")
+            + (f", by the cap {one.cap}" if one.cap else ""),
             *(output.number(amount, decimals) for amount in (one.amount, one.left, one.over)),
         )
         for one in refusals.last

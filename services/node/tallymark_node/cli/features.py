@@ -6,14 +6,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tallymark_node.cli import parse
-from tallymark_node.cli.allowances import EVERY, allowance_text, feature_decimals, limit_terms, parse_amount
+from tallymark_node.cli import cap_text, parse
+from tallymark_node.cli.allowances import EVERY, allowance_text, feature_decimals, limit_terms
+from tallymark_node.cli.amounts import parse_amount
 from tallymark_node.cli.common import Options, client_command, confirm, connected
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
-    from tallymark import AsyncClient, Draw, Feature, Plan
+    from tallymark import AsyncClient, Cap, Draw, Feature, Plan
 
 
 @click.group(short_help="Define the features that accounts may use.")
@@ -58,6 +59,14 @@ _DEFINITION = (
         "this amount left (500); repeatable.",
     ),
     click.option(
+        "--cap",
+        "caps",
+        multiple=True,
+        metavar=cap_text.METAVAR,
+        help="Cap for every account, such as daily=50/day or member=10/hour,per=member. The terms are "
+        f"{cap_text.TERMS}. Repeatable.",
+    ),
+    click.option(
         "--zone", default="UTC", show_default=True, help="IANA time zone in which days and months start."
     ),
     click.option("--description", default="", help="Free-text description."),
@@ -81,6 +90,9 @@ async def _defined(
     alerts: tuple[str, ...],
     zone: str,
     description: str,
+    caps: tuple[str, ...],
+    removed_caps: tuple[str, ...] = (),
+    old_caps: Sequence[Cap] = (),
 ) -> Feature:
     """Return the feature that a command's arguments define."""
     from tallymark import Allowance, Feature
@@ -107,6 +119,7 @@ async def _defined(
             _rate(mark.removesuffix("%"), f"--alert {mark}") for mark in alerts if mark.endswith("%")
         ],
         alert_below=[parse_amount(mark, decimals) or 0 for mark in alerts if not mark.endswith("%")],
+        caps=cap_text.changed_caps(old_caps, caps, removed_caps, decimals),
     )
 
 
@@ -143,11 +156,18 @@ async def create(options: Options, **definition: Any) -> None:
 
 @features.command(short_help="Replace a feature's definition.")
 @_with_definition
+@click.option(
+    "--remove-cap", "removed_caps", multiple=True, metavar="CODE", help="Remove this cap; repeatable."
+)
 @client_command
 async def update(options: Options, **definition: Any) -> None:
-    """Replace the whole definition of the feature CODE. The change applies to new events, and existing grants stay."""
+    """Replace the whole definition of the feature CODE. The change applies to new events, and existing grants stay.
+
+    The feature keeps its caps, unless --cap replaces one with the same code or --remove-cap names it.
+    """
     async with connected(options) as client:
-        feature = await client.features.update(await _defined(client, **definition))
+        before = await client.features.get(definition["code"])
+        feature = await client.features.update(await _defined(client, **definition, old_caps=before.caps))
     _report(options, feature, f"updated feature {feature.code}")
 
 
@@ -180,6 +200,10 @@ async def list_(options: Options) -> None:
                 for feature in found
             ],
         )
+        for feature in found:
+            for cap in feature.caps:
+                terms = cap_text.cap_text(cap, decimals.get(feature.code))
+                output.line(output.printable(f"{feature.code}, cap {cap.code}: {terms}"))
 
 
 @features.command()

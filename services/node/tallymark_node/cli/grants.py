@@ -11,7 +11,8 @@ from tallymark_node.cli.common import ACCOUNT, INSTANT, Options, client_command,
 if TYPE_CHECKING:
     from tallymark import AsyncClient, GrantState
     from tallymark_protocol.model import EventId
-from tallymark_node.cli.allowances import EVERY, UNLIMITED, feature_decimals, limit_terms, parse_amount
+from tallymark_node.cli.allowances import EVERY, feature_decimals, limit_terms
+from tallymark_node.cli.amounts import UNLIMITED, parse_amount
 
 
 @click.command(short_help="Grant an account an amount of a feature.")

@@ -137,8 +137,13 @@ async def require(options: Options, off: bool) -> None:
 @keys.command(short_help="Create a customer token for one account.")
 @click.argument("account", type=ACCOUNT)
 @click.option("--expires", metavar="DURATION", default="1h", help="Lifetime of the token. [default: 1h]")
+@click.option(
+    "--sets-caps",
+    is_flag=True,
+    help="Let the customer set their own caps. Your key needs the right `credit`.",
+)
 @client_command
-async def token(options: Options, account: int | str, expires: str) -> None:
+async def token(options: Options, account: int | str, expires: str, sets_caps: bool) -> None:
     """Create and print a customer token, which lets a customer read ACCOUNT.
 
     The command needs a key with the right `read` in TALLYMARK_KEY, and the token stops working when that key does.
@@ -147,7 +152,9 @@ async def token(options: Options, account: int | str, expires: str) -> None:
     from tallymark_node import output
 
     async with connected(options) as client:
-        made = await client.keys.token(account, expires_in=parse.duration_seconds(expires))
+        made = await client.keys.token(
+            account, expires_in=parse.duration_seconds(expires), sets_caps=sets_caps
+        )
     if options.as_json:
         output.document({"token": made})
     else:

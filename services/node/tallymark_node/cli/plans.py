@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tallymark_node.cli import allowances
+from tallymark_node.cli import allowances, cap_text
 from tallymark_node.cli.allowances import allowance_text, allowances_text, feature_decimals
 from tallymark_node.cli.common import Options, client_command, confirm, connected
 from tallymark_node.cli.effects import many, migration_advice
@@ -15,7 +15,7 @@ from tallymark_node.cli.subscriptions import show_subscriptions
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from tallymark import Migration, Plan
+    from tallymark import Allowance, Migration, Plan
     from tallymark_documents.plans import Decimals
 
 
@@ -34,6 +34,14 @@ _DEFINITION = (
         help="What the plan includes of a feature: api=50000/month, api=unlimited, a one-time amount such as credits=500, "
         "or sso for on/off access. The terms are soft, overage=AMOUNT (soft, with a maximum), per-seat, rollover, "
         "rollover=MAX and rollover-months=N. Repeatable.",
+    ),
+    click.option(
+        "--cap",
+        "caps",
+        multiple=True,
+        metavar=f"FEATURE/{cap_text.METAVAR}",
+        help="Cap on one of the plan's features, such as api/daily=50/day or api/member=10/hour,per=member. The terms "
+        f"are {cap_text.TERMS}. Repeatable.",
     ),
     click.option("--name", default="", help="Display name."),
     click.option("--description", default="", help="Free-text description."),
@@ -67,13 +75,43 @@ def _with_definition(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _defined(
-    decimals: Decimals, features: tuple[str, ...], stripe_prices: tuple[str, ...], **rest: Any
+    decimals: Decimals,
+    before: Mapping[str, Allowance],
+    features: tuple[str, ...],
+    stripe_prices: tuple[str, ...],
+    caps: tuple[str, ...],
+    removed_caps: tuple[str, ...] = (),
+    **rest: Any,
 ) -> Plan:
+    """Return the plan that a command's arguments define. It keeps the caps of `before` that they don't name."""
+    from msgspec.structs import replace
+
     from tallymark import Plan
 
-    return Plan(
-        features=allowances.parse_allowances(features, decimals), stripe_prices=[*stripe_prices], **rest
-    )
+    included = allowances.parse_allowances(features, decimals)
+    given, removed = _by_feature("--cap", caps), _by_feature("--remove-cap", removed_caps)
+    for code in dict.fromkeys([*before, *given, *removed]):
+        old = before[code].caps if code in before else []
+        places = allowances.decimals_of(code, decimals)
+        new = cap_text.changed_caps(old, given.get(code, []), removed.get(code, []), places)
+        if code in included:
+            included[code] = replace(included[code], caps=new)
+        elif new:
+            advice = "" if code in given else f", or --remove-cap {code}/{new[0].code}"
+            raise click.UsageError(
+                f"the cap {new[0].code!r} needs the feature {code!r} in the plan: give --feature {code}=AMOUNT{advice}"
+            )
+    return Plan(features=included, stripe_prices=[*stripe_prices], **rest)
+
+
+def _by_feature(option: str, items: tuple[str, ...]) -> dict[str, list[str]]:
+    found: dict[str, list[str]] = {}
+    for item in items:
+        feature, slash, rest = item.partition("/")
+        if not slash or "=" in feature:
+            raise click.UsageError(f"{option} {item}: name the feature first, as in FEATURE/{item}")
+        found.setdefault(feature, []).append(rest)
+    return found
 
 
 def _json(plan: Plan, decimals: Decimals) -> Any:
@@ -102,7 +140,7 @@ async def create(options: Options, **definition: Any) -> None:
 
     async with connected(options) as client:
         decimals = await feature_decimals(client)
-        plan = _defined(decimals, **definition)
+        plan = _defined(decimals, {}, **definition)
         try:
             plan, text = await client.plans.create(plan), f"created plan {plan.code}"
         except AlreadyExistsError as error:
@@ -115,16 +153,20 @@ async def create(options: Options, **definition: Any) -> None:
 
 @plans.command(short_help="Replace a plan's definition with a new version.")
 @_with_definition
+@click.option(
+    "--remove-cap", "removed_caps", multiple=True, metavar="FEATURE/CODE", help="Remove this cap; repeatable."
+)
 @client_command
 async def update(options: Options, **definition: Any) -> None:
     """Replace the whole definition of the plan CODE with a new version.
 
     Subscribers keep their version until you migrate them. Accounts on the default plan get the new version immediately.
+    The plan keeps its caps, unless --cap replaces one with the same code or --remove-cap names it.
     """
     async with connected(options) as client:
         decimals = await feature_decimals(client)
         before = await client.plans.get(definition["code"])
-        plan = await client.plans.update(_defined(decimals, **definition))
+        plan = await client.plans.update(_defined(decimals, before.features, **definition))
         counts = (await client.plans.subscriber_counts()).get(plan.code, {})
     text = f"updated plan {plan.code} to version {plan.version}"
     if plan.version == before.version:

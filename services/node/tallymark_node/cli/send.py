@@ -137,13 +137,22 @@ def _show_receipt(options: Options, receipt: Receipt) -> int | None:
 
 def _show_taken(options: Options, taken: Taken, decimals: int) -> int | None:
     from tallymark_node import output
+    from tallymark_protocol.periods.instants import to_ns
 
+    retry_ns = None if taken.retry_at is None else to_ns(taken.retry_at)
     if options.as_json:
         left = output.exact(left=output.plain(taken.left, decimals))
-        output.document({"allowed": taken.allowed, **left, "message": taken.message})
+        refusal = {"cap": taken.cap, "retry_at": output.iso(retry_ns), "retry_after": taken.retry_after}
+        output.document(
+            {"allowed": taken.allowed, **left, "message": taken.message, **({} if taken else refusal)}
+        )
     else:
         outcome = "stored" if taken else f"refused: {taken.message}"
-        output.line(outcome + ("" if taken.left is None else f"; {output.number(taken.left, decimals)} left"))
+        if (
+            taken.left is not None and taken.cap is None
+        ):  # beside a cap, it would read as what the cap has left
+            outcome += f"; {output.number(taken.left, decimals)} left"
+        output.line(outcome + ("" if retry_ns is None else f"; retry at {output.moment(retry_ns)} UTC"))
     return None if taken else STATUS_REFUSED
 
 

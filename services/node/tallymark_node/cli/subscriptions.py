@@ -46,7 +46,7 @@ def subscriptions() -> None:
     "overrides",
     multiple=True,
     metavar=allowances.METAVAR,
-    help="Allowance that replaces the plan's for this account, written as in `plans create --feature`; repeatable.",
+    help="Allowance that replaces the plan's, including its caps, for this account; written as in `plans create --feature`; repeatable.",
 )
 @click.option("--no-overrides", is_flag=True, help="Remove the account's overrides.")
 @click.option(

@@ -16,6 +16,7 @@ from tallymark_node.cli.accounts import accounts
 from tallymark_node.cli.alerts import alerts
 from tallymark_node.cli.backup import backup, restore
 from tallymark_node.cli.bills import bill, bills
+from tallymark_node.cli.caps import caps
 from tallymark_node.cli.cluster import cluster
 from tallymark_node.cli.compare import compare
 from tallymark_node.cli.corrections import corrections, explain, voided
@@ -63,6 +64,7 @@ SECTIONS: Final[dict[str, list[click.Command]]] = {
 # Commands that are defined apart from their group: by group, each with its name there.
 _PLACED: Final[dict[click.Group, dict[str, click.Command]]] = {
     metrics: {"top": top},
+    features: {"caps": caps},
     _GRANTS: {"create": grants.grant, "list": grants.list_grants, "change": grants.change, "end": grants.end},
     bills: {
         "show": bill,
@@ -95,6 +97,7 @@ SHORT: Final[dict[click.Command, str]] = {
     init: "definitions init",
     apply: "definitions apply",
     pull: "definitions pull",
+    caps: "features caps",
     subscribe: "subscriptions create",
     loads: "corrections loads",
     operations: "cluster operations",

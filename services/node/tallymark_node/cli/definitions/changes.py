@@ -119,6 +119,8 @@ class _Comparison:
             notes = [f"{accounts} with usage or grants"] * bool(accounts)
             if old is not None and old.default != new.default:
                 notes.append("the default allowance changes immediately")
+            if old is not None and old.caps != new.caps:
+                notes.append("the caps change immediately")
             yield self._change("features", new, notes)
 
     def plans(self) -> Iterator[Change]:
@@ -177,8 +179,21 @@ def _holders_first(
     return [*order]
 
 
+def _texts_of(table: Mapping[str, Any]) -> dict[str, str]:
+    """Return the text of each key of an entry. Each cap stands apart, under its code."""
+    found = {}
+    for key, value in keys_of(table).items():
+        if key.rpartition(".")[2] == "caps" and isinstance(value, list):
+            for cap in value:
+                terms = {name: term for name, term in cap.items() if name != "code"}
+                found[f"{key}[{cap['code']}]"] = value_text(terms)
+        else:
+            found[key] = value_text(value)
+    return found
+
+
 def _differences(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
-    old, new = ({key: value_text(value) for key, value in keys_of(one).items()} for one in (before, after))
+    old, new = _texts_of(before), _texts_of(after)
     return [
         f"{key} = {new[key]}" if key not in old else f"{key}: {old[key]} -> {new.get(key, '(removed)')}"
         for key in old | new

@@ -174,11 +174,17 @@ def tables_of(definitions: Definitions, **others: Any) -> dict[str, Any]:
 
 
 def keys_of(table: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values of an entry by dotted key: one for each feature of a plan, and one for any other field."""
+    """Return the values of an entry by dotted key: one for each feature of a plan, and one for any other field.
+
+    An allowance with caps is too long for one line, so each of its fields has a key.
+    """
     found = {key: value for key, value in table.items() if key != "features"}
-    return found | {
-        toml_text.path_text(("features", code)): one for code, one in table.get("features", {}).items()
-    }
+    for code, one in table.get("features", {}).items():
+        if isinstance(one, dict) and "caps" in one:
+            found |= {toml_text.path_text(("features", code, key)): value for key, value in one.items()}
+        else:
+            found[toml_text.path_text(("features", code))] = one
+    return found
 
 
 def text_of(present: Present) -> str:
