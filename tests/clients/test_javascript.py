@@ -33,12 +33,12 @@ SAID = [found.split(",")[0] for found in re.findall(r"console\.log\(.*; // (.*)"
 BIN = INSTALLED / "node_modules/.bin"
 # Each optional property of an argument takes undefined, and errors have typed fields.
 TYPED = """
-import { type AlertChoice, Client, type ClientOptions, type Event, type Feature, type Metric, type MigrateOptions, type Plan, TallymarkError } from "tallymark";
+import { type AlertChoice, type Cap, Client, type ClientOptions, type Event, type Feature, type Metric, type MigrateOptions, type Plan, TallymarkError } from "tallymark";
 
 type Loose<T> = { [K in keyof T]: {} extends Pick<T, K> ? T[K] | undefined : T[K] };
 type Last<F> = F extends (...all: infer A) => unknown ? (Required<A> extends [...unknown[], infer L] ? L : never) : never;
-type Methods = Exclude<keyof Client, "alerts" | "corrections" | "metrics" | "features" | "plans" | "keys" | "record" | "entitlement" | "entitlements" | "subscriptions" | "queryRealtime" | "release">;
-type Arguments = { [M in Methods]: Last<Client[M]> } & { a: ClientOptions; b: Event; c: Metric; d: Feature; e: AlertChoice; f: Plan; g: MigrateOptions };
+type Methods = Exclude<keyof Client, "alerts" | "corrections" | "metrics" | "features" | "plans" | "caps" | "keys" | "record" | "entitlement" | "entitlements" | "subscriptions" | "queryRealtime" | "release">;
+type Arguments = { [M in Methods]: Last<Client[M]> } & { a: ClientOptions; b: Event; c: Metric; d: Feature; e: AlertChoice; f: Plan; g: MigrateOptions; h: Cap };
 export const widened = (loose: { [K in keyof Arguments]: Loose<Arguments[K]> }): Arguments => loose;
 
 export const described = (error: unknown): (string | undefined)[] =>
@@ -60,7 +60,7 @@ def beside_others():
 
 async def test_the_clients_own_tests_pass(address):
     output = await run("node", "test/client.test.js", cwd=PACKAGE, TALLYMARK_URL=address, TALLYMARK_KEY=ADMIN)
-    assert re.search(r"\bpass 24\b", output), output
+    assert re.search(r"\bpass 26\b", output), output
 
 
 @pytest.mark.parametrize(

@@ -28,6 +28,8 @@ type Alert struct {
 	ThresholdValue int64
 	ValueAtCross   int64 // the total after the event that reached the threshold
 	TriggeredAt    time.Time
+	Cap            string // the code of the cap that raised the alert; empty for other alerts
+	CapValue       string // the value of that cap's Per property
 }
 
 // Filter selects alerts. Empty fields select all.

@@ -57,6 +57,8 @@ func (c *Client) alertPage(ctx context.Context, query url.Values, since alerts.O
 			ThresholdValue                 string `json:"threshold_value"`
 			Value                          string
 			TriggeredAt                    time.Time `json:"triggered_at"`
+			Cap                            string
+			CapValue                       string `json:"cap_value"`
 		}
 		Cursor string
 		More   bool
@@ -76,7 +78,7 @@ func (c *Client) alertPage(ctx context.Context, query url.Values, since alerts.O
 		}
 		found = append(found, alerts.Alert{
 			ID: one.ID, Account: one.Account, AccountID: numberOf(one.Account), MetricCode: one.Metric, ThresholdCode: one.Threshold,
-			ThresholdValue: limit, ValueAtCross: value, TriggeredAt: one.TriggeredAt,
+			ThresholdValue: limit, ValueAtCross: value, TriggeredAt: one.TriggeredAt, Cap: one.Cap, CapValue: one.CapValue,
 		})
 	}
 	return found, alerts.Offset(answer.Cursor), answer.More, nil

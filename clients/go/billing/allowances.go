@@ -35,13 +35,14 @@ type Allowance struct {
 	Every      Every     `json:"every"`                 // empty: EveryMonth
 	Limit      Limit     `json:"limit,omitempty"`       // empty: LimitHard
 	MaxOverage string    `json:"max_overage,omitempty"` // of a soft limit, per window; empty: no maximum
-	PerSeat    bool      `json:"per_seat,omitempty"`    // the subscription's quantity multiplies the amount and the rollover's cap
+	PerSeat    bool      `json:"per_seat,omitempty"`    // the subscription's quantity multiplies the amount and the rollover's maximum
 	Rollover   *Rollover `json:"rollover,omitempty"`
+	Caps       []Cap     `json:"caps,omitempty"`
 }
 
 // Rollover carries what a month leaves into the following months.
 type Rollover struct {
-	Max    string `json:"max,omitempty"`    // the cap on all that is carried; empty: no cap
+	Max    string `json:"max,omitempty"`    // the most that is carried in all; empty: no maximum
 	Months int    `json:"months,omitempty"` // for how many months a carried amount lasts; 0: for ever
 }
 

@@ -70,6 +70,7 @@ type Client struct {
 	Corrections   *Corrections
 	Bills         *Bills
 	Plans         *Plans
+	Caps          *Caps
 	Subscriptions *Subscriptions
 
 	addresses []string
@@ -117,6 +118,7 @@ func New(addresses []string, options ...Option) (*Client, error) {
 	client.Corrections = &Corrections{client}
 	client.Bills = &Bills{client}
 	client.Plans = &Plans{client}
+	client.Caps = &Caps{client}
 	client.Subscriptions = &Subscriptions{client}
 	return client, nil
 }

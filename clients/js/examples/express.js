@@ -17,8 +17,10 @@ function metered(request, response, next) {
 
 /** Lets a call through only if the account has enough left. */
 const limited = (metric) => async (request, response, next) => {
-  const { allowed, resetsAt } = await client.take(accountOf(request), metric);
-  return allowed ? next() : response.status(429).json({ error: "Your plan is used up.", resetsAt });
+  const { allowed, resetsAt, retryAfter } = await client.take(accountOf(request), metric);
+  if (allowed) return next();
+  if (retryAfter !== null) response.set("Retry-After", String(retryAfter));
+  return response.status(429).json({ error: "Your plan is used up.", resetsAt });
 };
 
 const app = express().use(metered);

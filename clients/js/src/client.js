@@ -20,7 +20,7 @@ function checkNumbers(options) {
   for (const [name, value] of Object.entries(options)) if (typeof value !== "number" || !(value >= 0)) throw invalid(`${name} must be a number, 0 or more`);
 }
 
-/** Returns the properties of a take, a settlement or an amendment, which are texts. */
+/** Returns the properties of a take, a reservation, a settlement or an amendment, which are texts. */
 const textsOf = (properties) => properties && Object.fromEntries(entriesOf(properties).filter(([, value]) => value !== undefined).map(([name, value]) => [name, ["number", "boolean"].includes(typeof value) ? String(value) : value]));
 
 /** Returns the parameters of /v1/usage. */
@@ -86,10 +86,10 @@ export class Client {
   #get = (path, query) => this.request("GET", path, { query });
   #post = (path, document) => this.request("POST", path, { document });
 
-  /** Posts a write with the options of its caller. */
-  #write(path, content, { timeoutMs, signal, idempotencyKey, ...others }) {
+  /** Sends a write with the options of its caller. */
+  #write(path, content, { timeoutMs, signal, idempotencyKey, ...others }, method = "POST") {
     checkNone(others);
-    return this.request("POST", path, { ...content, timeoutMs, signal, idempotencyKey });
+    return this.request(method, path, { ...content, timeoutMs, signal, idempotencyKey });
   }
 
   /** Posts a document that has an id. An error gets the id, because the write may have happened and its repeat needs the id. */
@@ -172,8 +172,8 @@ export class Client {
 
   async hold(account, feature, amount, options = {}) {
     const id = options.id ?? newId();
-    const { allowed, left, expiresAt } = await this.#postWithId("/v1/reservations", { ...options, id, account, feature, amount });
-    if (!allowed) throw new LimitReachedError(`${account} has ${left} of ${feature} left, too little for ${amount}`, left);
+    const { allowed, left, expiresAt, cap, message, retryAfter } = await this.#postWithId("/v1/reservations", { ...options, id, account, feature, amount, properties: textsOf(options.properties) });
+    if (!allowed) throw new LimitReachedError(cap ? message : `${account} has ${left} of ${feature} left, too little for ${amount}`, left, { cap, retryAfter });
     return { id, left, expiresAt };
   }
 
@@ -185,9 +185,10 @@ export class Client {
     await this.settle(account, feature, id, {});
   }
 
-  async reserve(account, feature, amount, work, { properties, ...options } = {}) {
+  async reserve(account, feature, amount, work, options = {}) {
     if (typeof work !== "function") throw invalid("reserve takes a function that does the work; hold reserves without one");
-    const held = await this.hold(account, feature, amount, options);
+    const properties = textsOf(options.properties); // a copy: the settlement must count where the reservation did
+    const held = await this.hold(account, feature, amount, { ...options, properties });
     const used = new Map();
     let isOver = false;
     const use = (amounts) => {
@@ -208,6 +209,17 @@ export class Client {
       await this.settle(account, feature, held.id, usage, { properties }).catch((error) => Promise.reject(Object.assign(error, { reservation: { id: held.id, used: usage } }, cause && { cause })));
     }
   }
+
+  caps = {
+    list: async (account, feature, { value, limit, ...others } = {}) => {
+      checkNone(others);
+      return (await this.#get("/v1/caps", { account: named(account), feature, value, limit })).caps;
+    },
+    set: async (account, feature, cap, { expiresAt, byCustomer, ...options } = {}) =>
+      (await this.#write("/v1/caps", { document: { account: accountText(account), feature, cap, expiresAt, byCustomer } }, options, "PUT")).caps,
+    remove: async (account, feature, code, { byCustomer, ...options } = {}) =>
+      (await this.#write("/v1/caps/remove", { document: { account: accountText(account), feature, code, byCustomer } }, options)).caps,
+  };
 
   // Plans and subscriptions
 

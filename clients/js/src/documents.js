@@ -2,7 +2,7 @@
 
 import { invalid } from "./errors.js";
 
-const OF_USERS = new Set(["properties", "group", "rates", "used", "dimensions", "where", "unanswered"]); // fields whose keys are texts of users
+const OF_USERS = new Set(["properties", "group", "rates", "amounts", "used", "dimensions", "where", "unanswered"]); // fields whose keys are texts of users
 const BY_CODE = new Set(["features", "overrides", "entitlements", "subscribers"]); // fields whose keys are codes, and whose values are documents
 
 /** Returns whether a value has entries by name. */

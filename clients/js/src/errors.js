@@ -33,13 +33,15 @@ export class BackpressureError extends IngestError {
   name = "BackpressureError";
 }
 
-/** The account has too little left for a reservation. */
+/** The account has too little left for a reservation, or a cap refuses it. */
 export class LimitReachedError extends TallymarkError {
   name = "LimitReachedError";
 
-  constructor(message, left) {
+  constructor(message, left, { cap = null, retryAfter = null } = {}) {
     super(message, { code: "limit_reached" });
     this.left = left;
+    this.cap = cap;
+    this.retryAfter = retryAfter;
   }
 }
 

@@ -113,6 +113,78 @@ export interface Taken {
   over: Exact;
   resetsAt: string | null;
   reason: "limit_reached" | "no_feature" | null;
+  /** The code of the cap that refused the event. */
+  cap: string | null;
+  /** Why the event was refused, as a sentence; empty if it is stored. */
+  message: string;
+  /** After how many seconds a refused event may find room, for a `Retry-After` header. Null if waiting won't help. */
+  retryAfter: number | null;
+}
+
+/** The most that may be taken of a feature in a window. A cap gives nothing, and changes no bill. */
+export interface Cap<A = Amount> {
+  /** Names the cap in refusals. A plan's or an account's cap replaces one with the same code. */
+  code: string;
+  /** Null is unlimited. */
+  amount: A | null;
+  /** Such as "minute", "15 minutes", "hour", "day", "week" or "month". */
+  every: string;
+  /** The first use opens a window, such as one of "5 hours", rather than the clock. */
+  fromFirstUse?: boolean | undefined;
+  /** A property, such as "member", whose values each have their own count. */
+  per?: string | null | undefined;
+  /** Other amounts for named values of `per`, exactly as they are spelt. */
+  amounts?: Record<string, A | null> | undefined;
+  /** Count only the events with this value of one property. */
+  where?: Record<string, string> | undefined;
+  /** Whether takes without the property are refused (the default), or share one count. */
+  ifMissing?: "refuse" | "share" | undefined;
+  /** "overage" caps only the month's overage. Default: "usage". */
+  counts?: "usage" | "overage" | undefined;
+  alertAtPercent?: number[] | undefined;
+}
+
+/** What is used of a cap in its running window. */
+export interface CapUsage {
+  /** The value of the cap's `per` property; null for the whole account, or for events without the property. */
+  value: string | null;
+  /** Null if unlimited. */
+  amount: Exact | null;
+  used: Exact;
+  /** The amount held by reservations. */
+  held: Exact;
+  /** Null if unlimited. */
+  left: Exact | null;
+  /** Null if no window is open. */
+  resetsAt: string | null;
+}
+
+/** A cap that holds for an account, with its usage. */
+export interface CapState extends CapUsage {
+  feature: string;
+  cap: Cap<Exact>;
+  /** Where the cap was set. */
+  source: "feature" | "plan" | "account" | "customer";
+  expiresAt: string | null;
+  /** For a cap with `per`: the values with the most usage first. */
+  values: CapUsage[];
+  /** How many values have usage in their running windows. */
+  valueCount: number;
+}
+
+export interface CapOptions extends WriteOptions {
+  /** The customer's own cap, which holds besides all other caps and can't be higher than them. With a customer token, this is always so. */
+  byCustomer?: boolean | undefined;
+}
+
+/** The caps of single accounts. Caps for many accounts belong in a feature, or in a plan's allowance. */
+export interface Caps {
+  /** Returns an account's caps, of one feature or of all. `value` selects one member; `limit` is the most values of each cap, by default 100. */
+  list(account: Account | null, feature?: string | null, options?: { value?: string | undefined; limit?: number | undefined }): Promise<CapState[]>;
+  /** Gives an account a cap until `expiresAt`, in place of the feature's or the plan's cap with the same code. Returns its caps of the feature. */
+  set(account: Account, feature: string, cap: Cap, options?: CapOptions & { expiresAt?: Instant | undefined }): Promise<CapState[]>;
+  /** Removes a cap that `set` has given an account. Returns its caps of the feature. */
+  remove(account: Account, feature: string, code: string, options?: CapOptions): Promise<CapState[]>;
 }
 
 export type Limit = "hard" | "soft";
@@ -146,10 +218,11 @@ export interface Allowance<A = Amount> {
   limit?: Limit | undefined;
   /** The maximum overage of a soft limit per window. Default: no maximum. */
   maxOverage?: A | null | undefined;
-  /** Whether the subscription's quantity multiplies the amount and the rollover's cap. */
+  /** Whether the subscription's quantity multiplies the amount and the rollover's maximum. */
   perSeat?: boolean | undefined;
-  /** Carries what a month leaves into the following `months` (default: for ever), up to `max` in all (default: no cap). */
+  /** Carries what a month leaves into the following `months` (default: for ever), up to `max` in all (default: no maximum). */
   rollover?: { max?: A | null | undefined; months?: number | null | undefined } | null | undefined;
+  caps?: Cap<A>[] | undefined;
 }
 
 export type PlanKind = "base" | "add_on" | "pack";
@@ -251,6 +324,8 @@ export interface HoldOptions {
   id?: string | undefined;
   /** How many seconds until the reservation expires. Default: 600. */
   seconds?: number | undefined;
+  /** The properties of the usage, such as its member. Caps count the reservation by them, and `reserve` stores the usage with them. */
+  properties?: Properties | undefined;
 }
 
 export interface Held {
@@ -279,6 +354,10 @@ export interface Alert {
   used?: Exact;
   included?: Exact | null;
   left?: Exact | null;
+  /** The code of the cap that raised the alert. `used`, `included` and `left` are then the cap's. */
+  cap?: string;
+  /** The value of that cap's `per` property. */
+  capValue?: string | null;
 }
 
 export interface AlertChoice {
@@ -498,6 +577,8 @@ export interface Feature {
   description?: string | undefined;
   alertAtPercent?: number[] | undefined;
   alertBelow?: Amount[] | undefined;
+  /** Caps for every account. */
+  caps?: Cap[] | undefined;
 }
 
 export interface Definitions<T, Stored = T> {
@@ -559,7 +640,7 @@ export class Client {
     options?: { id?: string | undefined; every?: Every | undefined; startsAt?: Instant | undefined; expiresAt?: Instant | undefined; limit?: Limit | undefined; maxOverage?: Amount | undefined }): Promise<void>;
   /** Reserves an amount while `work` runs, then stores the usage that `work` reported, even if it throws. Throws LimitReachedError if too little is left. */
   reserve<T>(account: Account, feature: string, amount: Amount, work: (reservation: Reservation) => T | Promise<T>,
-    options?: HoldOptions & { properties?: Properties | undefined }): Promise<T>;
+    options?: HoldOptions): Promise<T>;
   /** Reserves an amount until `settle`, `release` or expiry. Throws LimitReachedError if too little is left. */
   hold(account: Account, feature: string, amount: Amount, options?: HoldOptions): Promise<Held>;
   /** Stores a reservation's actual usage, by metric, and ends the reservation. The call is idempotent. */
@@ -612,9 +693,10 @@ export class Client {
   readonly metrics: Definitions<Metric>;
   readonly features: Definitions<Feature>;
   readonly plans: Plans;
+  readonly caps: Caps;
   readonly keys: {
-    /** Returns a customer token, with which a customer's browser can read one account. `expiresIn` is in seconds; the default is one hour. */
-    token(account: Account, options?: { expiresIn?: number | undefined }): Promise<string>;
+    /** Returns a customer token, with which a customer's browser can read one account. `expiresIn` is in seconds; the default is one hour. With `setsCaps`, the customer may set their own caps. */
+    token(account: Account, options?: { expiresIn?: number | undefined; setsCaps?: boolean | undefined }): Promise<string>;
   };
 
   /** Makes any other HTTP API request. Documents use JavaScript's camelCase names, and `query` uses the API's names. Writes with the same `idempotencyKey` and content take effect only once. */
@@ -682,7 +764,11 @@ export class IngestError extends TallymarkError {
 /** The client's queue is full, and it accepted none of `events`. */
 export class BackpressureError extends IngestError {}
 
-/** The account has too little left for a reservation. */
+/** The account has too little left for a reservation, or a cap refuses it. */
 export class LimitReachedError extends TallymarkError {
+  /** What is left of the grants. */
   readonly left: Exact;
+  /** As in `Taken`. */
+  readonly cap: string | null;
+  readonly retryAfter: number | null;
 }

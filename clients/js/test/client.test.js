@@ -378,3 +378,46 @@ test("a mistake in a subscription is refused, and changes nothing", async () => 
   ]) await assert.rejects(call(), { status: 400 }, String(call));
   assert.deepEqual(await admin.subscriptions("careful"), [kept]);
 });
+
+test("caps keep the spelling of their values, and name themselves in refusals and alerts", async () => {
+  const metric = await newMetric();
+  const window = { every: "5 hours", fromFirstUse: true };
+  const member = { code: "member", amount: "10", ...window, per: "teamMember", amounts: { bigBoss: "30", no_limit: null }, alertAtPercent: [100] };
+  const large = { code: "large", amount: "15", ...window, where: { model_name: "extraLarge" }, ifMissing: "share" };
+  assert.deepEqual((await admin.features.create({ code: "capped", draws: [{ metric }], caps: [member] })).caps, [member]);
+  assert.deepEqual((await admin.plans.create({ code: "capped", features: { capped: { amount: 1000, caps: [large] } } })).features.capped.caps, [large]);
+  await admin.subscribe("team", "capped");
+  const of = (teamMember, model_name = "small") => ({ properties: { teamMember, model_name } });
+
+  assert.equal((await admin.take("team", metric, 30, of("bigBoss"))).cap, null);
+  const refused = await admin.take("team", metric, 1, of("bigBoss"));
+  assert.deepEqual([refused.allowed, refused.cap, refused.retryAfter > 17_000], [false, "member", true]);
+  assert.match((await admin.take("team", metric, 1)).message, /needs the property 'teamMember'/);
+  await admin.reserve("team", "capped", 8, async (job) => {
+    await assert.rejects(admin.hold("team", "capped", 8, of(8, "extraLarge")), (error) => error instanceof LimitReachedError && error.cap === "large" && error.retryAfter > 17_000 && /the cap 'large'/.test(error.message));
+    job.use({ [metric]: 6 });
+  }, of(7, "extraLarge"));
+  const [ofModel, ofMembers] = await admin.caps.list("team", "capped");
+  assert.deepEqual([ofModel.source, ofModel.left, ofMembers.valueCount, ofMembers.values.map(({ value, used }) => `${value} ${used}`)], ["plan", "9", 2, ["bigBoss 30", "7 6"]]);
+  assert.equal((await admin.caps.list("team", null, { value: "no_limit" }))[1].values[0].left, null);
+  for await (const alert of admin.alerts.subscribe({ account: "team" })) {
+    assert.deepEqual([alert.cap, alert.capValue], ["member", "bigBoss"]);
+    break;
+  }
+});
+
+test("an account's cap is set and removed, by a customer only with a token that allows it", async () => {
+  await admin.features.create({ code: "budgeted", draws: [{ metric: await newMetric() }], default: { amount: 5, limit: "soft" } });
+  const budget = { code: "budget", amount: 20, every: "month", counts: "overage" };
+  const expiresAt = new Date((Math.floor(Date.now() / 1000) + 3600) * 1000);
+  const [set] = await admin.caps.set("thrifty", "budgeted", budget, { expiresAt });
+  assert.deepEqual([set.source, set.left, new Date(set.expiresAt)], ["account", "20", expiresAt]);
+  assert.deepEqual(await admin.caps.remove("thrifty", "budgeted", "budget"), []);
+  await assert.rejects(admin.caps.set("thrifty", "budgeted", budget, { expires: expiresAt }), /no option expires/);
+
+  const [reader, customer] = await Promise.all([false, true].map(async (setsCaps) => new Client(url, { key: await admin.keys.token("thrifty", { setsCaps }) })));
+  await assert.rejects(reader.caps.set("thrifty", "budgeted", budget), { code: "not_allowed" });
+  await customer.caps.set("thrifty", "budgeted", budget);
+  assert.equal((await reader.caps.list(null, "budgeted"))[0].source, "customer");
+  assert.deepEqual(await admin.caps.remove("thrifty", "budgeted", "budget", { byCustomer: true }), []);
+});

@@ -1,0 +1,77 @@
+package billing
+
+import (
+	"context"
+	"net/http"
+	"time"
+)
+
+// TakeRequest is an event that is stored only if the account's grants and caps have room for it.
+type TakeRequest struct {
+	Account        string            `json:"account"`
+	MetricCode     string            `json:"metric"`
+	Value          string            `json:"value,omitempty"` // text in units, as Allowance.Amount is; empty: 1
+	ID             string            `json:"id,omitempty"`    // a request with the same id takes nothing more
+	Properties     map[string]string `json:"properties,omitempty"`
+	IdempotencyKey string            `json:"-"` // as in VoidRequest; not needed with an ID
+}
+
+// Decision says whether a take or a reservation is allowed. A refusal is no error.
+type Decision struct {
+	Allowed    bool
+	Left       string // of the grants; empty: unlimited
+	Cap        string // the code of the cap that refused the request
+	Message    string // why a take was refused, or why a cap refused a reservation
+	RetryAfter int    `json:"retry_after"` // in how many seconds a refused request may find room; 0: waiting won't help
+}
+
+// Taken says whether an event is stored.
+type Taken struct {
+	Decision
+	Over     string    // the account's overage in the current window
+	ResetsAt time.Time `json:"resets_at"` // of the allowance; zero: never
+	Reason   string    // of a refusal: "limit_reached" or "no_feature"
+}
+
+// Reservation names an amount that is held for some usage.
+type Reservation struct {
+	Account    string            `json:"account"`
+	Feature    string            `json:"feature"`
+	ID         string            `json:"id"`                   // serves one attempt
+	Properties map[string]string `json:"properties,omitempty"` // of the usage: caps count the reservation and its settlement by them
+}
+
+// Held says whether an amount is reserved.
+type Held struct {
+	Decision
+	ExpiresAt time.Time `json:"expires_at"`
+}
+
+// Take checks the account's grants and caps, and stores the event, in one step.
+func (c *Client) Take(ctx context.Context, request TakeRequest) (Taken, error) {
+	var taken Taken
+	err := c.write(ctx, request.IdempotencyKey, "/v1/take", nil, request, &taken)
+	return taken, err
+}
+
+// Hold reserves an amount, as text in units, until Settle or for a duration; 0 means ten minutes. A retry is safe.
+func (c *Client) Hold(ctx context.Context, reservation Reservation, amount string, duration time.Duration) (Held, error) {
+	document := struct {
+		Reservation
+		Amount  string  `json:"amount"`
+		Seconds float64 `json:"seconds,omitempty"`
+	}{reservation, amount, duration.Seconds()}
+	var held Held
+	_, err := c.send(ctx, newID(), http.MethodPost, "/v1/reservations", nil, document, &held)
+	return held, err
+}
+
+// Settle stores what was used, by metric and as text in units, and ends a reservation. Without usage, it only releases it. A retry is safe.
+func (c *Client) Settle(ctx context.Context, reservation Reservation, used map[string]string) error {
+	document := struct {
+		Reservation
+		Used map[string]string `json:"used,omitempty"`
+	}{reservation, used}
+	_, err := c.send(ctx, newID(), http.MethodPost, "/v1/reservations/settle", nil, document, nil)
+	return err
+}
