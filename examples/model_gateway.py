@@ -4,6 +4,9 @@ The cost of a response is known only when it ends. The gateway therefore reserve
 then records the tokens that it actually sent. The rest of the reservation is released immediately. Concurrent requests
 from one customer can't spend the same credit twice.
 
+A customer is a team with one pool of credits. Caps limit how much of the pool each member may spend, and how much may
+go to the large model. A request that a cap refuses gets a 429 with Retry-After, and one that the pool can't pay a 402.
+
 A customer who disconnects in the middle of a response pays for the tokens that were sent. If the gateway itself
 crashes, the reservation expires after ten minutes.
 
@@ -26,6 +29,7 @@ from tallymark import (
     AggType,
     AlreadyExistsError,
     AsyncClient,
+    Cap,
     Draw,
     Feature,
     LimitReachedError,
@@ -38,7 +42,14 @@ METRICS = [
     for code in ("tokens_in", "tokens_out")
 ]
 OUT_CREDITS = 3  # per output token; an input token costs one credit
-CREDITS = Feature(code="credits", draws=[Draw("tokens_in"), Draw("tokens_out", OUT_CREDITS)])
+CREDITS = Feature(
+    code="credits",
+    draws=[Draw("tokens_in"), Draw("tokens_out", OUT_CREDITS)],
+    caps=[
+        Cap("member", 100, "5 hours", from_first_use=True, per="member"),
+        Cap("large", 80, "week", from_first_use=True, where={"model": "large"}),
+    ],
+)
 ANSWER_TOKENS_MAX = 20
 
 
@@ -56,6 +67,17 @@ class Model:
                 await asyncio.sleep(3_600)
 
 
+def refusal(error: LimitReachedError, most: int) -> web.Response:
+    """Return the response to a request whose reservation was refused."""
+    if error.cap is None:
+        return web.Response(status=402, text=f"{error.left} credits are left, a request needs {most}\n")
+    if error.retry_after is None:  # waiting won't help: the request is too large, or names no member
+        return web.Response(status=400, text=f"{error.message}\n")
+    return web.Response(
+        status=429, text=f"{error.message}\n", headers={"Retry-After": str(error.retry_after)}
+    )
+
+
 @contextlib.asynccontextmanager
 async def gateway(client: AsyncClient, model: Model) -> AsyncIterator[str]:
     """Serve on a free loopback port, and yield the URL."""
@@ -64,8 +86,11 @@ async def gateway(client: AsyncClient, model: Model) -> AsyncIterator[str]:
         question = await request.text()
         n_in = len(question.split())
         most = n_in + OUT_CREDITS * ANSWER_TOKENS_MAX
+        # Your gateway knows the team and the member from the caller's credentials.
+        account, member = request.headers["X-Account"], request.headers.get("X-Member", "")
+        properties = {"member": member, "model": request.query.get("model", "small")}
         try:
-            async with client.reserve(request.headers["X-Account"], CREDITS.code, most) as job:
+            async with client.reserve(account, CREDITS.code, most, properties=properties) as job:
                 response = web.StreamResponse()
                 await response.prepare(request)
                 job.use({"tokens_in": n_in})
@@ -75,7 +100,7 @@ async def gateway(client: AsyncClient, model: Model) -> AsyncIterator[str]:
                 await response.write_eof()
                 return response
         except LimitReachedError as error:
-            return web.Response(status=402, text=f"{error.left} credits are left, a request needs {most}\n")
+            return refusal(error, most)
 
     app = web.Application()
     app.router.add_post("/", complete)
@@ -92,7 +117,7 @@ async def gateway(client: AsyncClient, model: Model) -> AsyncIterator[str]:
 
 
 async def run(address: str) -> dict[str, int]:
-    """Buy credits and send requests until the credits run out. Return the credits left after each step."""
+    """Buy credits and send requests until the credits run out. Return the credits left, or the status, of each step."""
     customer = f"customer-{secrets.token_hex(4)}"  # a new customer for each run
     model = Model()
     async with AsyncClient([address]) as client:
@@ -109,20 +134,38 @@ async def run(address: str) -> dict[str, int]:
         with contextlib.suppress(AlreadyExistsError):
             await client.features.create(CREDITS)
         for _ in range(2):  # the payment provider's notification arrives twice
-            await client.grant(customer, CREDITS.code, 100, id="payment-1")
+            await client.grant(customer, CREDITS.code, 150, id="payment-1")
         found = {"bought": await left()}
         async with gateway(client, model) as url, ClientSession(headers={"X-Account": customer}) as session:
-            async with session.post(url, data="what is usage metering") as response:
-                await response.text()
+
+            async def ask(member: str, size: str) -> int:
+                async with session.post(
+                    url, params={"model": size}, data="and invoices", headers={"X-Member": member}
+                ) as response:
+                    text = await response.text()
+                if not response.ok:
+                    print(f"{member}: {text}", end="")
+                if response.status == web.HTTPTooManyRequests.status_code:
+                    found[f"{member} waits, hours"] = round(int(response.headers["Retry-After"]) / 3_600)
+                await left()
+                return response.status
+
+            await ask("ann", "small")
             found["after an answer"] = await left()
             model.pause_after = 2
-            async with session.post(url, data="and billing") as response:
+            async with session.post(url, data="and billing", headers={"X-Member": "ann"}) as response:
                 await response.content.readuntil(b"and billing ")
                 response.close()
             found["after half an answer"] = await left()
-            async with session.post(url, data="and invoices") as response:
-                found["refused with status"] = response.status
-                print(await response.text(), end="")
+            model.pause_after = 0
+            for member, size in (
+                ("ann", "small"),
+                ("bob", "large"),
+                ("eve", "large"),
+                ("eve", "small"),
+                ("joe", "small"),
+            ):
+                found[f"{member}, {size} model"] = await ask(member, size)
     return found
 
 

@@ -19,10 +19,16 @@ FOLDER = Path(__file__).resolve().parents[1]
 
 EXPECTED = {
     "model_gateway": {
-        "bought": 100,
-        "after an answer": 66,
-        "after half an answer": 58,
-        "refused with status": 402,
+        "bought": 150,
+        "after an answer": 118,
+        "after half an answer": 110,
+        "ann, small model": 429,
+        "ann waits, hours": 5,
+        "bob, large model": 200,
+        "eve, large model": 429,
+        "eve waits, hours": 168,
+        "eve, small model": 200,
+        "joe, small model": 402,
     },
     "plan_limits": {
         "statuses": {
@@ -48,7 +54,7 @@ EXPECTED = {
     "queue_consumer": {"first": 400, "second": 600, "known": 100, "dead": 1, "left": 0, "emails": 1_999},
 }
 PRINTED = {
-    "model_gateway": "58 credits are left, a request needs 62",
+    "model_gateway": "46 credits are left, a request needs 62",
     "plan_limits": "free plan: 5 of 20 calls at once are served, 15 are refused",
     "stored_rows": "billed for this month:          8",
     "request_metering": ": 725 requests this month, 0 lost",
