@@ -42,22 +42,24 @@ async def bills(options: Options) -> AsyncIterator[Figure]:
         async with AsyncClient([server.address], timeout=300) as client:
             await _fill(client, count, used)
             yield await _one_bill(client, count, month, "an open")
-            async with _taking(client) as times:
+            async with taking_meanwhile(client) as times:
                 took_s = await _export_s(server.address, month)
-            yield _figure(f"export {count:,} open bills, with their features", took_s, "<= 20 s", times)
-            async with _taking(client) as times:
+            yield duration_figure(
+                f"export {count:,} open bills, with their features", took_s, "<= 20 s", times
+            )
+            async with taking_meanwhile(client) as times:
                 took_s = await command_s(server.address, "bills", "close", month)
-            yield _figure(f"close {count:,} bills", took_s, "<= 60 s", times)
+            yield duration_figure(f"close {count:,} bills", took_s, "<= 60 s", times)
             yield await _one_bill(client, count, month, "a closed")
-            yield _figure(
+            yield duration_figure(
                 f"export {count:,} closed bills", await _export_s(server.address, month), "<= 20 s", []
             )
             began = time.perf_counter()
-            await _store(client, [Event(one, "tokens", 7, used) for one in range(1, count + 1)])
+            await store_all(client, [Event(one, "tokens", 7, used) for one in range(1, count + 1)])
             await client.bill(count, "current")
             async for _ in client.list_feature_usage("credits", "current"):
                 pass
-            yield _figure(
+            yield duration_figure(
                 f"a late event for each of {count:,} accounts, and their recounts",
                 time.perf_counter() - began,
                 "<= 60 s",
@@ -66,7 +68,7 @@ async def bills(options: Options) -> AsyncIterator[Figure]:
             began = time.perf_counter()
             adjustments = len(await client.adjustments.list("tokens"))
             assert adjustments == count, "each account has an adjustment"
-            yield _figure("their adjustments", time.perf_counter() - began, "", [])
+            yield duration_figure("their adjustments", time.perf_counter() - began, "", [])
 
 
 async def _fill(client: AsyncClient, count: int, used: dt.datetime) -> None:
@@ -85,7 +87,7 @@ async def _fill(client: AsyncClient, count: int, used: dt.datetime) -> None:
             )
         )
     for feature in _FEATURES:
-        await _store(
+        await store_all(
             client,
             [
                 grant_event(one, feature, 100, every="month", starts_at=since, limit="soft", id="plan")
@@ -93,14 +95,15 @@ async def _fill(client: AsyncClient, count: int, used: dt.datetime) -> None:
             ],
         )
     for code in _METRICS:
-        await _store(
+        await store_all(
             client, [Event(one, code, 1 if code == "calls" else one % 200, used) for one in accounts]
         )
     async for _ in client.list_feature_usage("credits", "current"):  # waits for the recounts
         pass
 
 
-async def _store(client: AsyncClient, events: list[Event]) -> None:
+async def store_all(client: AsyncClient, events: list[Event]) -> None:
+    """Store events, in batches."""
     for first in range(0, len(events), BATCH):
         assert (await client.ingest(events[first : first + BATCH])).ok, "all events are stored"
 
@@ -125,8 +128,11 @@ async def _one_bill(client: AsyncClient, count: int, month: str, which: str) -> 
 
 
 @contextlib.asynccontextmanager
-async def _taking(client: AsyncClient) -> AsyncIterator[list[float]]:
-    """Have an event and a take made every 10 ms during a block. Yield the list of their milliseconds."""
+async def taking_meanwhile(client: AsyncClient) -> AsyncIterator[list[float]]:
+    """Have an event and a take made every 10 ms during a block. Yield the list of their milliseconds.
+
+    The take is of the metric `tokens`, and the event of `bytes`.
+    """
     times: list[float] = []
 
     async def take() -> None:
@@ -145,7 +151,8 @@ async def _taking(client: AsyncClient) -> AsyncIterator[list[float]]:
             await task
 
 
-def _figure(name: str, took_s: float, wanted: str, times: list[float]) -> Figure:
+def duration_figure(name: str, took_s: float, wanted: str, times: list[float]) -> Figure:
+    """Return the row of a duration, with the latencies of `taking_meanwhile`."""
     p50, p99 = (f"{np.percentile(times, rank):.1f} ms" if times else "" for rank in (50, 99))
     return Figure(
         name=name,

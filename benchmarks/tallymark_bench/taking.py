@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import statistics
 import tempfile
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
@@ -14,7 +14,9 @@ from tallymark_bench.closed_loop import closed_loop
 from tallymark_bench.figures import Figure, Options
 from tallymark_protocol.definitions.features import grant_event
 
-PAIRS: Final = 8  # of loads with plain events and with taking events, in turn
+Call = Callable[[int], Awaitable[int]]  # as in `closed_loop`
+
+PAIRS: Final = 8  # of alternating loads
 _ACCOUNTS: Final = 1_000
 _GRANTED: Final = 10**12
 _CALL_EVENTS: Final = 10_000
@@ -37,26 +39,34 @@ async def takes(options: Options) -> AsyncIterator[Figure]:
             async def take(number: int) -> int:
                 return int(bool(await client.take(number % _ACCOUNTS, "calls")))
 
+            name = "take: times the time of a call with one plain event"
             for callers, wanted in ((1, "<= 1.2"), (64, "<= 1.25")):
-                ratios, taking = [], []
-                for _ in range(PAIRS):
-                    pair = [
-                        await closed_loop(
-                            call, callers=callers, seconds=options.seconds / PAIRS, warm_seconds=0.2
-                        )
-                        for call in (plain, take)
-                    ]
-                    ratios.append(pair[0].calls_per_second / pair[1].calls_per_second)
-                    taking.append(pair[1].p50_ms)
-                yield Figure(
-                    name="take: times the time of a call with one plain event",
-                    figure=f"{statistics.median(ratios):.2f}",
-                    wanted=wanted,
-                    batch="1",
-                    in_flight=str(callers),
-                    p50=f"{statistics.median(taking):.2f} ms",
-                    note=f"median of {PAIRS} pairs, of {min(ratios):.2f} to {max(ratios):.2f}",
+                yield await time_ratio(
+                    name, take, plain, callers=callers, seconds=options.seconds, wanted=wanted
                 )
+
+
+async def time_ratio(
+    name: str, call: Call, baseline: Call, *, callers: int, seconds: float, wanted: str
+) -> Figure:
+    """Return the time of a call as a ratio to that of a baseline. Their loads alternate, and each runs for `seconds` in all."""
+    ratios, medians_ms = [], []
+    for _ in range(PAIRS):
+        pair = [
+            await closed_loop(one, callers=callers, seconds=seconds / PAIRS, warm_seconds=0.2)
+            for one in (baseline, call)
+        ]
+        ratios.append(pair[0].calls_per_second / pair[1].calls_per_second)
+        medians_ms.append(pair[1].p50_ms)
+    return Figure(
+        name=name,
+        figure=f"{statistics.median(ratios):.2f}",
+        wanted=wanted,
+        batch="1",
+        in_flight=str(callers),
+        p50=f"{statistics.median(medians_ms):.2f} ms",
+        note=f"median of {PAIRS} pairs, of {min(ratios):.2f} to {max(ratios):.2f}",
+    )
 
 
 async def grants(options: Options) -> AsyncIterator[Figure]:

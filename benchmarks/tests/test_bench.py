@@ -229,10 +229,23 @@ def test_a_benchmark_of_a_cluster_needs_etcd(arguments: list[str], monkeypatch: 
 @pytest.mark.long
 @pytest.mark.parametrize(
     "name",
-    ["keys", "names", "http", "takes", "grants", "voids", "corrections", "bills", "amounts", "scaling"],
+    [
+        "keys",
+        "names",
+        "http",
+        "takes",
+        "grants",
+        "caps",
+        "plans",
+        "voids",
+        "corrections",
+        "bills",
+        "amounts",
+        "scaling",
+    ],
 )
 async def test_callers_are_measured(name: str) -> None:
-    """Each row about keys, names, HTTP, grants, voids, corrections, bills, amounts and scaling has a figure, also with small loads."""
+    """Each row about keys, names, HTTP, grants, caps, plans, voids, corrections, bills, amounts and scaling has a figure, also with small loads."""
     options = Options(seconds=1.0, accounts=3_000)
     rows = [row async for row in SCENARIOS[name](options)]
     assert rows
