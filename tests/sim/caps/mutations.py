@@ -1,0 +1,71 @@
+"""Deliberate defects of caps."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.partition.ledger import Ledger, checkpoint_parts
+from tallymark_store.partition.ledger.cap_counts import TENTATIVE, Counts
+from tallymark_store.partition.ledger.caps import Caps
+
+from ..mutation import Mutation, Patch
+from .simulation import Options
+
+
+def _judge_each_take_of_a_record_alone() -> list[Patch]:
+    original = Caps.judge
+
+    def judge(self: Caps, *args: Any, checks: bool, counts: bool) -> Any:
+        return original(self, *args, checks=checks, counts=counts and not checks)
+
+    return [(Caps, "judge", judge)]
+
+
+def _ignore_reservations() -> list[Patch]:
+    return [(Ledger, "count_reservations", lambda *_: False)]
+
+
+def _give_nothing_back() -> list[Patch]:
+    return [(Caps, "refund", lambda *_: None)]
+
+
+def _give_back_to_later_windows() -> list[Patch]:
+    original = Caps.refund
+
+    def refund(self: Caps, voided: Any, place: int, cost: int, offset: int, append_ns: int) -> None:
+        original(self, voided._replace(stored_ns=append_ns), place, cost, offset, append_ns)
+
+    return [(Caps, "refund", refund)]
+
+
+def _end_no_raise() -> list[Patch]:
+    original = Caps._first_rule
+    return [(Caps, "_first_rule", lambda *args: (original(*args)[0], TIME_END_NS))]
+
+
+def _lose_counts_at_a_checkpoint() -> list[Patch]:
+    return [(checkpoint_parts, "_count_parts", lambda *_: {})]
+
+
+def _keep_counts_of_a_lost_leadership() -> list[Patch]:
+    original = Counts.take_back
+    return [(Counts, "take_back", lambda self, _offset: original(self, TENTATIVE))]
+
+
+_CALM = Options(faults=False, stores=1, rounds=2)
+_RESTARTS = Options(kinds=("checkpoint", "kill"), stores=1)
+_DEPOSED = Options(kinds=("isolate", "end_lease"), stores=3)
+
+ALL = [
+    Mutation(patches.__name__[1:], rule, options, patches)
+    for patches, rule, options in (
+        (_judge_each_take_of_a_record_alone, "CAP-1", _CALM),
+        (_give_nothing_back, "CAP-2", _CALM),
+        (_ignore_reservations, "CAP-1", _CALM),
+        (_give_back_to_later_windows, "CAP-3", _CALM),
+        (_end_no_raise, "CAP-1", Options(faults=False, stores=1)),
+        (_lose_counts_at_a_checkpoint, "CAP-1", _RESTARTS),
+        (_keep_counts_of_a_lost_leadership, "CAP-4", _DEPOSED),
+    )
+]

@@ -1,0 +1,40 @@
+"""No cap is passed, and no take is refused while there is room, whatever fails."""
+
+from __future__ import annotations
+
+import pytest
+
+from ..mutation import Mutation, check_caught
+from ..seeds import batches, check_reproducible
+from .mutations import ALL
+from .simulation import PROFILE, Options
+
+
+def test_sim_a_short_history_of_caps() -> None:
+    options = Options(count=1, rounds=1, steps=4, stores=1, partitions=1, faults=False)
+    assert PROFILE.check([0], options).keys() >= {"take", "lists", "digests", "refused by member"}
+
+
+@pytest.mark.parametrize(
+    "seeds", [*batches(range(1, 2), pytest.mark.ci), *batches(range(100, 140), pytest.mark.long, size=4)]
+)
+def test_sim_caps(seeds: range) -> None:
+    """No seed breaks a rule."""
+    assert PROFILE.check(seeds).keys() >= {"turns", "settle", "void", "changes", "refused by minute"}
+
+
+@pytest.mark.long
+def test_sim_caps_are_reproducible() -> None:
+    check_reproducible(PROFILE, range(2))
+
+
+@pytest.mark.parametrize(
+    "mutation",
+    [
+        pytest.param(one, marks=pytest.mark.ci if number < 2 else pytest.mark.long)
+        for number, one in enumerate(ALL)
+    ],
+    ids=lambda mutation: mutation.name,
+)
+def test_sim_cap_mutation_is_caught(mutation: Mutation) -> None:
+    check_caught(mutation, PROFILE, range(10_000, 10_030), rule=mutation.what)
