@@ -116,7 +116,7 @@ from tallymark_protocol.messages import (
     VoidsOpen,
 )
 from tallymark_protocol.model import Event, MetricSchema
-from tallymark_protocol.rules.access import EVERYTHING, Grants, covers_feature, hide_others
+from tallymark_protocol.rules.access import EVERYTHING, Grants, Right, covers_feature, hide_others
 from tallymark_protocol.rules.audit import check_unnamed
 from tallymark_protocol.rules.caps import check_cap_call
 from tallymark_protocol.rules.joins import Joins
@@ -376,6 +376,8 @@ class GatewayCalls:
             call = msgspec.structs.replace(call, by_customer=True)
         found = await self._ask_leader(partition, StoreCaps(partition, call), CapsResult)
         await self._audit(connection, call, found)
+        if Right.READ not in grants.rights:  # the answer has the account's usage
+            return CapsResult([], found.is_new)
         return CapsResult([info for info in found.caps if covers_feature(grants, info.feature)], found.is_new)
 
     async def _answer_load_call(self, connection: ServerConnection, call: LoadCall) -> LoadsResult:

@@ -166,6 +166,37 @@ async def test_reservations_hold_room_in_caps(site):
     assert [bool(await site.take(value, member="ann")) for value in (5, 4)] == [False, True]
 
 
+async def test_a_settlement_counts_for_the_member_of_its_reservation(site):
+    await site.define(MEMBER)
+    await site.client.hold("acme", "api", 10, id="job", properties={"member": "ann"})
+    await site.client.settle("acme", "api", "job", {"calls": 9})
+    assert [(one.value, one.used) for one in (await site.client.caps.list("acme"))[0].values] == [("ann", 9)]
+
+
+async def test_a_monthly_cap_has_the_usage_of_times_without_it(site):
+    monthly = Cap("monthly", 500, "month")
+    await site.client.caps.set("acme", "api", monthly)
+    await site.take(1)
+    await site.client.caps.remove("acme", "api", "monthly")
+    await site.take(490)
+    await site.client.caps.set("acme", "api", monthly)
+    assert [bool(await site.take(value)) for value in (10, 9)] == [False, True]
+
+
+async def test_a_budget_holds_for_a_take_of_the_month_before(site):
+    await site.define(Cap("budget", 25, "month", counts="overage"))
+    assert await site.take(1_025)
+    await site.go_to(at(4, 1, 0, 1))
+    assert (await site.client.take("acme", "calls", 25, timestamp=at(3, 31, 23, 59))).cap == "budget"
+
+
+async def test_setting_a_cap_tells_no_usage_to_a_key_that_may_not_read(site):
+    key = await site.client.keys.create("shop", allow=["credit"])
+    async with AsyncClient(site.node.address, key=key.secret) as shop:
+        assert await shop.caps.set("acme", "api", DAILY) == []
+    assert await site.used() == {"daily": 0}
+
+
 async def test_the_first_use_opens_a_window(site):
     await site.define(Cap("session", 10, "5 hours", from_first_use=True))
     assert (await site.client.caps.list("acme"))[0].resets_at is None

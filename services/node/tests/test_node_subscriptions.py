@@ -106,6 +106,40 @@ def test_subscribing_again_gives_no_second_allowance(client, acme, left):
     assert left() == 970
 
 
+@pytest.mark.parametrize("every", ["year", None])
+def test_a_yearly_or_one_time_allowance_is_not_refilled(client, acme, left, every):
+    overrides = {"api": Allowance(500, every)}
+    client.subscribe(acme, "starter", overrides=overrides, when=month(2, 9) + dt.timedelta(hours=10))
+    assert client.take(acme, "calls", 400)
+    client.cancel(acme, when="now")
+    client.take(acme, "calls", 30)
+    client.subscribe(acme, "starter", overrides=overrides)
+    assert (left(), client.entitlement(acme, "api").resets_at) == (100, every and month(-10, 9))
+
+
+def test_a_scheduled_change_keeps_the_months_usage(client, acme, left):
+    client.subscribe(acme, "starter")
+    assert client.take(acme, "calls", 9_000)
+    client.subscribe(
+        acme, "pro", overrides={"api": Allowance(50, "day")}, trial_ends_at=time.time_ns() + 10**9
+    )
+    while client.subscriptions(acme)[0].plan == "pro":
+        time.sleep(0.02)
+    assert (
+        left(),
+        bool(client.take(acme, "calls", 1_001)),
+        client.take(acme, "calls", 600).left,
+        left(),
+    ) == (1_000, False, 400, 400)
+
+
+def test_withdrawing_a_change_begins_no_month(client, acme):
+    client.subscribe(acme, "pro", when=NOW - dt.timedelta(days=3))
+    period = client.bill(acme).period
+    client.cancel(acme)
+    assert (client.subscribe(acme, "pro", first_month="new").next, client.bill(acme).period) == (None, period)
+
+
 def test_an_upgrade_is_prorated_or_begins_a_new_month(client, acme, left):
     client.subscribe(acme, "starter", when=NOW - dt.timedelta(days=10))
     client.take(acme, "calls", 1_000)
@@ -333,6 +367,7 @@ def test_invalid_plans_are_refused(client, plan, kind, said):
         ("pro", {"after_trial": "continue"}, "needs a trial"),
         ("pro", {"ends_at": month(1)}, "must end after its start"),
         ("pro", {"overrides": {"nope": Allowance(1)}}, "no feature 'nope'"),
+        ("pro", {"when": month(-2)}, "set the billing day first"),
         ("pro", {"time_zone": "Mars"}, "Mars"),
     ],
 )

@@ -239,7 +239,7 @@ class Replay:
     def _used_of_pool(self, place: int, month: Span) -> int:
         """Return what is used of a pool in a month, with the usage that the pool has kept."""
         pool, account, replaced = self._pools[place], self._grants[place].account, []
-        if not pool.terms[0].was_scheduled and month[0] < pool.starts:
+        if month[0] < pool.starts:
             replaced = [
                 other
                 for other, one in self._pools.items()

@@ -66,7 +66,8 @@ class AsyncCaps:
     ) -> builtins.list[CapState]:
         """Give an account a cap, in place of the feature's or the plan's cap with the same code. Return its caps of the feature.
 
-        What was used stays, unless the cap counts other usage or has other windows than before. The call is idempotent.
+        What was used stays, unless the cap counts other usage or has other windows than before. The call is idempotent. A key without
+        the `read` right gets an empty list.
 
         Args:
             account: the account's name or number.

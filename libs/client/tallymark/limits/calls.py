@@ -275,8 +275,7 @@ class AsyncLimitCalls(AsyncQueryCalls):
     ) -> Taken:
         """Reserve an amount without a context manager. Later, call `settle` or `release` with the same id, from any process.
 
-        Returns a `Taken` whose `resets_at` is the reservation's expiry time. Arguments and errors are as for `reserve`. Pass
-        the same `properties` to `settle`.
+        Returns a `Taken` whose `resets_at` is the reservation's expiry time. Arguments and errors are as for `reserve`.
         """
         event = reserve_event(
             account, feature, amount, seconds, id=f"{name_of(id)}/held", properties=properties or {}

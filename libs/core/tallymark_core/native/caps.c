@@ -129,7 +129,8 @@ bool tm_assign_caps(const tm_caps *caps, uint64_t account, int64_t feature, int6
 
 /* Return the first of an account's rules; NULL if Python has to assign them. */
 static const tm_cap *rules_of(const tm_caps *caps, const tm_ledger *ledger, const use *event) {
-    const tm_count *count = find_count(caps, event->account, (uint32_t)event->feature, (cap_text){TEXT_ASSIGNED, NULL, 0});
+    const tm_count *count =
+        find_count(caps, event->account, (uint32_t)event->feature, (cap_text){TEXT_ASSIGNED, NULL, 0});
     if (!count && !has_billing_day(ledger, event->account)) /* every subscriber has one */
         return &caps->rules[caps->common[event->feature]];
     if (count && count->tally.used >> 32 == caps->state->generation && event->append_ns < count->tally.since_ns)
@@ -159,10 +160,18 @@ static tm_interval cap_window(const tm_caps *caps, const tm_ledger *ledger, cons
     return (tm_interval){start, min_i64(start + rule->length_ns, days.end)};
 }
 
-static const tm_month *running_month(const tm_ledger *ledger, const use *event) {
+/* Return the usage that the ledger has for an account's running month, or its overage. */
+static int64_t month_usage(const tm_ledger *ledger, const tm_cap *rule, const use *event) {
     int64_t first = tm_first_grant(ledger, event->account, event->feature);
     int64_t row = first < 0 ? -1 : tm_find_month(ledger, first, event->append_ns);
-    return row < 0 ? NULL : &ledger->months[row];
+    if (row < 0) return 0;
+    const tm_month *month = &ledger->months[row];
+    return clamped(to_wide(month->over) + (rule->is_of_overage ? 0 : to_wide(month->included)));
+}
+
+static bool awaits_recount(const tm_ledger *ledger, const use *event) {
+    int64_t first = tm_first_grant(ledger, event->account, event->feature);
+    return first >= 0 && ledger->annexes[first].history.is_stale;
 }
 
 static bool is_running(const tm_ledger *ledger, const tm_cap *rule, const use *event, const tm_count *count) {
@@ -170,21 +179,24 @@ static bool is_running(const tm_ledger *ledger, const tm_cap *rule, const use *e
     return rule->window != WINDOW_MONTH || count->tally.since_ns >= month_window(ledger, event).start;
 }
 
-/* Return what a count has now. A monthly cap on all usage begins with the month's usage so far. */
+/* Return what a count has now. A monthly cap on all usage has at least the month's usage, also that of times without the cap. */
 static tm_tally tally_of(
     const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, const tm_count *count) {
-    if (is_running(ledger, rule, event, count)) return count->tally;
+    bool is_of_month = rule->window == WINDOW_MONTH && !rule->per.end && !rule->where_key.end;
+    if (is_running(ledger, rule, event, count)) {
+        tm_tally tally = count->tally;
+        if (is_of_month && !awaits_recount(ledger, event))
+            tally.used = max_i64(tally.used, month_usage(ledger, rule, event));
+        return tally;
+    }
     tm_interval window = cap_window(caps, ledger, rule, event);
-    if (rule->window != WINDOW_MONTH || rule->per.end || rule->where_key.end)
-        return (tm_tally){event->append_ns, window.end, 0};
-    const tm_month *month = running_month(ledger, event);
-    wide used = !month ? 0 : to_wide(month->over) + (rule->is_of_overage ? 0 : to_wide(month->included));
-    return (tm_tally){window.start, window.end, clamped(used)};
+    if (!is_of_month) return (tm_tally){event->append_ns, window.end, 0};
+    return (tm_tally){window.start, window.end, month_usage(ledger, rule, event)};
 }
 
 /* Whether an event that was stored at an instant is too old for the window that a count has. */
-static bool is_late(
-    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, int64_t stored_ns, tm_tally tally) {
+static bool is_late(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
+    int64_t stored_ns, tm_tally tally) {
     if (event->time >= stored_ns - CAP_SLACK_NS) return false;
     int64_t start = rule->window == WINDOW_FIRST_USE ? tally.since_ns : cap_window(caps, ledger, rule, event).start;
     return event->time < start - CAP_SLACK_NS;
@@ -196,15 +208,23 @@ static cap_text rule_text(const tm_caps *caps, tm_interval place) {
     return (cap_text){0, caps->rule_texts + place.start, place.end - place.start};
 }
 
-/* Return the value of a property; TEXT_SHARED where the set has none, or an empty one. */
-static cap_text value_under(const uint8_t *data, span set, cap_text key) {
-    for (int64_t position = set.start; position < set.end;) {
-        property found = property_at(data, position);
-        position = found.value.end;
-        cap_text own = {0, data + found.key.start, found.key.end - found.key.start};
-        if (is_same_text(own, key) && found.value.end > found.value.start)
-            return (cap_text){0, data + found.value.start, found.value.end - found.value.start};
-    }
+/* The property sets of an event: its own, and one that stands in for properties that it lacks. */
+typedef struct {
+    const uint8_t *data[2];
+    span set[2];
+} described;
+
+/* Return the value of a property; TEXT_SHARED where the event has none, or an empty one. */
+static cap_text value_under(const described *event, cap_text key) {
+    for (int k = 0; k < 2; k++)
+        for (int64_t position = event->set[k].start; position < event->set[k].end;) {
+            const uint8_t *data = event->data[k];
+            property found = property_at(data, position);
+            position = found.value.end;
+            cap_text own = {0, data + found.key.start, found.key.end - found.key.start};
+            if (is_same_text(own, key) && found.value.end > found.value.start)
+                return (cap_text){0, data + found.value.start, found.value.end - found.value.start};
+        }
     return (cap_text){TEXT_SHARED, NULL, 0};
 }
 
@@ -229,15 +249,15 @@ typedef struct {
     cap_text value; /* of the count */
 } match;
 
-static match match_of(const tm_caps *caps, const tm_cap *rule, const uint8_t *data, span set) {
+static match match_of(const tm_caps *caps, const tm_cap *rule, const described *sets) {
     match found = {true, false, {TEXT_SHARED, NULL, 0}};
     if (rule->where_key.end) {
-        cap_text value = value_under(data, set, rule_text(caps, rule->where_key));
+        cap_text value = value_under(sets, rule_text(caps, rule->where_key));
         found.lacks_dimension = value.kind != 0;
         found.applies = found.lacks_dimension || is_same_text(value, rule_text(caps, rule->where_value));
     }
     if (rule->per.end) {
-        found.value = value_under(data, set, rule_text(caps, rule->per));
+        found.value = value_under(sets, rule_text(caps, rule->per));
         found.lacks_dimension |= found.value.kind != 0;
     }
     return found;
@@ -253,8 +273,8 @@ static tm_tally values_of(
 /* ---------------------------------------------------------------- judging and counting */
 
 /* Return why a cap refuses an event, and write its count; 0 if it doesn't. `event->place` is the overage that the event adds. */
-static int64_t refusal_by(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, match found,
-    tm_tally *tally) {
+static int64_t refusal_by(
+    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, match found, tm_tally *tally) {
     int64_t amount = amount_for(caps, rule, found.value);
     if (!found.applies || (rule->is_of_overage && event->place == 0)) return 0;
     if (found.lacks_dimension && !rule->shares_missing) return REFUSED_MISSING;
@@ -262,8 +282,10 @@ static int64_t refusal_by(const tm_caps *caps, const tm_ledger *ledger, const tm
     tm_count *count = rule->is_of_overage ? NULL : find_count(caps, event->account, (uint32_t)rule->shape, found.value);
     *tally = tally_of(caps, ledger, rule, event, count);
     if (is_late(caps, ledger, rule, event, event->append_ns, *tally)) return REFUSED_LATE;
+    if (rule->is_of_overage && event->time < tally->since_ns)
+        return REFUSED_LATE; /* its overage is an earlier month's */
     wide cost = rule->is_of_overage ? event->place : event->cost;
-    if (cost > amount) return REFUSED_TOO_LARGE;
+    if (cost > amount && !rule->is_of_overage) return REFUSED_TOO_LARGE;
     if (tally->used + cost > amount) return REFUSED_FULL;
     if (found.value.kind || is_running(ledger, rule, event, count)) return 0;
     *tally = values_of(caps, ledger, rule, event, &count);
@@ -272,11 +294,11 @@ static int64_t refusal_by(const tm_caps *caps, const tm_ledger *ledger, const tm
 
 /* Return whether all caps have room. Otherwise the state names the cap that has room again last. */
 static bool has_room_in_all(
-    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, const uint8_t *data, span set) {
+    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, const described *sets) {
     tm_cap_state *state = caps->state;
     for (state->retry_ns = 0; rule->shape; rule++) {
         tm_tally tally = {0};
-        int64_t reason = refusal_by(caps, ledger, rule, event, match_of(caps, rule, data, set), &tally);
+        int64_t reason = refusal_by(caps, ledger, rule, event, match_of(caps, rule, sets), &tally);
         int64_t retry_ns = reason == REFUSED_FULL || reason == REFUSED_VALUES ? tally.end_ns : TIME_END;
         if (!reason || retry_ns <= state->retry_ns) continue;
         state->rule = rule - caps->rules;
@@ -287,8 +309,8 @@ static bool has_room_in_all(
 }
 
 /* Add an event to the count of a shape. Return the count, and write what it had; NULL where the event doesn't count. */
-static tm_count *add_event(
-    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, cap_text value, int64_t *before) {
+static tm_count *add_event(const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event,
+    cap_text value, int64_t *before) {
     uint32_t shape = (uint32_t)rule->shape;
     tm_count *count = find_count(caps, event->account, shape, value), *values;
     tm_tally tally = tally_of(caps, ledger, rule, event, count);
@@ -312,7 +334,8 @@ static void note_crossings(const tm_caps *caps, const tm_ledger *ledger, const t
     for (int k = 0; amount > 0 && k < FEATURE_MARKS_MAX && rule->percents[k]; k++) {
         wide mark = (wide)amount * rule->percents[k];
         if ((wide)before * 100 >= mark || (wide)count->tally.used * 100 < mark) continue;
-        int64_t start = rule->window == WINDOW_FIRST_USE ? count->tally.since_ns : cap_window(caps, ledger, rule, event).start;
+        int64_t start =
+            rule->window == WINDOW_FIRST_USE ? count->tally.since_ns : cap_window(caps, ledger, rule, event).start;
         caps->crossings[caps->state->crossings++] = (tm_crossing){rule - caps->rules, count - caps->counts,
             event->feature, rule->percents[k], count->tally.used, amount, {start, count->tally.end_ns}};
     }
@@ -320,12 +343,12 @@ static void note_crossings(const tm_caps *caps, const tm_ledger *ledger, const t
 
 /* Count an event. Rules of one shape follow each other, and share their counts. */
 static void count_event(
-    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, const uint8_t *data, span set) {
+    const tm_caps *caps, const tm_ledger *ledger, const tm_cap *rule, const use *event, const described *sets) {
     const tm_count *count = NULL;
     for (int64_t shape = 0, before = 0; rule->shape; shape = rule->shape, rule++) {
         if (rule->is_of_overage) continue;
         if (rule->shape != shape) {
-            match found = match_of(caps, rule, data, set);
+            match found = match_of(caps, rule, sets);
             count = found.applies ? add_event(caps, ledger, rule, event, found.value, &before) : NULL;
         }
         if (count && event->offset != TENTATIVE) note_crossings(caps, ledger, rule, event, count, before);
@@ -337,45 +360,51 @@ static int64_t prepare(const tm_caps *caps, const tm_ledger *ledger, const use *
     if (!(*rules = rules_of(caps, ledger, event))) return CAPS_NEED_RULES;
     int64_t count = 0;
     while ((*rules)[count].shape) count++;
-    bool has_room = has_room_for(caps, 2 * count) && caps->state->crossings + count * FEATURE_MARKS_MAX <= caps->crossings_room;
+    bool has_room =
+        has_room_for(caps, 2 * count) && caps->state->crossings + count * FEATURE_MARKS_MAX <= caps->crossings_room;
     return has_room ? 0 : CAPS_NEED_ROOM;
 }
 
-int64_t tm_judge_caps(const tm_caps *caps, const tm_ledger *ledger, const uint8_t *asked, const uint8_t *set, int64_t length) {
+int64_t tm_judge_caps(
+    const tm_caps *caps, const tm_ledger *ledger, const uint8_t *asked, const uint8_t *set, int64_t length) {
     tm_cap_request request;
     memcpy(&request, asked, sizeof request);
-    use event = {TENTATIVE, request.now_ns, request.time, request.account, request.feature, request.cost, request.over, 0, false};
+    use event = {TENTATIVE, request.now_ns, request.time, request.account, request.feature, request.cost, request.over,
+        0, false};
     const tm_cap *rules;
     int64_t need = prepare(caps, ledger, &event, &rules);
     if (need) return need;
-    if (request.checks && !has_room_in_all(caps, ledger, rules, &event, set, (span){0, length})) return CAPS_REFUSED;
-    if (request.counts) count_event(caps, ledger, rules, &event, set, (span){0, length});
+    if (request.checks && !has_room_in_all(caps, ledger, rules, &event, &(described){{set}, {{0, length}}}))
+        return CAPS_REFUSED;
+    if (request.counts) count_event(caps, ledger, rules, &event, &(described){{set}, {{0, length}}});
     return 0;
 }
 
 int64_t tm_count_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, int64_t first,
-    int64_t base_offset, int64_t append_ns, const int64_t *slots, const tm_ledger *ledger, const tm_caps *caps) {
-    for (int64_t i = first; i < columns->events; i++) {
+    int64_t last, int64_t base_offset, int64_t append_ns, const int64_t *slots, const uint8_t *others, int64_t length,
+    const tm_ledger *ledger, const tm_caps *caps) {
+    for (int64_t i = first; i < last; i++) {
         use event;
         if (verdicts && verdicts[i] != ACCEPTED) continue;
         if (!use_of(data, columns, i, base_offset, append_ns, slots, ledger, &event)) continue;
         if (event.source || event.cost <= 0 || caps->common[event.feature] < 0) continue;
         const tm_cap *rules;
         if ((caps->state->need = prepare(caps, ledger, &event, &rules))) return i;
-        count_event(caps, ledger, rules, &event, data, property_set_of(data, columns, properties_of(data, columns, i)));
+        span own = property_set_of(data, columns, properties_of(data, columns, i));
+        count_event(caps, ledger, rules, &event, &(described){{data, others}, {own, {0, length}}});
     }
-    return columns->events;
+    return last;
 }
 
-int64_t tm_refund_caps(const tm_caps *caps, const tm_ledger *ledger, const uint8_t *asked, const uint8_t *set, int64_t length,
-    int64_t stored_ns, int64_t offset) {
+int64_t tm_refund_caps(const tm_caps *caps, const tm_ledger *ledger, const uint8_t *asked, const uint8_t *set,
+    int64_t length, int64_t stored_ns, int64_t offset) {
     tm_cap_request request;
     memcpy(&request, asked, sizeof request);
     use event = {offset, request.now_ns, request.time, request.account, request.feature, request.cost, 0, 0, false};
     const tm_cap *rule;
     int64_t need = prepare(caps, ledger, &event, &rule);
     for (int64_t shape = 0; !need && rule->shape; shape = rule->shape, rule++) {
-        match found = match_of(caps, rule, set, (span){0, length});
+        match found = match_of(caps, rule, &(described){{set}, {{0, length}}});
         if (rule->shape == shape || !found.applies) continue;
         tm_count *count = find_count(caps, event.account, (uint32_t)rule->shape, found.value);
         if (!is_running(ledger, rule, &event, count) || stored_ns < count->tally.since_ns) continue;
@@ -386,8 +415,8 @@ int64_t tm_refund_caps(const tm_caps *caps, const tm_ledger *ledger, const uint8
     return need;
 }
 
-void tm_read_cap(const tm_caps *caps, const tm_ledger *ledger, int64_t rule, uint64_t account, int64_t feature, int64_t now,
-    int64_t *found) {
+void tm_read_cap(const tm_caps *caps, const tm_ledger *ledger, int64_t rule, uint64_t account, int64_t feature,
+    int64_t now, int64_t *found) {
     use event = {.append_ns = now, .account = account, .feature = feature};
     const tm_cap *own = &caps->rules[rule];
     const tm_count *count = find_count(caps, account, (uint32_t)own->shape, (cap_text){TEXT_SHARED, NULL, 0});

@@ -1037,12 +1037,12 @@ typedef struct {
 
 /* ---------------------------------------------------------------- caps */
 
-#define TENTATIVE INT64_MAX                  /* the offset of what is counted only while a payload is judged */
-#define CAP_SLACK_NS (300ll * 1000000000)    /* an event counts in a window that began so long after the event's time */
-#define CAP_VALUE_BYTES_MAX ((int64_t)1024)  /* of any property */
-#define TEXT_SHARED 0xFFFFFFFDu              /* the count of a whole account, or of its events without the dimension */
-#define TEXT_VALUES 0xFFFFFFFEu              /* how many values have a count */
-#define TEXT_ASSIGNED 0xFFFFFFFFu            /* no count, but an account's rules: see `tm_assign_caps` */
+#define TENTATIVE INT64_MAX                 /* the offset of what is counted only while a payload is judged */
+#define CAP_SLACK_NS (300ll * 1000000000)   /* an event counts in a window that began so long after the event's time */
+#define CAP_VALUE_BYTES_MAX ((int64_t)1024) /* of any property */
+#define TEXT_SHARED 0xFFFFFFFDu             /* the count of a whole account, or of its events without the dimension */
+#define TEXT_VALUES 0xFFFFFFFEu             /* how many values have a count */
+#define TEXT_ASSIGNED 0xFFFFFFFFu           /* no count, but an account's rules: see `tm_assign_caps` */
 
 enum { WINDOW_CLOCK, WINDOW_DAY, WINDOW_WEEK, WINDOW_MONTH, WINDOW_FIRST_USE };
 enum { CAPS_NEED_RULES = 1, CAPS_NEED_ROOM = 2, CAPS_REFUSED = 3 };
@@ -1075,7 +1075,8 @@ typedef struct {
     uint64_t account;
     tm_tally tally;
     uint32_t shape;
-    uint32_t text; /* where the dimension's value lies in `texts`, after two bytes with its length; or from TEXT_SHARED on */
+    uint32_t
+        text; /* where the dimension's value lies in `texts`, after two bytes with its length; or from TEXT_SHARED on */
 } tm_count;
 
 typedef struct {
@@ -1120,7 +1121,8 @@ typedef struct {
     tm_crossing *crossings;
     int64_t crossings_room;
     tm_cap_state *state;
-    const int64_t *common; /* by feature, the first rule of accounts without plans and caps of their own; -1: nobody has a cap */
+    const int64_t
+        *common; /* by feature, the first rule of accounts without plans and caps of their own; -1: nobody has a cap */
     const tm_cap *rules;
     const tm_price *amounts;
     const uint8_t *rule_texts;
@@ -1145,9 +1147,11 @@ typedef struct {
  * Return 0, CAPS_REFUSED, or what is needed first. */
 TM_DIRECT int64_t tm_judge_caps(
     const tm_caps *caps, const tm_ledger *ledger, const uint8_t *asked, const uint8_t *set, int64_t length);
-/* Count the accepted events of a payload from `first` on. Return the event to go on with, once `state->need` is served. */
+/* Count the accepted events [first, last) of a payload. The property set `others` stands in for properties that an event lacks.
+ * Return the event to go on with, once `state->need` is served. */
 TM_LONG int64_t tm_count_events(const uint8_t *data, const tm_columns *columns, const uint8_t *verdicts, int64_t first,
-    int64_t base_offset, int64_t append_ns, const int64_t *slots, const tm_ledger *ledger, const tm_caps *caps);
+    int64_t last, int64_t base_offset, int64_t append_ns, const int64_t *slots, const uint8_t *others, int64_t length,
+    const tm_ledger *ledger, const tm_caps *caps);
 /* Take a voided event out of the running counts that have it. Return 0, or what is needed first. */
 TM_QUICK int64_t tm_refund_caps(const tm_caps *caps, const tm_ledger *ledger, const uint8_t *asked, const uint8_t *set,
     int64_t length, int64_t stored_ns, int64_t offset);

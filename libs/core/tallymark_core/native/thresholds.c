@@ -74,11 +74,14 @@ void record_feature_alert(const tm_fold *fold, const tm_cell *cell, const uint8_
     fold->alerts[fold->counters->alerts++] = (tm_alert){
         .account = cell->account,
         .metric = cell->metric,
-        .threshold = label ? POSTING_CAP : percent ? POSTING_PERCENT : POSTING_BELOW,
+        .threshold = label     ? POSTING_CAP
+                     : percent ? POSTING_PERCENT
+                               : POSTING_BELOW,
         .period = {number_under(data, set, "from_ns"), number_under(data, set, "to_ns")},
         .value = to_total(number_under(data, set, "used")),
         .first_multiple = to_total(percent ? percent : number_under(data, set, "below")),
-        .last_multiple = {(uint64_t)number_under(data, set, "included"), label ? label : number_under(data, set, "left")},
+        .last_multiple = {(uint64_t)number_under(data, set, "included"),
+            label ? label : number_under(data, set, "left")},
         .offset = at.offset,
         .append_ns = at.append_ns,
     };

@@ -66,6 +66,7 @@ class CapStateDocuments(msgspec.Struct, frozen=True):
 
 
 async def _answer(context: ApiContext, call: Call, found: Sequence[CapState]) -> Answer:
+    found = found if Right.READ in call.grants.rights else []
     decimals = await decimals_by_feature(
         context, {one.feature for one in found if covers_feature(call.grants, one.feature)}
     )
@@ -125,7 +126,7 @@ _CHANGING = Permit(
     lambda call: [grants_metric(call.document.feature)],
     for_customers=True,
 )
-_WHO = "Needs the right `credit`, or a customer token that may set caps."
+_WHO = "Needs the right `credit`, or a customer token that may set caps. Without the right `read`, the response lists no caps."
 ROUTES = [
     Route(
         "GET",

@@ -230,8 +230,14 @@ class SubscriptionCalls:
             raise InvalidRequestError(
                 f"the account's billing months are in {billings[-1].zone.name}: set its billing day to change the time zone"
             )
-        if change is None or (billings and call.first_month != "new"):
+        if change is None or (
+            billings and (call.first_month != "new" or change.from_ns != next_microsecond(now_ns))
+        ):
             return None
+        if isinstance(call.when, int) and change.from_ns > next_microsecond(now_ns):
+            raise InvalidRequestError(
+                "the account has no billing day, which a subscription in the future can't set: set the billing day first"
+            )
         zone = billings[-1].zone if billings else zone
         day = (dt.date(1970, 1, 1) + dt.timedelta(days=date_of(change.from_ns, zone) // DAY_NS)).day
         since_ns = now_ns if billings else change.from_ns if change.from_ns <= now_ns else None

@@ -132,7 +132,6 @@ class Phase(msgspec.Struct, frozen=True, array_like=True, gc=False):
     prorated: dict[
         int, _Word
     ] = {}  # by the uid of a feature, the amount of the month in which the phase starts
-    keeps_usage: bool = False  # as in `PlanGrant`; a scheduled phase doesn't
     is_migration: bool = False  # other changes leave its version scheduled
 
 

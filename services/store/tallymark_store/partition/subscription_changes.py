@@ -261,9 +261,7 @@ class Schedule:
                 if prorates or (previous.prorated and not restarts)
                 else {}
             )
-            previous = replace(
-                phase, number=number, prorated=prorated, keeps_usage=phase.start_ns <= self._now_ns
-            )
+            previous = replace(phase, number=number, prorated=prorated)
             phases.append(previous)
         return TimelineChange(self._account, group, from_ns, phases)
 

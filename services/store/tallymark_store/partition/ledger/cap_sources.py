@@ -139,10 +139,10 @@ def _of_plans(
         for phase in phases_from(timeline, now_ns)[:1]:
             if phase.plan and phase.start_ns <= now_ns:
                 plan = subscriptions.plans[phase.plan, phase.version]
-                if (
-                    allowance := phase.overrides.get(record.uid) or plan.allowances.get(record.uid)
-                ) is not None:
-                    (of_add_ons if plan.record.plan.kind == "add_on" else of_base).append(allowance)
+                allowances = plan.allowances.get(record.uid), phase.overrides.get(record.uid)
+                (of_add_ons if plan.record.plan.kind == "add_on" else of_base).extend(
+                    one for one in allowances if one is not None
+                )
     if not of_base and record.plan is not None:
         of_base.append(record.plan.allowance)
     for allowance in (*of_base, *of_add_ons):

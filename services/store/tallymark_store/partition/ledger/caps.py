@@ -181,26 +181,41 @@ class Caps:
     # ------------------------------------------------------------ records
 
     def count(
-        self, data: Bytes, columns: Ints, slots: Ints, verdicts: Bytes | None, offset: int, append_ns: int
+        self,
+        data: Bytes,
+        columns: Ints,
+        slots: Ints,
+        verdicts: Bytes | None,
+        offset: int,
+        append_ns: int,
+        settled: Iterable[tuple[int, int, bytes]],
     ) -> None:
-        """Count the accepted events of a record, before they draw on grants."""
+        """Count the accepted events of a record, before they draw on grants.
+
+        `settled` has ranges of events, in order, each with the properties that stand in for those which its events lack.
+        """
         if append_ns < self._assigned_ns:
             self._forget_rules()
         done, state = 0, self.counts.state
-        while (
-            done := core.count_events(
-                data,
-                columns,
-                verdicts,
-                done,
-                offset,
-                append_ns,
-                slots,
-                self._tables.native,
-                self.counts.native,
-            )
-        ) < columns.item(C_EVENTS):
-            self._serve(state[CapState.NEED], offset, append_ns)
+        ranges = [one for first, end, properties in settled for one in ((first, b""), (end, properties))]
+        for end, others in (*ranges, (columns.item(C_EVENTS), b"")):
+            while (
+                done := core.count_events(
+                    data,
+                    columns,
+                    verdicts,
+                    done,
+                    end,
+                    offset,
+                    append_ns,
+                    slots,
+                    others,
+                    len(others),
+                    self._tables.native,
+                    self.counts.native,
+                )
+            ) < end:
+                self._serve(state[CapState.NEED], offset, append_ns)
         if state[CapState.CROSSINGS]:
             self._post_crossings(offset, append_ns)
 

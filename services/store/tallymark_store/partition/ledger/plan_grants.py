@@ -68,7 +68,7 @@ class PlanGrant(NamedTuple):
     every: int  # as in GRANT
     starts_ns: int
     expires_ns: int
-    keeps_usage: bool  # whether its first window begins with the usage of what it replaces
+    earlier: list[Period]  # the terms of the group's earlier grants with the same window length
     steps: list[tuple[int, Phase, Included]]  # each from an instant on
 
     def step_at(self, time_ns: int) -> tuple[int, Phase, Included]:
@@ -137,10 +137,9 @@ def grants_of_group(group: str, timeline: Timeline, plans: Plans, uid: int) -> l
                     _CODES[included.every] + EVERY_ADD_ON * is_add_on,
                     [(phase.start_ns, phase, included)],
                 )
+                earlier = [Period(one.starts_ns, one.expires_ns) for one in found if one.every == every]
                 found.append(
-                    PlanGrant(
-                        -2 - phase.number, group, every, phase.start_ns, TIME_END_NS, phase.keeps_usage, steps
-                    )
+                    PlanGrant(-2 - phase.number, group, every, phase.start_ns, TIME_END_NS, earlier, steps)
                 )
         last = included
     return found

@@ -76,6 +76,11 @@ def replay(
     return _Replayer(ledger, account, place, gives_up=gives_up).run(measured, now_ns, sealed_ns)
 
 
+def kept_usage(ledger: Ledger, account: int, place: int, key: int) -> int:
+    """Return the usage with which the first window of a plan grant begins. The grant has started."""
+    return _Replayer(ledger, account, place, gives_up=True).kept_usage(key)
+
+
 class _Replayer:
     def __init__(self, ledger: Ledger, account: int, place: int, *, gives_up: bool) -> None:
         self._ledger, self._account, self._place = ledger, account, place
@@ -102,19 +107,8 @@ class _Replayer:
         self._unmeasured: list[Period] = []
 
     def run(self, measured: Sequence[UsageRow], now_ns: int, sealed_ns: int) -> Replay:
-        """Replay the rows, one interval after the other."""
-        rows = _netted([*self._stored, *measured, *self._earlier_events()])
-        for source in {row.source for row in rows} - self._spans.keys():
-            self._spans[source] = self._terms.load_spans(source)
-        month, first = Period(0, 0), 0
-        while first < len(rows):
-            time_ns = rows[first].start_ns
-            month = month if time_ns < month.end_ns else self._terms.month_at(time_ns)
-            interval, end = self._terms.interval_at(time_ns, month), first
-            while end < len(rows) and rows[end].start_ns < interval.end_ns:
-                end += 1
-            self._replay_interval(rows[first:end], interval, month)
-            first = end
+        """Replay the rows, and return what changes."""
+        self._replay(measured)
         unmeasured = None
         if spans := self._unmeasured:
             unmeasured = Period(min(one.start_ns for one in spans), max(one.end_ns for one in spans))
@@ -133,6 +127,27 @@ class _Replayer:
             is_final=unmeasured is None,
         )
         return Replay(recount, unmeasured)
+
+    def kept_usage(self, key: int) -> int:
+        """Replay the rows, and return `Counter.kept` of a plan grant's first window."""
+        self._replay(())
+        source = next(one for one in self._terms.sources if one.offset == key)
+        return self._terms.counter(source, source.starts_ns).kept
+
+    def _replay(self, measured: Sequence[UsageRow]) -> None:
+        """Replay the rows, one interval after the other."""
+        rows = _netted([*self._stored, *measured, *self._earlier_events()])
+        for source in {row.source for row in rows} - self._spans.keys():
+            self._spans[source] = self._terms.load_spans(source)
+        month, first = Period(0, 0), 0
+        while first < len(rows):
+            time_ns = rows[first].start_ns
+            month = month if time_ns < month.end_ns else self._terms.month_at(time_ns)
+            interval, end = self._terms.interval_at(time_ns, month), first
+            while end < len(rows) and rows[end].start_ns < interval.end_ns:
+                end += 1
+            self._replay_interval(rows[first:end], interval, month)
+            first = end
 
     def _earlier_events(self) -> list[UsageRow]:
         """Return a row that stands for the events from before the feature to which a new grant has made the feature apply."""
@@ -211,6 +226,10 @@ class _Replayer:
         terms = self._terms
         time_ns = max(min(now_ns, source.at(now_ns).expires_ns - 1), source.starts_ns)
         if source.offset == DEFAULT and source.at(now_ns).amount == NOTHING:
+            return None
+        if (
+            source.plan is not None and now_ns < source.starts_ns
+        ):  # the usage that it will keep isn't known yet
             return None
         present = terms.counter(source, time_ns)
         past = next((one for one in source.counters if one.end_ns == present.start_ns), None)

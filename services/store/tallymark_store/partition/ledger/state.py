@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import takewhile
 
@@ -61,6 +61,7 @@ from tallymark_store.partition.ledger.openings import Openings
 from tallymark_store.partition.ledger.plan_grants import PlanGrant, features_of, grants_of, grants_of_group
 from tallymark_store.partition.ledger.plan_rows import PlanRows, same_rows
 from tallymark_store.partition.ledger.postings import PRODUCER, Postings
+from tallymark_store.partition.ledger.replay import kept_usage
 from tallymark_store.partition.ledger.reservations import Held, Reservations
 from tallymark_store.partition.ledger.subscriptions import Subscriptions, phases_from
 from tallymark_store.partition.ledger.tables import HARD, Rows, Tables, number_of
@@ -349,14 +350,29 @@ class Ledger:
             map(self.tables.grant, self.tables.chain(account, place)), self.windows(account, place), now_ns
         )
 
-    def windows(self, account: int, place: int) -> GrantWindows:
-        """Return the windows of an account's grants of a feature."""
+    def windows(self, account: int, place: int, kept: Callable[[int], int] | None = None) -> GrantWindows:
+        """Return the windows of an account's grants of a feature. `kept` replaces that of `AccountPlans`."""
         plans = None
         if self.subscriptions.of(account):
             plans = AccountPlans(
-                lambda key: self.plan_grants(account, place)[key], partial(self.notes.carried, account, place)
+                lambda key: self.plan_grants(account, place)[key],
+                partial(self.notes.carried, account, place),
+                kept
+                or (
+                    lambda key: (
+                        kept_usage(self, account, place, key) if self._has_usage(account, place) else 0
+                    )
+                ),
             )
         return GrantWindows(self.features[place], self.billings.months_of(account), plans)
+
+    def _has_usage(self, account: int, place: int) -> bool:
+        """Return whether a recount of an account, which has some row of the feature, may find usage."""
+        beginning, first = (
+            self.versions.beginnings.get(place),
+            core.first_grant(self.tables.native, account, place),
+        )
+        return beginning is not None and (beginning.has_opening or bool(self.tables.annexes[first]["usage"]))
 
     def plan_grants(self, account: int, place: int) -> dict[int, PlanGrant]:
         """Return by key the grants of a feature that follow from an account's subscriptions."""
@@ -476,11 +492,16 @@ class Ledger:
                 stays = self._give_back(voided, cost, amended, base_offset, append_ns, is_exact=is_exact)
                 if stays:
                     kept[voided.amended] = stays
+        found = (
+            self.grant_events(data, columns, slots, verdicts, append_ns, adds=gives_back)
+            if has_grants
+            else None
+        )
         if draws and self.caps is not None:
-            self.caps.count(data, columns, slots, verdicts, base_offset, append_ns)
+            settled = self._settled(data, columns, found) if found is not None and self.reservations else ()
+            self.caps.count(data, columns, slots, verdicts, base_offset, append_ns, settled)
         done = 0
-        if has_grants:
-            found = self.grant_events(data, columns, slots, verdicts, append_ns, adds=gives_back)
+        if found is not None:
             first = 0
             while first < len(found.events):
                 event = int(found.events[first])
@@ -500,6 +521,19 @@ class Ledger:
             self._draw(
                 data, columns, slots, verdicts, kept, done, int(columns[C_EVENTS]), base_offset, append_ns
             )
+
+    def _settled(self, data: Bytes, columns: Ints, found: GrantEvents) -> Iterator[tuple[int, int, bytes]]:
+        """Yield the ranges of a payload's events that settle a reservation with properties, each with these properties."""
+        first = -1
+        for at in np.flatnonzero(found.pattern_of < 0).tolist():
+            position, place = int(found.events[at]), int(found.places[at])
+            event = read_event(data, columns, position)
+            properties = parse_properties(event.properties)
+            if first >= 0 and (ended := ended_by(properties)):
+                key = key_of(event.account, self.features[place].uid, ended).tobytes()
+                if (held := self.reservations.of(event.account, place).get(key)) and held.properties:
+                    yield first, position, held.properties
+            first = position if "used" in properties else -1
 
     def take_change(self, change: LedgerChange, offset: int, append_ns: int) -> None:
         """Take the LEDGER record at an offset."""
@@ -664,15 +698,12 @@ class Ledger:
     ) -> None:
         """Change an account's plan grants of a feature. A recount is due unless only their terms change, from now on."""
         account, tables = change.account, self.tables
-        had_rows = core.first_grant(tables.native, account, place) >= 0
         PlanRows(tables, self.notes, account, place, offset).follow(
             old, new, change.from_ns, GrantWindows(self.features[place])
         )
-        beginning = self.versions.beginnings.get(place)
-        if beginning is not None and (change.from_ns < append_ns or (had_rows and not same_rows(old, new))):
-            first = core.first_grant(tables.native, account, place)
-            if change.from_ns < append_ns or beginning.has_opening or tables.annexes[first]["usage"]:
-                self._make_stale(first, offset)
+        is_backdated = change.from_ns < append_ns and place in self.versions.beginnings
+        if is_backdated or (not same_rows(old, new) and self._has_usage(account, place)):
+            self._make_stale(core.first_grant(tables.native, account, place), offset)
         self._review([account], place, offset, append_ns)
 
     def _note_windows(self, rows: Iterable[int], from_ns: int, offset: int) -> None:
@@ -750,7 +781,13 @@ class Ledger:
         """Begin the window of a grant that contains a record's append time; with books the last one, if the grant has expired."""
         grant = self.tables.grant(row)
         account, place = int(grant["account"]), int(grant["feature"])
-        windows = self.windows(account, place)
+
+        def kept(_: int) -> int:  # a record's meaning mustn't depend on the replay, so the leader recounts
+            if self._has_usage(account, place):
+                self._make_stale(core.first_grant(self.tables.native, account, place), offset)
+            return 0
+
+        windows = self.windows(account, place, kept)
         renewed = windows.renewed if self.features[place].books is None else windows.latest
         PlanRows(self.tables, self.notes, account, place, offset).write(
             row, windows, renewed(grant, append_ns)

@@ -206,15 +206,15 @@ class AccountTerms:
         counters = source.counters
         while True:
             last = counters[-1] if counters and plan.rolls_over else None
-            period = self._period_at(
-                source, (last.end_ns if last else plan.starts_ns) if plan.rolls_over else time_ns
+            period = self._windows.plan_window(
+                plan, (last.end_ns if last else plan.starts_ns) if plan.rolls_over else time_ns
             )
             made = Counter(max(period.start_ns, plan.starts_ns), period.end_ns)
             if last is not None:
                 made.carried = self._windows.carried_from(
                     plan, Period(last.start_ns, last.end_ns), last.carried, last.used
                 )
-            if plan.keeps_usage and period.start_ns < plan.starts_ns:
+            if period.start_ns < plan.starts_ns:
                 made.used = made.kept = self._replaced_use(plan, period.start_ns)
             counters.append(made)
             if time_ns < made.end_ns:
@@ -227,7 +227,9 @@ class AccountTerms:
             for one in self.sources
             if one.plan is not None and one.plan.group == plan.group and one.starts_ns < plan.starts_ns
         ]
-        if replaces_default(plan.every):
+        if self._windows.every_of({"every": plan.every}) not in {"day", "month"}:
+            replaced = [one for one in replaced if one.every == plan.every]
+        elif replaces_default(plan.every):
             replaced += [one for one in self.in_force(plan.starts_ns - 1) if one.offset == DEFAULT]
         return sum(
             one.used - one.kept for source in replaced for one in source.counters if one.start_ns >= since_ns

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from tallymark_protocol.arithmetic import int128
@@ -21,7 +22,7 @@ from tallymark_protocol.definitions.features import (
 )
 from tallymark_protocol.model import Every, PeriodType
 from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths, Base
-from tallymark_protocol.periods.boundaries import ALL_TIME, Period, period_of, window_of
+from tallymark_protocol.periods.boundaries import ALL_TIME, Period, day_of, period_of, window_of
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.partition.ledger.plan_grants import PlanGrant
 from tallymark_store.partition.ledger.tables import Row, number_of
@@ -46,6 +47,7 @@ class AccountPlans(NamedTuple):
 
     grant: Callable[[int], PlanGrant]
     carried: Callable[[int], Carried]  # into the window that the grant's row has
+    kept: Callable[[int], int]  # the usage with which the grant's first window begins
 
 
 class Window(NamedTuple):
@@ -111,7 +113,7 @@ class GrantWindows:
         self._zone = record.zone
         self._has_books = record.books is not None
         self._months = months if self._has_books else NO_BILLINGS
-        self._plan_months = months
+        self._own_months = months
 
     def default_window(self, time_ns: int) -> Period:
         """Return the default allowance's window that has an instant, for accounts without a billing day."""
@@ -135,12 +137,34 @@ class GrantWindows:
             if every is None:
                 return Period(starts_ns, TIME_END_NS)
             base = partial(window_of, starts_ns, every, zone=self._zone)
-            if grant["every"] & EVERY_PLAN and every != "year":  # as the bill does, before a billing day
-                base = partial(period_of, period_type=_PERIODS[every], billing_cycle_day=1, zone=self._zone)
-        months = self._plan_months if grant["every"] & EVERY_PLAN else self._months
         if every == "month":
-            return months.month_at(time_ns, base)
-        return months.day_at(time_ns, base) if every == "day" else base(time_ns)
+            return self._months.month_at(time_ns, base)
+        return self._months.day_at(time_ns, base) if every == "day" else base(time_ns)
+
+    def plan_window(self, plan: PlanGrant, time_ns: int) -> Period:
+        """Return a plan grant's window that has an instant. The first window may have begun before the grant.
+
+        Days and months are the account's. A year, and the single window of a one-time allowance, go on after a gap in the subscription.
+        """
+        every, months = self.every_of({"every": plan.every}), self._own_months
+        if every in {"day", "month"}:
+            base = partial(period_of, period_type=_PERIODS[every], billing_cycle_day=1, zone=self._zone)
+            return months.month_at(time_ns, base) if every == "month" else months.day_at(time_ns, base)
+        terms = [*plan.earlier, Period(plan.starts_ns, plan.expires_ns)]
+        first_ns = terms[0].start_ns
+        if every is None:
+            return Period(first_ns, TIME_END_NS)
+        for before, term in pairwise(terms):
+            if term.start_ns >= self._year_at(first_ns, before.end_ns - 1).end_ns:
+                first_ns = term.start_ns
+        return self._year_at(first_ns, time_ns)
+
+    def _year_at(self, first_ns: int, time_ns: int) -> Period:
+        """Return the year that has an instant, of years that begin at an instant and then at 00:00 on its anniversaries."""
+        billing = self._own_months.billing_at(first_ns)
+        zone = self._zone if billing is None else billing.zone
+        year = window_of(day_of(first_ns, zone).start_ns, "year", time_ns, zone)
+        return Period(max(year.start_ns, first_ns), year.end_ns)
 
     def is_running(self, grant: Row, now_ns: int) -> bool:
         """Return whether a grant's row has the window of an instant."""
@@ -206,10 +230,11 @@ class GrantWindows:
                 else None
             )
             carried = self.carried_from(plan, known.period, carried, known.used) if has_begun else ()
-            period = self.window_at(grant, end_ns)
+            period = self.plan_window(plan, end_ns)
             if not plan.rolls_over and period.end_ns <= now_ns:  # only the last two windows matter
-                period = self.window_at(grant, self.window_at(grant, now_ns).start_ns - 1)
-            known = Window(Period(max(period.start_ns, end_ns), period.end_ns), 0)
+                period = self.plan_window(plan, self.plan_window(plan, now_ns).start_ns - 1)
+            kept = self._plans.kept(key) if period.start_ns < plan.starts_ns else 0
+            known = Window(Period(max(period.start_ns, end_ns), period.end_ns), 0, kept)
         amount = plan.amount_at(now_ns, known.period.start_ns, carried)
         return Windows(
             known._replace(amount=amount, plan=plan_state(plan, carried, now_ns)),
