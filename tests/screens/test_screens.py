@@ -424,7 +424,7 @@ async def test_an_accounts_plan_is_shown_by_its_own_month(node):
             "day 17, Pacific/Auckland",
             "-16 623 500 123",
             "-16 41 41 0",
-            "take 987 0 123",
+            "take the limit 987 0 123",
             "80%, 0 left",
         ):
             assert words in text
