@@ -385,13 +385,13 @@ async def test_a_sender_says_what_it_has_not_reported(tmp_path):
         await client.ingest([Event("cus_1", "gb", 100, hour_ns)])
         await until(lambda found: found.behind.accounts == 2)
         assert "12,001.25 to be reported" in await page.click("Senders")
-        assert account.sums() == {("cus_1", hour_ns): 2.5}
+        assert account.sums() == {("cus_1", hour_ns): 250}
         await client.senders.set_customers({SCRIPT: "cus_2"})
         await page.click("gb")
         await page.click("Resume")
         await until(lambda found: not found.behind.accounts)
         assert "nothing" in await page.click("Senders")
-        assert account.sums() == {("cus_1", hour_ns): 3.5, ("cus_2", hour_ns): 12_000.25}
+        assert account.sums() == {("cus_1", hour_ns): 350, ("cus_2", hour_ns): 1_200_025}
         assert KEY not in await page.run("document.documentElement.outerHTML")
         assert page.errors == []
 
