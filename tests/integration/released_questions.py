@@ -53,6 +53,9 @@ def questions(first: dt.datetime, hours: int) -> Iterator[tuple[Any, ...]]:
     if hasattr(tallymark, "Bill"):
         for account in ACCOUNTS:
             yield "bills", account, "", whole[0], months[1] + 24 * 3_600 * 10**9
+    if hasattr(tallymark, "Plan"):
+        yield "terms", 12, "ai", 0, 0
+        yield "bills", 12, "", whole[0], months[1]
     yield "metrics", 0, "", 0, 0
 
 
@@ -97,6 +100,9 @@ async def ask(client: AsyncClient, kind: str, account: int, code: str, start: in
             ]
             async for bill in client.bills(Period(start, end), account=account)
         ]
+    if kind == "terms":
+        plans = [[s.plan, s.quantity, s.next and s.next.plan] for s in await client.subscriptions(account)]
+        return [plans, [[c.cap.code, c.cap.amount, c.source] for c in await client.caps.list(account, code)]]
     if kind == "voided":
         found_voided = client.list_voided(account, code)
         return sorted([[v.event.value, v.event.timestamp_ns, v.reason] async for v in found_voided])

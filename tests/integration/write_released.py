@@ -130,6 +130,25 @@ async def sell(client: AsyncClient) -> None:
     assert (await client.take(9, "jobs", 1_200)).over == 200
 
 
+async def subscribe(client: AsyncClient) -> None:
+    """Put an account on a plan with rollover and a cap, and schedule its downgrade. Windows end long after any test."""
+    from tallymark import Allowance, Cap, Draw, Feature, Plan, Rollover
+
+    await client.metrics.create(MetricSchema(code="tokens", agg_type=AggType.SUM))
+    await client.features.create(Feature("ai", [Draw("tokens")]))
+    pro = Allowance(500, limit="soft", rollover=Rollover(max=700, months=2), caps=[Cap("daily", 900, "day")])
+    await client.plans.create(Plan("pro", {"ai": pro}))
+    await client.plans.create(Plan("basic", {"ai": Allowance(50)}))
+    await client.subscribe(12, "pro", when=FIRST, quantity=2)
+    await client.subscribe(12, "basic", when="2126-01-01T00:00:00Z")
+    await client.caps.set(12, "ai", Cap("member", 40, "week", per="member"))
+    sent = [
+        Event(12, "tokens", value, FIRST + dt.timedelta(days=day)) for value, day in ((300, 1), (800, 32))
+    ]
+    assert (await client.ingest(sent)).ok
+    assert await client.take(12, "tokens", 30, properties={"member": "ann"})
+
+
 async def put_right(client: AsyncClient, name: str, account: int) -> None:
     """Void a day of everybody's peaks, amend an account's seconds, and adjust a sealed total."""
     day = (FIRST + dt.timedelta(days=account), FIRST + dt.timedelta(days=account + 3))
@@ -231,6 +250,8 @@ async def main(name: str) -> None:
                     await correct(client)
                 if how is signal.SIGTERM and hasattr(client, "refusals"):
                     await sell(client)
+                if how is signal.SIGTERM and hasattr(client, "plans"):
+                    await subscribe(client)
                 if how is signal.SIGTERM and hasattr(client, "corrections"):
                     await change_accounts(client)
                 if how is signal.SIGTERM and name.endswith("-erased"):

@@ -91,6 +91,7 @@ type SubscribeRequest struct {
 	AfterTrial     AfterTrial           `json:"after_trial,omitempty"` // empty: AfterTrialEnd
 	EndsAt         time.Time            `json:"-"`                     // zero: never
 	Version        int                  `json:"version,omitempty"`     // 0: a subscriber's own version, and otherwise the current one
+	BillingDay     int                  `json:"billing_day,omitempty"` // for a first subscription or a new month; 0: the day on which it starts
 	TimeZone       string               `json:"time_zone,omitempty"`   // for an account without a billing day; empty: UTC
 	Source         string               `json:"source,omitempty"`      // a label for the system that manages the subscription
 	IdempotencyKey string               `json:"-"`                     // as in VoidRequest

@@ -223,8 +223,8 @@ export class Client {
 
   // Plans and subscriptions
 
-  async subscribe(account, plan, { quantity, overrides, when, firstMonth, trialDays, trialEndsAt, afterTrial, endsAt, version, timeZone, source, ...options } = {}) {
-    const terms = { quantity, overrides, when, firstMonth, trialDays, trialEndsAt, afterTrial, endsAt, version, timeZone, source };
+  async subscribe(account, plan, { quantity, overrides, when, firstMonth, trialDays, trialEndsAt, afterTrial, endsAt, version, billingDay, timeZone, source, ...options } = {}) {
+    const terms = { quantity, overrides, when, firstMonth, trialDays, trialEndsAt, afterTrial, endsAt, version, billingDay, timeZone, source };
     return this.#write("/v1/subscriptions", { document: { account: accountText(account), plan, ...terms } }, options);
   }
 

@@ -270,6 +270,8 @@ export interface SubscribeOptions extends WriteOptions {
   endsAt?: Instant | undefined;
   /** Default: a subscriber's own version, and otherwise the current version. */
   version?: number | undefined;
+  /** The billing day that a first subscription or a new month sets. Default: the day on which it starts. */
+  billingDay?: number | undefined;
   /** The time zone of the billing months of an account that has no billing day. Default: UTC. */
   timeZone?: string | undefined;
   /** A label for the system that manages the subscription. */

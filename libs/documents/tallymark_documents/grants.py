@@ -8,6 +8,7 @@ from tallymark import GrantState
 from tallymark_documents import values
 from tallymark_protocol.model import Every, Limit
 from tallymark_protocol.periods.instants import rfc3339, to_ns
+from tallymark_protocol.values.identifiers import text_of_event_id
 
 
 class GrantDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -29,7 +30,7 @@ class GrantDocument(msgspec.Struct, frozen=True, kw_only=True):
 def grant_document(grant: GrantState, decimals: int | None) -> GrantDocument:
     """Return a grant with its amounts in units."""
     return GrantDocument(
-        id=None if grant.id is None else str(grant.id),
+        id=None if grant.id is None else text_of_event_id(grant.id),
         amount=values.shown_amount(grant.amount, decimals),
         left=values.shown_amount(grant.left, decimals),
         used=values.shown(grant.used, decimals),

@@ -346,3 +346,16 @@ async def test_counts_survive_a_restart(site, has_checkpoint):
 async def test_invalid_caps_are_refused_before_they_are_sent(cap, said):
     with pytest.raises(InvalidRequestError, match=said):
         await AsyncClient("localhost:1").caps.set("acme", "api", cap)
+
+
+async def test_an_entitlement_is_not_allowed_while_a_cap_on_the_whole_account_is_full(site):
+    await site.define(DAILY, MEMBER)
+    assert await site.take(10, member="ann")
+    assert await site.client.entitlement("acme", "api")  # other members have room
+    await site.client.ingest([Event("acme", "calls", 40)])
+    found = await site.client.entitlement("acme", "api")
+    assert (found.allowed, found.left) == (False, 950)
+    await site.define(Cap("budget", 0, "month", counts="overage"))
+    assert await site.client.entitlement("acme", "api")
+    assert await site.take(950)
+    assert not (await site.client.entitlements("acme"))["api"]

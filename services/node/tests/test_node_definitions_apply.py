@@ -111,7 +111,7 @@ async def test_a_changed_plan_is_a_version_and_what_is_used_stays(run, client):
     await run("init")
     await run("apply --yes")
     await client.subscribe("acme", "pro")
-    await run("send acme calls --take")
+    await run("send acme calls 1 --take")
     edit("50_000", "80_000")
     edit("[80, 100]", "[90]")
     shown = await run("apply --yes")

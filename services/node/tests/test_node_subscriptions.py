@@ -380,3 +380,14 @@ def test_invalid_subscriptions_are_refused(client, acme, plan, options, said):
 def test_a_feature_of_a_plan_stays(client):
     with pytest.raises(InvalidRequestError, match="a plan includes the feature"):
         client.features.delete("sso")
+
+
+def test_a_first_subscription_sets_the_billing_day_that_it_names(client, acme):
+    day = 3 if NOW.day > 14 else 20
+    client.subscribe(acme, "starter", billing_day=day)
+    assert client.accounts.billing(acme).day == day
+    assert [line.plan for line in client.bill(acme).plans] == ["starter"]
+    client.subscribe(acme, "pro", billing_day=day)
+    with pytest.raises(InvalidRequestError, match="set the account's billing day instead"):
+        client.subscribe(acme, "team", billing_day=day + 1)
+    assert plans_of(client.subscriptions(acme)) == [("pro", "active", None)]

@@ -36,7 +36,7 @@ class Entitlement(msgspec.Struct, frozen=True, kw_only=True):
     a single window.
     """
 
-    allowed: bool  # whether the account may use the feature now
+    allowed: bool  # whether the grants, and the caps on the whole account, have room now
     left: int | None  # the remaining amount; None if unlimited
     used: int  # the amount used from the active grants in their current windows
     held: int  # the amount held by reservations; not included in `left`
@@ -120,8 +120,9 @@ def entitlement_of(found: EntitlementResult) -> Entitlement:
     maxima = [one.overage_max for one in in_force]
     most = None if UNLIMITED in maxima else sum(maxima)
     has_room = left is None or most is None or sum(filter(None, parts)) + max(most - overage, 0) > found.held
+    is_capped = "usage" in found.full_caps or ("overage" in found.full_caps and left == 0)
     return Entitlement(
-        allowed=bool(in_force) and has_room,
+        allowed=bool(in_force) and has_room and not is_capped,
         left=left,
         used=sum(int128.from_bytes(one.used) for one in in_force),
         held=found.held,

@@ -41,6 +41,7 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
         after_trial: AfterTrial = "end",
         ends_at: Instant | None = None,
         version: int | None = None,
+        billing_day: int | None = None,
         time_zone: str | None = None,
         source: str | None = None,
         timeout: float | None = None,
@@ -64,6 +65,7 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
             after_trial: "end" returns the account to its former plan. "continue" keeps it on this plan.
             ends_at: when the subscription ends; None means never.
             version: the plan's version. None keeps a subscriber's version, and gives others the current one.
+            billing_day: the billing day that a first subscription or `first_month="new"` sets; None means the day on which it starts.
             time_zone: the IANA time zone of the billing months of an account that has no billing day; None means UTC.
             source: a label for the system that manages the subscription. None keeps it if the plan stays.
             timeout: in seconds, including retries.
@@ -88,6 +90,7 @@ class AsyncSubscriptionCalls(AsyncQueryCalls):
             None if ends_at is None else instant_of_argument(ends_at),
             time_zone,
             source,
+            billing_day,
         )
         found = await self._change_subscription(account, call, timeout)
         if found.subject is None:

@@ -39,6 +39,7 @@ class EntitlementResult(Message, frozen=True):
     now_ns: int
     partition: int
     held: int = 0  # by reservations
+    full_caps: list[str] = []  # `Cap.counts` of the caps on the whole account that have no room
 
 
 class FeatureCreate(Message, frozen=True, tag="feature_create"):

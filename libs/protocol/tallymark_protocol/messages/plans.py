@@ -81,6 +81,7 @@ class Subscribe(Message, frozen=True, tag="subscribe"):
     ends_ns: int | None = None
     zone: str | None = None  # for an account without a billing day
     source: str | None = None  # None: it stays if the plan does
+    billing_day: int | None = None  # where the call sets one; None: the day on which it takes effect
     order: CallOrder = CallOrder()
 
 

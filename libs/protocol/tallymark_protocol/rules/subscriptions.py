@@ -9,6 +9,7 @@ from tallymark_protocol.definitions.plans import check_allowances, check_name
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import Subscribe, SubscriptionChange, SubscriptionWithdraw
 
+_DAYS_MAX: Final = 31
 _LATEST_NS: Final = 7_258_118_400 * 10**9  # the year 2200
 
 
@@ -25,6 +26,8 @@ def check_change(call: SubscriptionChange) -> None:
         check_name(call.source, "source")
     if call.quantity is not None and not 1 <= call.quantity <= limits.SUBSCRIPTION_QUANTITY_MAX:
         raise InvalidRequestError(f"quantity must be 1 to {limits.SUBSCRIPTION_QUANTITY_MAX:,}")
+    if call.billing_day is not None and not 1 <= call.billing_day <= _DAYS_MAX:
+        raise InvalidRequestError(f"billing_day must be 1 to {_DAYS_MAX}")
     check_allowances(call.overrides or {})
     if call.first_month == "new" and call.when not in {None, "now"}:
         raise InvalidRequestError("a new month begins now: omit `when`, or choose another first_month")

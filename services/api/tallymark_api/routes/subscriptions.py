@@ -57,6 +57,10 @@ class SubscribeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, 
     version: Annotated[
         int | None, Meta(description="Default: a subscriber's version, or the current one.")
     ] = None
+    billing_day: Annotated[
+        int | None,
+        Meta(description="For a first subscription, or a new month. Default: the day on which it starts."),
+    ] = None
     time_zone: Annotated[
         str | None, Meta(description="For an account without a billing day. Default: UTC.")
     ] = None

@@ -63,8 +63,6 @@ async function subscribeForm(account, features) {
         `The change takes effect ${values.when ? whenInWords(values) : mayWait ? "now, or at the month's end if it is a downgrade" : "now"}.`].join(" "),
       notes: [
         ...allowanceChanges(old?.allowances, { ...plan.features, ...request.overrides ?? staying?.overrides }),
-        ...Object.entries(request.overrides ?? {}).flatMap(([code, { caps = [] }]) => (plan.features[code]?.caps ?? []).filter((cap) => !caps.some((one) => one.code === cap.code))
-          .map((cap) => `The exception for ${code} lacks the plan's cap ${cap.code}, so that cap won't hold. To keep the cap, add it to the exception.`)),
         `For the month of the change, the account gets ${wordsOf(FIRST_MONTH, values.first_month)}.`,
         request.trial_days && `After a trial of ${many(request.trial_days, "day")}, it will ${wordsOf(AFTER_TRIAL, values.after_trial)}.`,
         values.ends && `The subscription ends on ${values.ends}.`,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from tallymark import AsyncClient
+from tallymark import AsyncClient, Billing
 from tallymark_api.stripe.directory import Directory, no_account
 from tallymark_api.stripe.objects import Subscription
 from tallymark_api.stripe.records import Mismatch
@@ -89,10 +89,15 @@ class Customers:
         raise no_account("no account has this customer, and none of its checkouts has a client_reference_id")
 
     async def _apply(self, account: int, changes: Changes) -> None:
-        # The billing day comes first, or a first subscription would set another. Cancellations come last: a new plan
-        # replaces the old plan of its group without a gap, which would lose the rollover.
+        # A first billing day is set together with the subscription, or the first paid bill would begin on the default
+        # plan. Cancellations come last: a new plan replaces the old plan of its group without a gap, which would lose the rollover.
+        first_day = None
         if changes.cycle is not None:
-            await self._set_cycle(account, changes.cycle)
+            billing = await self._client.accounts.billing(account)
+            if billing is None and changes.subscribe:
+                first_day = changes.cycle.day
+            else:
+                await self._set_cycle(account, billing, changes.cycle)
         for plan, terms in changes.subscribe.items():
             self._check_owner()
             await self._client.subscribe(
@@ -103,15 +108,15 @@ class Customers:
                 trial_ends_at=terms.trial_ends_at,
                 after_trial="continue" if terms.trial_ends_at else "end",
                 ends_at=terms.ends_at,
+                billing_day=first_day,
                 source=SOURCE,
             )
         for plan in changes.cancel:
             self._check_owner()
             await self._client.cancel(account, plan, when="now")
 
-    async def _set_cycle(self, account: int, cycle: Cycle) -> None:
+    async def _set_cycle(self, account: int, billing: Billing | None, cycle: Cycle) -> None:
         """Set the billing day. If Stripe has begun a period during the account's month, a new month begins now."""
-        billing = await self._client.accounts.billing(account)
         restarts = billing is not None and cycle.began_at >= billing.period.start.replace(microsecond=0)
         self._check_owner()
         since = from_ns(self._now_ns()).date() if restarts else None

@@ -71,7 +71,7 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
             *([("reserved", shown(found.held))] if found.held else []),
             *([("overage", shown(found.overage))] if found.overage else []),
             *([("maximum overage", shown(found.max_overage))] if found.limit == "soft" else []),
-            ("resets", "never" if resets_ns is None else output.moment(resets_ns)),
+            ("resets", "not scheduled" if resets_ns is None else output.moment(resets_ns)),
         ]
     )
     if grants:
@@ -87,7 +87,7 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
         ]
         if found.left:
             rest = found.left + found.held - sum(one.left or 0 for one in grants)
-            rows += [("the default allowance", "", shown(rest), "", "")] if rest > 0 else []
+            rows += [("plans or the default allowance", "", shown(rest), "", "")] if rest > 0 else []
         output.table(("grant", "amount", "left", "since", "until"), rows)
     show_caps(caps, by_feature)
     show_refusals(refusals, decimals)
@@ -139,7 +139,7 @@ async def _show_all(options: Options, account: int | str) -> None:
                 for amount in (one.left, one.used, one.overage)
             ),
             one.limit,
-            "never" if one.resets_at is None else output.moment(to_ns(one.resets_at)),
+            "not scheduled" if one.resets_at is None else output.moment(to_ns(one.resets_at)),
         )
         for code, one in sorted(found.items())
     ]

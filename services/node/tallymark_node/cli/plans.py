@@ -348,7 +348,12 @@ async def migrate(
     if options.as_json:
         output.document(msgspec.to_builtins(migration_document(found, decimals)))
     elif is_run:
-        output.line(f"migrated {many(found.accounts, 'account')} to version {found.version}")
+        later = (
+            f"; the change is scheduled for {count:,} of them"
+            if (count := sum(found.scheduled.values()))
+            else ""
+        )
+        output.line(f"migrated {many(found.accounts, 'account')} to version {found.version}{later}")
 
 
 def _show_preview(found: Migration, decimals: Mapping[str, int | None]) -> None:

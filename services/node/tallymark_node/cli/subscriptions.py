@@ -87,6 +87,12 @@ def subscriptions() -> None:
     help="The plan's version. [default: a subscriber's own, or the current one]",
 )
 @click.option(
+    "--billing-day",
+    type=int,
+    metavar="DAY",
+    help="Billing day that a first subscription or a new month sets. [default: the day on which it starts]",
+)
+@click.option(
     "--zone",
     "time_zone",
     metavar="ZONE",

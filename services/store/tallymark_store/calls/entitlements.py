@@ -63,7 +63,7 @@ from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import BILLS, PLANS
 from tallymark_store.partition.cap_changes import cap_change
 from tallymark_store.partition.ledger.balances import Balance, balances_in_force
-from tallymark_store.partition.ledger.cap_states import cap_states
+from tallymark_store.partition.ledger.cap_states import cap_states, full_caps
 from tallymark_store.partition.ledger.months import billed_months, months_of_account, months_with_usage
 from tallymark_store.partition.named_records import named
 from tallymark_store.partition.partition import Partition
@@ -325,6 +325,7 @@ class EntitlementCalls:
             now_ns,
             partition.partition,
             held,
+            full_caps(ledger, account, place, now_ns),
         )
 
     async def _place_of(self, partition: Partition, code: str) -> int:

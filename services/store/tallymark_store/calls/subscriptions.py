@@ -233,13 +233,18 @@ class SubscriptionCalls:
         if change is None or (
             billings and (call.first_month != "new" or change.from_ns != next_microsecond(now_ns))
         ):
+            if call.billing_day is not None and (not billings or call.billing_day != billings[-1].day):
+                raise InvalidRequestError(
+                    "billing_day goes with an account's first subscription, or with a change that starts a new month: "
+                    "set the account's billing day instead"
+                )
             return None
         if isinstance(call.when, int) and change.from_ns > next_microsecond(now_ns):
             raise InvalidRequestError(
                 "the account has no billing day, which a subscription in the future can't set: set the billing day first"
             )
         zone = billings[-1].zone if billings else zone
-        day = (dt.date(1970, 1, 1) + dt.timedelta(days=date_of(change.from_ns, zone) // DAY_NS)).day
+        first_date = dt.date(1970, 1, 1) + dt.timedelta(days=date_of(change.from_ns, zone) // DAY_NS)
         since_ns = now_ns if billings else change.from_ns if change.from_ns <= now_ns else None
         sealing_ns = self._store.control_records.sealing_ns(partition)
         try:
@@ -247,7 +252,7 @@ class SubscriptionCalls:
                 partition,
                 self._reads,
                 call.account_id,
-                day,
+                call.billing_day or first_date.day,
                 zone,
                 since_ns=since_ns,
                 now_ns=now_ns,
@@ -317,7 +322,8 @@ def _check_backdated(partition: Partition, change: TimelineChange, plans: Plans,
     closed = last_closed(partition.fold, account, ledger.billings.months_of(account))
     if closed is not None and change.from_ns < closed.end_ns:
         raise InvalidRequestError(
-            f"the account's bills are closed until {rfc3339(closed.end_ns)}: a subscription can't change earlier"
+            f"the account's bills are closed until {rfc3339(closed.end_ns)}: a subscription can't change earlier. "
+            "Closing a month covers every account, also one that had no usage then"
         )
     phases = [
         *change.phases,

@@ -234,6 +234,11 @@ def _senders(document: FileDocument, present: Present, final: Definitions) -> It
                 ("senders", label),
                 f"a sender's accounts can't change: first run `tallymark senders delete {found}`",
             )
+        if new.target[0] == "stripe" and old.in_units != new.in_units:
+            raise EntryError(
+                ("senders", label),
+                "a sender's in_units can't change: report to a meter with another event_name",
+            )
         if old.report_time != new.report_time:
             yield Change(
                 "update", "senders", label, new, [f"report_time: {old.report_time} -> {new.report_time}"]

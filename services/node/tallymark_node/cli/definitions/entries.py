@@ -53,6 +53,9 @@ class SenderEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     name: Annotated[str, Meta(description="Tells apart senders that are otherwise equal.")] = ""
     accounts: Annotated[list[str | int], _ACCOUNTS] = []
     report_time: ReportTime = "end"
+    in_units: Annotated[bool, Meta(description="Report decimal values to Stripe, not stored integers.")] = (
+        False
+    )
     secret_env: Annotated[str, _VARIABLE] | None = None
 
     @property
@@ -114,6 +117,7 @@ def sender_entry(sender: Sender, secret_env: str | None) -> SenderEntry:
         event_name="" if sender.event_name == sender.metric_code else sender.event_name,
         name=sender.name,
         accounts=[*sender.accounts],
+        in_units=sender.in_units and sender.kind == "stripe",
         secret_env=secret_env,
         **words,
     )

@@ -130,6 +130,7 @@ async def make(client: AsyncClient, change: Change, secrets: Mapping[str, str]) 
                 name=sender.name,
                 account_ids=map(values.account, sender.accounts),
                 report_time=sender.report_time,
+                in_units=sender.in_units,
             )
         case WebhookEntry() as webhook:
             await client.webhooks.create(

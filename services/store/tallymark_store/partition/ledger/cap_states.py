@@ -33,6 +33,24 @@ def cap_states(ledger: Ledger, call: CapList, place: int, now_ns: int) -> list[C
     ]
 
 
+def full_caps(ledger: Ledger, account: int, place: int, now_ns: int) -> list[str]:
+    """Return what the caps without room count ("usage", "overage"), of those that hold for all of an account's events."""
+    caps = ledger.caps
+    if caps is None or place not in caps.places:
+        return []
+    ledger.move_to(now_ns)
+    held = [one for one in caps.held_by(account, place, now_ns) if not one.cap.per and not one.cap.where]
+    has_reservations = ledger.count_reservations(account, place, now_ns)
+    found = {
+        one.cap.counts
+        for one in held
+        if one.cap.amount is not None and caps.read(account, place, one, now_ns)[0] >= one.cap.amount
+    }
+    if has_reservations:
+        caps.end_judging()
+    return sorted(found)
+
+
 class _Reading:
     """An account's own count of a cap, and the running counts of its values with their rows."""
 
