@@ -110,6 +110,7 @@ def test_codes_and_reasons_never_move():
         38: "FEATURE_EXISTS",
         39: "ID_USED",
         40: "CHANGED",
+        41: "PLAN_EXISTS",
         48: "OVERLOADED",
         49: "DISK_FULL",
         50: "NOT_LEADER",

@@ -69,7 +69,7 @@ static void write_count(const tm_caps *caps, int64_t offset, tm_count *count, tm
 static bool has_room_for(const tm_caps *caps, int64_t counts) {
     const tm_cap_state *state = caps->state;
     return state->counts + counts <= caps->counts_room && state->changes + counts <= caps->changes_room &&
-           state->text_bytes + counts * (2 + CAP_VALUE_BYTES_MAX) <= caps->texts_room && !is_full(&caps->index);
+           state->text_bytes + counts * (2 + PROPERTY_VALUE_BYTES_MAX) <= caps->texts_room && !is_full(&caps->index);
 }
 
 void tm_take_back_counts(const tm_caps *caps, int64_t offset) {

@@ -1037,12 +1037,11 @@ typedef struct {
 
 /* ---------------------------------------------------------------- caps */
 
-#define TENTATIVE INT64_MAX                 /* the offset of what is counted only while a payload is judged */
-#define CAP_SLACK_NS (300ll * 1000000000)   /* an event counts in a window that began so long after the event's time */
-#define CAP_VALUE_BYTES_MAX ((int64_t)1024) /* of any property */
-#define TEXT_SHARED 0xFFFFFFFDu             /* the count of a whole account, or of its events without the dimension */
-#define TEXT_VALUES 0xFFFFFFFEu             /* how many values have a count */
-#define TEXT_ASSIGNED 0xFFFFFFFFu           /* no count, but an account's rules: see `tm_assign_caps` */
+#define TENTATIVE INT64_MAX               /* the offset of what is counted only while a payload is judged */
+#define CAP_SLACK_NS (300ll * 1000000000) /* an event counts in a window that began so long after the event's time */
+#define TEXT_SHARED 0xFFFFFFFDu           /* the count of a whole account, or of its events without the dimension */
+#define TEXT_VALUES 0xFFFFFFFEu           /* how many values have a count */
+#define TEXT_ASSIGNED 0xFFFFFFFFu         /* no count, but an account's rules: see `tm_assign_caps` */
 
 enum { WINDOW_CLOCK, WINDOW_DAY, WINDOW_WEEK, WINDOW_MONTH, WINDOW_FIRST_USE };
 enum { CAPS_NEED_RULES = 1, CAPS_NEED_ROOM = 2, CAPS_REFUSED = 3 };

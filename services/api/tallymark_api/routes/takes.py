@@ -156,7 +156,7 @@ async def reserve(context: ApiContext, call: Call) -> Answer:
                 left=left,
                 expires_at=None,
                 cap=error.cap,
-                message=error.message if error.cap else "",
+                message=error.message if error.cap else "the account has too little left for it",
                 retry_after=error.retry_after,
             ),
         )

@@ -40,6 +40,8 @@ def named(names: AccountNames, records: Sequence[R]) -> list[R]:
 def named_alerts(judged: JudgedState, alerts: Sequence[AlertRecord]) -> list[AlertRecord]:
     """Return alerts with the names of their accounts, and with the caps that they are about."""
     labels = judged.ledger.account_caps.labels
+    if not labels:
+        return named(judged.names, alerts)
     return [
         msgspec.structs.replace(alert, cap=label.cap, cap_value=label.value, cap_label=0)
         if (label := labels.get(alert.cap_label))

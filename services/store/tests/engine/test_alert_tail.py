@@ -40,7 +40,8 @@ class Records:
         self.fold = self.alerts = self
         self.count = count
         self.positions = AlertPositions()
-        self.judged = SimpleNamespace(names=AccountNames())
+        ledger = SimpleNamespace(account_caps=SimpleNamespace(labels={}))
+        self.judged = SimpleNamespace(names=AccountNames(), ledger=ledger)
         self.looked = 0
         self.may_alert = False
 
