@@ -75,6 +75,7 @@ REQUESTS = [
     ("POST /v1/levels", "", {"account": "acme", "metric": "seats", "value": 5}),
     ("POST /v1/levels", "", {"account": "acme", "metric": "seats", "value": 3}),
     ("POST /v1/take", "", {"account": "acme", "metric": "gb", "value": 5}),
+    ("POST /v1/shares", "", {"account": "acme", "metric": "gb", "id": "share", "wanted": 1000}),
     ("POST /v1/reservations", "", {"account": "acme", "feature": "plan", "id": "job", "amount": 7}),
     (
         "POST /v1/reservations/settle",
@@ -165,7 +166,16 @@ STATE = [
     "/v1/grants?account=acme&feature=plan",
     "/v1/caps?account=acme",
 ]
-OF_THE_MOMENT = {"as_of", "checked_at", "behind", "last_error", "created_at", "resets_at"}
+OF_THE_MOMENT = {
+    "as_of",
+    "checked_at",
+    "behind",
+    "last_error",
+    "created_at",
+    "resets_at",
+    "now",
+    "usable_seconds",
+}
 
 
 def lasting(document):

@@ -283,6 +283,13 @@ RULES = {
         lambda c: c.accounts.set_billing("acme", day=1, time_zone="Nowhere"),
     ),
     "POST /v1/take": Rule("i", "am", "", {"account": "acme", "metric": "gb"}, lambda c: c.take("acme", "gb")),
+    "POST /v1/shares": Rule(
+        "i",
+        "am",
+        "",
+        {"account": "acme", "metric": "gb", "id": "share", "wanted": 1},
+        lambda c: c._share("acme", "gb", "share", 1),
+    ),
     "POST /v1/reservations": Rule(
         "i", "am", "", OF_PLAN | {"amount": 1}, lambda c: c.hold("acme", "plan", 1, id="1")
     ),

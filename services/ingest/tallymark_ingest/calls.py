@@ -34,6 +34,7 @@ from tallymark_ingest.operations.early_backfills import answer_early, is_of_earl
 from tallymark_ingest.operations.runner import Runner
 from tallymark_ingest.passed_changes import entry_for
 from tallymark_ingest.plan_admin import PlanAdmin
+from tallymark_ingest.share_calls import ShareCalls
 from tallymark_ingest.single_changes import SingleChanges
 from tallymark_ingest.subscription_calls import SubscriptionCalls
 from tallymark_ingest.withdrawals import withdraw
@@ -103,6 +104,7 @@ from tallymark_protocol.messages import (
     QueryTop,
     QueryTotals,
     RefusalsResult,
+    ShareGet,
     SourcesKnown,
     StoreBills,
     StoreCaps,
@@ -220,6 +222,14 @@ class GatewayCalls:
             coordinator, clock, self.runner, self._loads, self._accounts.names_of
         )
         self.moved_credits = MovedCredits(self._joins, self.runner.connected)
+        self._shares = ShareCalls(
+            clock,
+            config.partition_count,
+            self._admin,
+            self._features,
+            self._ask_leader,
+            self.runner.connected,
+        )
         self._single_changes = SingleChanges(
             clock,
             rng,
@@ -246,6 +256,8 @@ class GatewayCalls:
             return await self._accounts.answer(call)
         if isinstance(call, LevelSet):
             return await self._single_changes.set_level(call, self._core.metrics_revision)
+        if isinstance(call, ShareGet):
+            return await self._shares.answer(call, self._grants(connection))
         if isinstance(call, EventFind | EventVoid):
             voided = await self._single_changes.void(call, self.actor_of(connection))
             if voided.is_new:

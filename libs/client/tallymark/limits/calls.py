@@ -44,7 +44,14 @@ from tallymark_protocol.definitions.features import (
 )
 from tallymark_protocol.errors import InvalidRequestError, OutcomeUnknownError
 from tallymark_protocol.messages import Entitlement as EntitlementCall
-from tallymark_protocol.messages import EntitlementResult, QueryBills, RefusalList, RefusalsResult
+from tallymark_protocol.messages import (
+    EntitlementResult,
+    QueryBills,
+    RefusalList,
+    RefusalsResult,
+    Share,
+    ShareGet,
+)
 from tallymark_protocol.model import DeliveryMode, Event, EventId, Every, Limit
 from tallymark_protocol.periods.instants import Instant, rfc3339
 from tallymark_protocol.periods.zones import TIME_END_NS
@@ -343,6 +350,22 @@ class AsyncLimitCalls(AsyncQueryCalls):
         name = name_of(id)
         event = end_event(account, feature, f"{name}/held", id=self._rng.getrandbits(128))
         granted(await self.ingest(event, timeout=timeout), feature)
+
+    async def _share(
+        self,
+        account: Account,
+        metric_code: str,
+        name: str,
+        wanted: int,
+        *,
+        covered: list[str] | None = None,
+        timeout: float | None = None,
+    ) -> Share:
+        """Reserve a share under the id `name`. The server chooses its size, and `release` gives it back."""
+        number = await self.account_number(account, timeout=timeout, registers=True)
+        asked = ShareGet(number, metric_code, name_of(name), wanted, covered)
+        found: Share = await self._call_new(asked, Share, timeout)
+        return found
 
     @overload
     async def entitlement(

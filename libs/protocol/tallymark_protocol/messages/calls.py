@@ -82,6 +82,7 @@ Call = (
     | features.FeatureDelete
     | features.FeatureList
     | features.Entitlement
+    | features.ShareGet
     | plans.PlanCall
     | plans.SubscriptionCall
     | plans.StoreSubscriptions

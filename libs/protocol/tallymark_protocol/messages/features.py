@@ -88,3 +88,27 @@ class Entitlement(Message, frozen=True, tag="entitlement"):
 
     account_id: int
     feature: str
+
+
+class ShareGet(Message, frozen=True, tag="share_get"):
+    """Reserve a part of what an account has left, from which the caller answers takes itself (ADR 39). The answer is a Share."""
+
+    account_id: int
+    metric_code: str
+    id: str  # of the reservation
+    wanted: int  # in the metric's values; for a COUNT metric in events
+    covered: list[str] | None = None  # the only metrics of the key for which a node asks; None: all
+
+
+class Share(Message, frozen=True):
+    """The answer to ShareGet."""
+
+    granted: int  # as `wanted`; 0: nothing is reserved, and the server decides each take
+    feature: str  # "": the metric draws on none
+    left: int | None  # of the feature, besides the share; None: unlimited
+    over: int
+    resets_ns: int | None
+    usable_ns: int  # from when the call was sent
+    now_ns: int
+    count_only: bool  # whether each event takes 1 of `granted`, whatever its value
+    rate: int = 1  # how much of the feature is reserved for each 1 of `granted`

@@ -112,6 +112,7 @@ from tallymark_protocol.messages import (
     SenderSettle,
     SeparateRequest,
     SettleRequest,
+    ShareGet,
     Subscribe,
     SubscriberCount,
     SubscriberList,
@@ -198,6 +199,7 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     BillingGet: frozenset({Right.READ, Right.CREDIT}),
     BillingSet: frozenset({Right.CREDIT}),
     BillingMonths: frozenset({Right.READ}),
+    ShareGet: frozenset({Right.INGEST}),
     TakeWithdraw: frozenset({Right.INGEST}),  # and those to store its events
     QueryTotals: frozenset({Right.READ}),
     QueryRealtime: frozenset({Right.READ}),
@@ -587,7 +589,7 @@ def _check_accounts(grants: Grants, call: Call) -> None:
                 raise NotAllowedError("the key is bound to other accounts")
         case QueryTotals() | QueryRealtime() | QueryEvents() | Entitlement() | CapList() | CapSet():
             check_accounts(grants, [call.account_id])
-        case FeatureMonths() | RefusalList() | BillingGet() | BillingSet() | LevelSet():
+        case FeatureMonths() | RefusalList() | BillingGet() | BillingSet() | LevelSet() | ShareGet():
             check_accounts(grants, [call.account_id])
         case (
             Subscribe()
@@ -638,7 +640,7 @@ def _check_metrics(grants: Grants, call: Call) -> None:
             if call.metric_code is None:
                 raise NotAllowedError("the key is bound to metrics: name one of them")
             check_metrics(grants, [call.metric_code])
-        case LevelSet():
+        case LevelSet() | ShareGet():
             check_metrics(grants, [call.metric_code])
         case QueryBills():
             check_metrics(grants, [*(call.metrics or ()), *map(grants_metric, call.features or ())])

@@ -100,7 +100,7 @@ async def take(context: ApiContext, call: Call) -> Answer:
     """Store an event if enough is left for it."""
     wanted: TakingEvent = call.document
     account = values.account(wanted.account)
-    value, decimals = await _value(context, wanted.metric, wanted.value)
+    value, decimals = await stored_value(context, wanted.metric, wanted.value)
     found = await context.client.take(
         account,
         wanted.metric,
@@ -177,14 +177,14 @@ async def settle(context: ApiContext, call: Call) -> Answer:
     if not wanted.used:  # a settlement with nothing would refuse usage that is reported later
         await context.client.release(account, wanted.feature, wanted.id, timeout=limits.CALL_SECONDS)
         return Answer(204)
-    used = {metric: (await _value(context, metric, value))[0] for metric, value in wanted.used.items()}
+    used = {metric: (await stored_value(context, metric, value))[0] for metric, value in wanted.used.items()}
     await context.client.settle(
         account, wanted.feature, wanted.id, used, properties=wanted.properties, timeout=limits.CALL_SECONDS
     )
     return Answer(204)
 
 
-async def _value(context: ApiContext, metric: str, given: Any) -> tuple[int, int | None]:
+async def stored_value(context: ApiContext, metric: str, given: Any) -> tuple[int, int | None]:
     """Return an event's value as the log has it, and the metric's decimals."""
     schema = await context.metrics.lookup(metric)
     if schema is None:
@@ -198,7 +198,8 @@ def _number(given: Any, decimals: int | None) -> int:
     return values.number_of(given, decimals)
 
 
-def _account(call: Call) -> list[int | str]:
+def account_of(call: Call) -> list[int | str]:
+    """Return the account that a request's document names."""
     return [values.account(call.document.account)]
 
 
@@ -209,7 +210,7 @@ ROUTES = [
         "Store an event if enough is left",
         take,
         {200: TakeAnswer},
-        Permit((Right.INGEST,), _account, lambda call: [call.document.metric]),
+        Permit((Right.INGEST,), account_of, lambda call: [call.document.metric]),
         body=TakingEvent,
         finishes=True,
         repeats=Repeats.BY_IDS,
@@ -221,7 +222,7 @@ ROUTES = [
         "Reserve an amount",
         reserve,
         {200: ReservationAnswer},
-        Permit((Right.INGEST,), _account, lambda call: [grants_metric(call.document.feature)]),
+        Permit((Right.INGEST,), account_of, lambda call: [grants_metric(call.document.feature)]),
         body=NewReservation,
         finishes=True,
         repeats=Repeats.BY_IDS,
@@ -235,7 +236,7 @@ ROUTES = [
         {204: None},
         Permit(
             (Right.INGEST,),
-            _account,
+            account_of,
             lambda call: [grants_metric(call.document.feature), *call.document.used],
         ),
         body=Settlement,

@@ -1,0 +1,97 @@
+"""`/v1/shares`: reserve a part of what an account has left, from which a client answers takes itself."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta
+
+from tallymark_api import limits
+from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Repeats, Route
+from tallymark_api.routes.takes import account_of, stored_value
+from tallymark_documents import values
+from tallymark_documents.usage import Account
+from tallymark_protocol.periods.instants import SECOND_NS, rfc3339
+from tallymark_protocol.rules.access import Right
+
+
+class NewShare(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """How much of a metric a client expects to take in the next seconds."""
+
+    account: Account
+    metric: str
+    id: Annotated[str, Meta(description="The id of the reservation. A retry reserves nothing more.")]
+    wanted: Annotated[
+        Any,
+        Meta(
+            description="In units of the metric; for a COUNT metric, in events.",
+            extra_json_schema={"type": ["number", "string"]},
+        ),
+    ]
+
+
+class ShareAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """What the client may take without asking."""
+
+    granted: Annotated[
+        str, Meta(description="As `wanted`. 0: nothing is reserved, and `/v1/take` decides each take.")
+    ]
+    feature: Annotated[str | None, Meta(description="Null: the metric doesn't draw on a feature.")]
+    left: Annotated[
+        str | None, Meta(description="The amount of the feature left besides the share. Null: unlimited.")
+    ]
+    over: Annotated[str, Meta(description="The account's overage in the current window.")]
+    resets_at: Annotated[str | None, Meta(description="When an allowance next resets; null: never.")]
+    usable_seconds: Annotated[
+        float, Meta(description="For how long the answer holds, from when the request was sent.")
+    ]
+    now: Annotated[str, Meta(description="The server's time, by which the client times the share's events.")]
+    count_only: Annotated[bool, Meta(description="Whether each event takes 1, whatever its value.")]
+    rate: Annotated[int, Meta(description="The amount of the feature reserved for each unit of `granted`.")]
+
+
+async def share(context: ApiContext, call: Call) -> Answer:
+    """Reserve a share."""
+    asked: NewShare = call.document
+    wanted, decimals = await stored_value(context, asked.metric, asked.wanted)
+    covered = call.grants.metrics
+    found = await context.client._share(
+        values.account(asked.account),
+        asked.metric,
+        asked.id,
+        wanted,
+        covered=None if covered is None else sorted(covered),
+        timeout=limits.CALL_SECONDS,
+    )
+    return Answer(
+        200,
+        ShareAnswer(
+            granted=values.shown(found.granted, decimals) if found.granted else "0",
+            feature=found.feature or None,
+            left=values.shown_amount(found.left, decimals),
+            over=values.shown(found.over, decimals),
+            resets_at=None if found.resets_ns is None else rfc3339(found.resets_ns),
+            usable_seconds=found.usable_ns / SECOND_NS,
+            now=rfc3339(found.now_ns),
+            count_only=found.count_only,
+            rate=found.rate,
+        ),
+    )
+
+
+ROUTES = [
+    Route(
+        "POST",
+        "/v1/shares",
+        "Reserve a share for local takes",
+        share,
+        {200: ShareAnswer},
+        Permit((Right.INGEST,), account_of, lambda call: [call.document.metric]),
+        body=NewShare,
+        finishes=True,
+        repeats=Repeats.BY_IDS,
+        description="The server chooses the size. Store the events that you take from the share with `/v1/events`, then release "
+        "the share with `/v1/reservations/settle`.",
+    ),
+]

@@ -1,0 +1,113 @@
+"""The shares that a server grants."""
+
+import datetime as dt
+
+import pytest
+
+from tallymark import (
+    AggType,
+    Allowance,
+    AsyncClient,
+    Cap,
+    Client,
+    DimensionFilter,
+    Draw,
+    Feature,
+    MetricSchema,
+    NotAllowedError,
+    Plan,
+)
+
+pytestmark = pytest.mark.ci
+
+
+@pytest.fixture(scope="module")
+def client(server):
+    """Return a client of a server on which `calls` and `tokens` draw on `credits`, of which each account has 8,000."""
+    with Client(server) as found:
+        found.metrics.create(MetricSchema(code="calls"))
+        found.metrics.create(MetricSchema(code="free"))
+        found.metrics.create(
+            MetricSchema(code="tokens", agg_type=AggType.SUM, filters=[DimensionFilter(key="model")])
+        )
+        tokens = Draw("tokens", by="model", rates={"large": 10}, otherwise=2)
+        found.features.create(Feature("credits", [Draw("calls"), tokens], Allowance(8_000)))
+        yield found
+
+
+@pytest.fixture
+def share(client, api):
+    """Return a function that asks for a share."""
+
+    def ask(account, metric="calls", wanted=10**6, name="first", status=200):
+        found = api(
+            "POST", "/v1/shares", {"account": account, "metric": metric, "id": name, "wanted": wanted}
+        )
+        assert found[0] == status, found
+        return found[1]
+
+    return ask
+
+
+def test_a_share_is_an_eighth_at_the_highest_rate(client, share):
+    """Or what is wanted, if that is less."""
+    found = share("eighth", "tokens")
+    assert [found[key] for key in ("granted", "left", "feature", "rate")] == ["100", "7000", "credits", 10]
+    assert (found["count_only"], found["over"]) == (False, "0")
+    found = share("eighth", wanted=3, name="second")
+    assert (found["granted"], found["left"], found["count_only"]) == ("3", "6997", True)
+    client.release("eighth", "credits", "first")
+    assert client.entitlement("eighth", "credits").held == 3
+
+
+def test_a_repeated_request_gets_the_same_share(client, share):
+    """Also when too little is left for another one, and for no longer than the first answer said."""
+    first = share("repeat")
+    assert client.take("repeat", "tokens", 3_490)
+    again = share("repeat")
+    assert (first["granted"], again["granted"], again["left"]) == ("1000", "1000", "20")
+    assert again["usable_seconds"] < first["usable_seconds"] <= 10
+    assert client.entitlement("repeat", "credits").held == 1_000
+    share("repeat", wanted=5, status=409)
+
+
+def test_a_released_share_is_not_granted_again(client, share):
+    """Nothing would be reserved for it."""
+    share("ended")
+    client.release("ended", "credits", "first")
+    share("ended", status=409)
+
+
+def test_the_server_decides_near_the_limit_with_caps_and_without_a_feature(client, share):
+    """Nothing is reserved then."""
+    assert client.take("near", "tokens", 3_970)
+    client.caps.set("capped", "credits", Cap("daily", 5_000, "day"))
+    answers = [share("near"), share("capped"), share("near", "free")]
+    assert [(one["granted"], one["left"]) for one in answers] == [("0", "60"), ("0", "8000"), ("0", "0")]
+    assert [client.entitlement(name, "credits").held for name in ("near", "capped")] == [0, 0]
+    share("near", "missing", status=404)
+    share("near", wanted=0, status=400)
+
+
+def test_a_share_ends_before_an_expiry_and_a_change_of_plan(client, share):
+    """The account may have less from then on."""
+    soon = client.entitlement("expiring", "credits").as_of + dt.timedelta(seconds=8)
+    client.grant("expiring", "credits", 10**6, expires_at=soon)
+    for code, amount in (("large", 10**6), ("small", 10)):
+        client.plans.create(Plan(code, {"credits": Allowance(amount)}))
+    client.subscribe("leaving", "large")
+    client.subscribe("leaving", "small", when=soon)
+    for account in ("expiring", "leaving"):
+        found = share(account)
+        ends = dt.datetime.fromisoformat(found["now"]) + dt.timedelta(seconds=found["usable_seconds"])
+        assert abs(ends - soon) < dt.timedelta(milliseconds=1)
+
+
+async def test_a_key_for_some_metrics_needs_the_right_to_reserve(client, server, api):
+    """Else it couldn't release its share."""
+    secret = client.keys.create("narrow", "ingest", metric_codes=["calls"]).secret
+    body = {"account": "narrow", "metric": "calls", "id": "first", "wanted": 1}
+    assert api("POST", "/v1/shares", body, headers={"Authorization": f"Bearer {secret}"})[0] == 403
+    async with AsyncClient(server, key=secret) as narrow:
+        with pytest.raises(NotAllowedError, match=r"tallymark\.grants\.FEATURE"):
+            await narrow._share("narrow", "calls", "first", 1)
