@@ -10,11 +10,13 @@ Use `AsyncClient` in asyncio code, and `Client`, which has the same methods, in 
 # Each subpackage imports only from the subpackages listed below it:
 #
 #     blocking/      the blocking client, derived from the asynchronous one
+#     asgi.py        middleware that meters the requests of a web application
 #     client.py      the asynchronous client: construction, connecting and closing
 #     history/       stored events: bills, explanations, corrections, statements and backfills
 #     limits/        subscriptions, grants, takes, reservations and entitlements
 #     cluster/       administration: metrics, features, loads, keys, webhooks and so on
 #     reading/       queries for usage, events and alerts
+#     tracking/      events that are queued, and stored in the background
 #     events/        the ingest path, from a call to its receipt
 #     connections/   gateways, credentials, account names, and the base class of all calls
 #     answers/       the result types that calls return
@@ -76,6 +78,8 @@ from tallymark.history.named_corrections import AsyncCorrections
 from tallymark.history.statements import Statement
 from tallymark.limits.reservations import AsyncReservation
 from tallymark.reading.alerts import AlertSubscription, AsyncAlerts
+from tallymark.tracking.batches import RefusedEvent
+from tallymark.tracking.queues import OutboxFullError
 from tallymark_protocol.arithmetic.quotients import Held
 from tallymark_protocol.definitions.loads import LoadState
 from tallymark_protocol.errors import (
@@ -208,6 +212,7 @@ __all__ = [
     "OperationType",
     "Operations",
     "Original",
+    "OutboxFullError",
     "OutcomeUnknownError",
     "Period",
     "PeriodType",
@@ -220,6 +225,7 @@ __all__ = [
     "Refusal",
     "Refusals",
     "Refused",
+    "RefusedEvent",
     "Rejection",
     "Rollover",
     "Rows",

@@ -36,6 +36,9 @@ from tallymark.limits.reservations import Aggregations
 from tallymark.limits.subscriptions import AsyncSubscriptionCalls
 from tallymark.limits.unanswered_takes import UnansweredTakes
 from tallymark.reading.alerts import AsyncAlerts
+from tallymark.tracking.batches import RefusedEvent
+from tallymark.tracking.calls import track_options
+from tallymark.tracking.tracker import OUTBOX_BYTES
 from tallymark_framing.identity import Identity
 
 __all__ = ["CLOSE_SECONDS", "TIMEOUT_SECONDS", "TIMEOUT_SECONDS_MAX", "AsyncClient"]
@@ -61,6 +64,11 @@ class AsyncClient(AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls,
         tls: True encrypts and trusts the system's certificate authorities (CAs). A path encrypts and trusts the CA in
             that file. An `ssl.SSLContext` is used as given. None uses the file named by `TALLYMARK_CA`, or else no
             encryption. Only False allows sending a key to another machine unencrypted.
+        outbox: a folder on a local disk in which tracked events wait, so that they survive the process. The processes of one
+            machine may share it if they use the same server and key. None keeps tracked events in memory.
+        outbox_bytes: the most that tracked events may fill, in the folder or in memory.
+        on_refused: is called with a `RefusedEvent` for each tracked event that the server refuses. It runs on the client's
+            event loop, and must not block. None logs an error.
 
     Raises:
         InvalidRequestError: the key would leave this machine unencrypted, or the CA file can't be used.
@@ -73,6 +81,9 @@ class AsyncClient(AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls,
         timeout: float = TIMEOUT_SECONDS,
         key: str | None = None,
         tls: Tls | None = None,
+        outbox: str | os.PathLike[str] | None = None,
+        outbox_bytes: int = OUTBOX_BYTES,
+        on_refused: Callable[[RefusedEvent], object] | None = None,
         _identity: Identity | None = None,
         _inside: Callable[[str], str] | None = None,
         _delegation: Delegation | None = None,
@@ -90,12 +101,15 @@ class AsyncClient(AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls,
         self._loop = None
         self._unresolved = UnresolvedEvents()
         self._closed = False
-        self._forked = False
+        self._connects_itself = False
         self._inherited: list[
             object
         ] = []  # the parent's objects, kept so that the child doesn't finalise them
         self._readers = set()
         self._unanswered = UnansweredTakes(self)
+        self._track_options = track_options(outbox, outbox_bytes, on_refused)
+        self._tracker = None
+        self._local_takes = None
         self._names = NameCache(self._call_until)
         self.operations = AsyncOperations(self)
         self.accounts = AsyncAccounts(self, self.operations)
@@ -127,11 +141,13 @@ class AsyncClient(AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls,
         try:
             await self._gateways.wait_up(self._deadline(timeout))
         except BaseException:
-            if self._gateways.topology is None and self._gateways.link is None and not self._forked:
+            if self._gateways.topology is None and self._gateways.link is None and not self._connects_itself:
                 await self._gateways.close()
                 self._sender.close()
                 self._loop = None
             raise
+        if self._track_options.outbox is not None:
+            self._start_tracker()  # it sends what earlier processes have left
         return self
 
     def _open(self) -> None:
@@ -154,12 +170,26 @@ class AsyncClient(AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls,
         self._names.forget()
         self._sender.link_up()
 
-    async def close(self, *, timeout: float = CLOSE_SECONDS) -> None:
-        """Wait up to `timeout` seconds for calls in flight, then close the connections.
+    async def close(self, *, timeout: float = CLOSE_SECONDS) -> int:
+        """Wait up to `timeout` seconds for tracked events and calls in flight, then close the connections.
 
-        Calls that are still in flight then raise `UnavailableError`. Alert subscriptions raise it immediately. A closed
-        client can't be reused.
+        Returns how many tracked events aren't known to be stored. They stay in the outbox; without one, they may be lost.
+        Calls that are still in flight raise `UnavailableError`. Alert subscriptions raise it immediately. A closed client
+        can't be reused.
         """
+        left = 0
+        if self._tracker is not None and not self._closed:
+            loop = asyncio.get_running_loop()
+            deadline = loop.time() + timeout
+            await self._tracker.drain(deadline)
+            if self._local_takes is not None:
+                await self._local_takes.close(deadline)
+            left = await self._tracker.close()
+            timeout = max(deadline - loop.time(), 0.0)
+        await self._close_calls(timeout)
+        return left
+
+    async def _close_calls(self, timeout: float) -> None:
         if self._closed:
             return
         if self._loop is not None:
@@ -196,6 +226,10 @@ class AsyncClient(AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls,
         self._rng = random.SystemRandom()
         self._order = AsyncClient._order
         self._unresolved.rebuild()
+        if self._tracker is not None:
+            self._inherited += (self._tracker, self._local_takes)
+            self._tracker.abandon()
+            self._tracker = self._local_takes = None
         if self._loop is not None and not self._closed:
             self._inherited += (self._loop, self._gateways, self._sender, self._readers)
             self._readers = set()
@@ -203,7 +237,7 @@ class AsyncClient(AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls,
             self._gateways.abandon()
             self._sender.abandon_all()
             self._loop = None
-            self._forked = True
+            self._connects_itself = True
 
 
 def _after_fork() -> None:

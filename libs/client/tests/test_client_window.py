@@ -284,7 +284,7 @@ async def test_fork_renews_the_identity(client, gateway):
     child = os.fork()
     if child == 0:
         # Only what needs no loop: this process has the test runner's in it.
-        ok = client._loop is None and client._forked and len(client._unresolved) == 1
+        ok = client._loop is None and client._connects_itself and len(client._unresolved) == 1
         ok = ok and not any(link.is_open for link in client._inherited[1]._links)
         os.write(write, b"%d %d" % (ok, client._rng.getrandbits(64)))
         os._exit(0)

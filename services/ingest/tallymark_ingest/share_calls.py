@@ -92,11 +92,12 @@ class ShareCalls:
             AlreadyExistsError: the reservation with this id has ended, or is no share of this size.
             UnavailableError: the partition has no leader.
         """
-        account, name = check_account_id(call.account_id), name_of(call.id)
+        check_account_id(call.account_id)
+        name_of(call.id)
         if not 0 < call.wanted <= limits.VALUE_MAX:
             raise InvalidRequestError(f"wanted must be above 0, and below 2^63, not {call.wanted}")
         drawing = await self._drawing(call.metric_code)
-        feature, rate = drawing.feature, drawing.rate
+        feature = drawing.feature
         if not feature:
             usable_ns = limits.SHARE_USABLE_SECONDS * SECOND_NS
             return Share(0, "", 0, 0, None, usable_ns, self._clock.now_ns(), drawing.count_only)
@@ -107,6 +108,13 @@ class ShareCalls:
                 "a share is a reservation: a key that is bound to metrics needs tallymark.grants.FEATURE among them"
             )
 
+        try:
+            return await self._reserve(call, drawing)
+        except AlreadyExistsError:  # an earlier attempt may have made its reservation just now
+            return await self._reserve(call, drawing)
+
+    async def _reserve(self, call: ShareGet, drawing: _Drawing) -> Share:
+        account, name, feature, rate = call.account_id, call.id, drawing.feature, drawing.rate
         found, caps, plans = await self._standing(account, feature)
         entitlement, client = entitlement_of(found), await self._connected()
         size = share_size(wanted=call.wanted, left=entitlement.left, rate=rate, caps=caps.caps)

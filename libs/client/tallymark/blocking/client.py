@@ -6,11 +6,13 @@ each thread blocks on its own call. After a fork, the client in the child proces
 
 from __future__ import annotations
 
+import atexit
 import contextlib
+import datetime as dt
 import os
 import threading
 import weakref
-from collections.abc import Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
@@ -29,12 +31,15 @@ from tallymark.connections.calls import closed
 from tallymark.connections.credentials import Tls
 from tallymark.history.corrections import Voided
 from tallymark.limits.reservations import AsyncReservation
+from tallymark.tracking.batches import RefusedEvent
+from tallymark.tracking.tracker import OUTBOX_BYTES
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.model import Event
+from tallymark_protocol.model import Event, EventId
 
 T = TypeVar("T")
 _HOW_TO_CONNECT = "use `with`, or call connect()"
 _clients: weakref.WeakSet[Client] = weakref.WeakSet()
+_tracking: set[Client] = set()  # the open clients that may have tracked events; they are closed at exit
 
 
 class Client(BlockingCalls):
@@ -50,6 +55,9 @@ class Client(BlockingCalls):
         timeout: the default `timeout` of every call, in seconds.
         key: a key or a customer token, if the cluster requires one. None uses the environment variable `TALLYMARK_KEY`, if set.
         tls: how to encrypt connections, as for `AsyncClient`.
+        outbox: a folder in which tracked events wait, as for `AsyncClient`.
+        outbox_bytes: the most that tracked events may fill, in the folder or in memory.
+        on_refused: is called for each tracked event that the server refuses, on the client's own thread.
     """
 
     def __init__(
@@ -59,9 +67,19 @@ class Client(BlockingCalls):
         timeout: float = TIMEOUT_SECONDS,
         key: str | None = None,
         tls: Tls | None = None,
+        outbox: str | os.PathLike[str] | None = None,
+        outbox_bytes: int = OUTBOX_BYTES,
+        on_refused: Callable[[RefusedEvent], object] | None = None,
     ) -> None:
         self._async = AsyncClient(
-            addresses, timeout=timeout, key=key, tls=tls, _how_to_connect=_HOW_TO_CONNECT
+            addresses,
+            timeout=timeout,
+            key=key,
+            tls=tls,
+            outbox=outbox,
+            outbox_bytes=outbox_bytes,
+            on_refused=on_refused,
+            _how_to_connect=_HOW_TO_CONNECT,
         )
         self._lock = threading.Lock()  # guards the two fields below
         self._thread: LoopThread | None = None  # None before connect, after close, and after a fork
@@ -90,17 +108,20 @@ class Client(BlockingCalls):
     @like(AsyncClient.connect)
     def connect(self, *, timeout: float | None = None) -> Self:
         self._started(start=True).run(self._async.connect(timeout=timeout))
+        if self._async._tracker is not None:
+            _tracking.add(self)
         return self
 
     @like(AsyncClient.close)
-    def close(self, *, timeout: float = CLOSE_SECONDS) -> None:
+    def close(self, *, timeout: float = CLOSE_SECONDS) -> int:
+        _tracking.discard(self)
         with self._lock:
             thread, self._thread = self._thread, None
             self._closed = True
         if thread is None:
-            return
+            return 0
         try:
-            thread.run(self._async.close(timeout=timeout))
+            return thread.run(self._async.close(timeout=timeout))
         finally:
             thread.stop()
 
@@ -155,6 +176,49 @@ class Client(BlockingCalls):
             self._async.keep(answer)
 
     # ------------------------------------------------------------ calls
+
+    # These calls stay on the caller's thread if they can: a switch of threads takes many times as long as they do.
+
+    @like(AsyncClient.track)
+    def track(self, event: Event) -> None:
+        (self._async._tracker or self._start_tracking(self._async._start_tracker)).track(event)
+
+    @like(AsyncClient.take)
+    def take(
+        self,
+        account: Account,
+        metric_code: str,
+        value: int = 1,
+        *,
+        id: EventId | None = None,  # noqa: A002 - as in `Event`
+        timestamp: dt.datetime | int | None = None,
+        properties: Mapping[str, str] | None = None,
+        timeout: float | None = None,
+        otherwise: bool | None = None,
+        local: bool = False,
+    ) -> Taken:
+        client = self._async
+        if local:
+            takes = client._local_takes or self._start_tracking(client._start_local_takes)
+            if timestamp is None and (taken := takes.take(account, metric_code, value, id, properties)):
+                return taken
+        ask = client._take_beside_shares if local else client._take_one
+        return self._wait(ask(account, metric_code, value, id, timestamp, properties, otherwise, timeout))
+
+    @like(AsyncClient.flush)
+    def flush(self, *, timeout: float | None = None) -> None:
+        self._start_tracking(self._async._start_tracker)
+        self._wait(self._async.flush(timeout=timeout))
+
+    def _start_tracking(self, start: Callable[[], T]) -> T:
+        """Call a function on the client's own thread, which needs no `connect` before."""
+
+        async def run() -> T:
+            return start()
+
+        found = self._started(start=True).run(run())
+        _tracking.add(self)
+        return found
 
     # An iterable of events may refer to objects that belong to the caller's thread, so that thread reads it.
 
@@ -211,7 +275,6 @@ class Client(BlockingCalls):
     bills = iterating(AsyncClient.bills)
     close_bills = blocking(AsyncClient.close_bills)
     list_billed = iterating(AsyncClient.list_billed)
-    take = blocking(AsyncClient.take)
     hold = blocking(AsyncClient.hold)
     settle = blocking(AsyncClient.settle)
     release = blocking(AsyncClient.release)
@@ -244,6 +307,13 @@ class Client(BlockingCalls):
 def _after_fork() -> None:
     for client in list(_clients):
         client._after_fork()
+
+
+@atexit.register
+def _close_tracking() -> None:
+    """Store the events of clients that the program hasn't closed. Their threads still run."""
+    for client in list(_tracking):
+        client.close()
 
 
 if hasattr(os, "register_at_fork"):

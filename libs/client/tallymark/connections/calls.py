@@ -49,7 +49,9 @@ class AsyncCalls:
     _timeout: float  # the default of all calls, in seconds
     _how_to_connect: str
     _closed: bool
-    _forked: bool
+    _connects_itself: (
+        bool  # whether a call needs no `connect` before it: after a fork, or with tracked events
+    )
     _readers: set[Follower]  # of the open subscriptions
     _order = CallOrder()  # of the last void or level
 
@@ -63,7 +65,7 @@ class AsyncCalls:
         if self._closed:
             raise closed()
         if self._loop is None:
-            if not self._forked:
+            if not self._connects_itself:
                 raise InvalidRequestError(f"the client isn't connected: {self._how_to_connect}")
             self._open()  # each call waits for a connection within its timeout, as after a lost one
         elif self._loop is not loop:

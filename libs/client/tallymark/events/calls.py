@@ -462,6 +462,11 @@ class AsyncIngestCalls(AsyncCalls):
         call = _Call(len(events), None, prepared, FLAG_TOGETHER, FrameType.INGEST, is_brief)
         return await self._settle(call, deadline)
 
+    async def _store_by_ids(self, events: Sequence[Event], timeout: float | None) -> Receipt:
+        """Do what `ingest` does, but remember nothing after a failure: all events have ids, which make a repeat safe."""
+        deadline = self._deadline(timeout)
+        return await self._settle(_Call(len(events), None, await self._prepared(events, deadline)), deadline)
+
     async def _prepared(self, events: Sequence[Event], deadline: float) -> Prepared:
         """Prepare events that are sent at once, after the numbers of their accounts are known."""
         self._names.expire()

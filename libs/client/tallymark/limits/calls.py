@@ -18,6 +18,7 @@ from tallymark.answers.results import PeriodLike, months_of_argument
 from tallymark.cluster.operations import AsyncOperations
 from tallymark.connections.account_numbers import Account
 from tallymark.events.sender import Flight, hold_chunks
+from tallymark.limits.local_takes import LocalTakes
 from tallymark.limits.reservations import SECONDS as RESERVED_SECONDS
 from tallymark.limits.reservations import (
     Aggregations,
@@ -34,6 +35,7 @@ from tallymark.limits.reservations import (
 from tallymark.limits.unanswered_takes import UnansweredTakes
 from tallymark.reading.bill_pages import bill_page, bill_pages
 from tallymark.reading.queries import AsyncQueryCalls
+from tallymark.tracking.calls import AsyncTrackCalls
 from tallymark_protocol.definitions.features import (
     change_event,
     end_event,
@@ -42,7 +44,7 @@ from tallymark_protocol.definitions.features import (
     reserve_event,
     settlement_event,
 )
-from tallymark_protocol.errors import InvalidRequestError, OutcomeUnknownError
+from tallymark_protocol.errors import InvalidRequestError, OutcomeUnknownError, Reason
 from tallymark_protocol.messages import Entitlement as EntitlementCall
 from tallymark_protocol.messages import (
     EntitlementResult,
@@ -57,10 +59,11 @@ from tallymark_protocol.periods.instants import Instant, rfc3339
 from tallymark_protocol.periods.zones import TIME_END_NS
 
 
-class AsyncLimitCalls(AsyncQueryCalls):
+class AsyncLimitCalls(AsyncQueryCalls, AsyncTrackCalls):
     """The calls of `AsyncClient` that grant, check and enforce usage limits."""
 
     _unanswered: UnansweredTakes
+    _local_takes: LocalTakes | None  # None before the first local take, and after a fork
     _aggregations: Aggregations
     operations: AsyncOperations
 
@@ -162,6 +165,7 @@ class AsyncLimitCalls(AsyncQueryCalls):
         properties: Mapping[str, str] | None = None,
         timeout: float | None = None,
         otherwise: bool | None = None,
+        local: bool = False,
     ) -> Taken:
         """Store an event only if the account has enough left of the feature that the metric draws on.
 
@@ -180,12 +184,67 @@ class AsyncLimitCalls(AsyncQueryCalls):
             otherwise: the result to return if the server doesn't respond in time; None raises an error instead. True fails
                 open: the client stores the event later under the same id, regardless of what is left. False fails closed: if
                 the server did store the event, the client withdraws it as soon as the server responds.
+            local: answer from a share of what the account has left, without a round trip, and `track` the event. The client
+                reserves and renews shares in the background. The server still decides near the limit, under caps, for an
+                account with few takes, and with a `timestamp`. A local answer's `left` is an estimate.
 
         Raises:
             UnavailableError, OutcomeUnknownError: as for `ingest`. The call is safe to retry if it has an `id`.
             NotFoundError: no metric has this code.
             InvalidRequestError: the event was rejected for a reason other than the limit.
         """
+        if local:
+            takes = self._local_takes or self._start_local_takes()
+            if timestamp is None and (taken := takes.take(account, metric_code, value, id, properties)):
+                return taken
+        ask = self._take_beside_shares if local else self._take_one
+        return await ask(account, metric_code, value, id, timestamp, properties, otherwise, timeout)
+
+    def _start_local_takes(self) -> LocalTakes:
+        """Return the client's local takes, on its loop."""
+        if self._local_takes is None:
+            tracker = self._start_tracker()
+            self._local_takes = LocalTakes(self, self._share, tracker, self._track_options.monotonic_ns)
+        return self._local_takes
+
+    async def _take_beside_shares(
+        self,
+        account: Account,
+        metric_code: str,
+        value: int,
+        id: EventId | None,  # noqa: A002 - as in `Event`
+        timestamp: dt.datetime | int | None,
+        properties: Mapping[str, str] | None,
+        otherwise: bool | None,
+        timeout: float | None,
+    ) -> Taken:
+        """Have the server decide a local take. If this client's own shares may be in the way, release them and ask again."""
+        takes, deadline = self._start_local_takes(), self._deadline(timeout)
+        ask = partial(self._take_one, account, metric_code, value, id, timestamp, properties)
+        had_shares = takes.has_shares(account)
+        taken = await ask(otherwise, timeout)
+        if (
+            taken.reason is Reason.LIMIT_REACHED
+            and (had_shares or takes.has_shares(account))
+            and await takes.give_back(account, deadline)
+        ):
+            # The server has refused once, so its silence is no reason to allow the take.
+            left_s = max(deadline - asyncio.get_running_loop().time(), 0.0)
+            return await ask(None if otherwise is None else False, left_s)
+        return taken
+
+    async def _take_one(
+        self,
+        account: Account,
+        metric_code: str,
+        value: int,
+        id: EventId | None,  # noqa: A002 - as in `Event`
+        timestamp: dt.datetime | int | None,
+        properties: Mapping[str, str] | None,
+        otherwise: bool | None,
+        timeout: float | None,
+    ) -> Taken:
+        """Have the server decide a take."""
         event = Event(
             account,
             metric_code,

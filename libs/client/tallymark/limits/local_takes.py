@@ -1,0 +1,225 @@
+"""Answers takes from shares on the callers' threads, and gets and releases the shares on the client's loop.
+
+`shares` has the rules. One task changes the shares for the loop, and other tasks leave their results for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+from collections import Counter
+from collections.abc import Callable, Coroutine, Mapping
+from functools import partial
+from typing import Any, Final, Protocol
+
+from tallymark.answers.entitlements import Taken
+from tallymark.connections.account_numbers import Account
+from tallymark.connections.gateways import backoff_seconds
+from tallymark.events.calls import AsyncIngestCalls
+from tallymark.limits.shares import HeldShare, Request, Shares
+from tallymark.tracking.queues import BATCH_EVENTS_MAX, OutboxFullError, held_briefly
+from tallymark.tracking.tracker import Signal, Tracker, start_task
+from tallymark_protocol.definitions.features import end_event
+from tallymark_protocol.errors import (
+    InvalidRequestError,
+    OutcomeUnknownError,
+    TallymarkError,
+    UnavailableError,
+)
+from tallymark_protocol.messages import Share
+from tallymark_protocol.model import Event, EventId
+
+_log = logging.getLogger("tallymark")
+
+_SWEEP_S: Final = 0.25
+_HURRY_S: Final = 0.005  # between two steps while a caller waits for releases
+_CALL_S: Final = 5.0
+_ACCOUNTS: Final = (str, int)
+
+
+class _Ask(Protocol):
+    async def __call__(
+        self, account: Account, metric_code: str, name: str, wanted: int, *, timeout: float
+    ) -> Share: ...
+
+
+class LocalTakes:
+    """The local takes of one client in one process. Make it on the client's loop."""
+
+    def __init__(
+        self, client: AsyncIngestCalls, ask: _Ask, tracker: Tracker, monotonic_ns: Callable[[], int]
+    ) -> None:
+        self._client = client
+        self._ask = ask
+        self._tracker = tracker
+        self._monotonic_ns = monotonic_ns
+        self._loop = asyncio.get_running_loop()
+        self._shares = Shares()
+        self._is_woken = False  # whether a caller has asked for a step since the last one
+        self._is_closing = False
+        self._results: list[Callable[[], None]] = []  # of tasks, for the next step
+        self._open = Counter[Account]()  # the shares that are requested or not yet released
+        self._recalls = Counter[Account]()  # the takes that wait for an account's shares to be released
+        self._is_releasing = False
+        self._last_refusal = ""  # of a request; each text is logged once in a row
+        self._due, self._progress = Signal(), Signal()
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._start(self._run())
+
+    def take(
+        self,
+        account: Account,
+        metric_code: str,
+        value: int,
+        event_id: EventId | None,
+        properties: Mapping[str, str] | None,
+    ) -> Taken | None:
+        """Answer a take from a share, on any thread; return None if the server has to decide. Raises as `Tracker.track`."""
+        if type(value) is not int or value < 0:
+            return None
+        if not isinstance(account, _ACCOUNTS) or not isinstance(metric_code, str):
+            return None
+        subject, shares, tracker, taken = (account, metric_code), self._shares, self._tracker, None
+        event = Event(account, metric_code, value, None, dict(properties) if properties else {}, id=event_id)
+        with tracker.lock:
+            now_ns = self._monotonic_ns()
+            if (share := shares.find(subject, value, now_ns)) is not None:
+                try:
+                    tracker.append(event, now_ns + share.offset_ns)
+                    taken = shares.spend(subject, share, value, tracker.appended)
+                except OutboxFullError:
+                    taken = None  # the server stores the event if it can
+        if shares.due and not self._is_woken:
+            self._is_woken = True
+            with contextlib.suppress(RuntimeError):  # the loop has ended
+                self._loop.call_soon_threadsafe(self._due.notify)
+        return taken
+
+    # ------------------------------------------------------------ on the loop
+
+    def has_shares(self, account: Account) -> bool:
+        """Return whether this client may have reserved something of an account."""
+        return isinstance(account, _ACCOUNTS) and account in self._open
+
+    async def give_back(self, account: Account, deadline: float) -> bool:
+        """Store the events taken from an account's shares, and release the shares. Return False at the deadline."""
+        self._recalls[account] += 1
+        try:
+            return await self._wait_released(lambda: account not in self._open, deadline)
+        finally:
+            _count_down(self._recalls, account)
+
+    async def close(self, deadline: float) -> None:
+        """Release all shares whose events are stored by the deadline, and stop."""
+        self._is_closing = True
+        if not await self._wait_released(lambda: not self._open, deadline):
+            _log.warning(
+                "%d shares weren't released, and stay reserved until they expire", self._open.total()
+            )
+        tasks = list(self._tasks)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _wait_released(self, is_done: Callable[[], bool], deadline: float) -> bool:
+        self._due.notify()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                while self._tasks and not is_done():
+                    await self._progress.wait(_SWEEP_S)
+        return is_done()
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        task = start_task(work)
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
+
+    async def _run(self) -> None:
+        swept = self._loop.time()
+        while True:
+            is_hurried = bool(self._recalls) or self._is_closing
+            if is_hurried:
+                self._tracker.hurry()
+            await self._due.wait(_HURRY_S if is_hurried else _SWEEP_S)
+            sweeps = self._loop.time() - swept >= _SWEEP_S / 2
+            swept = self._loop.time() if sweeps else swept
+            with contextlib.suppress(UnavailableError), held_briefly(self._tracker.lock):
+                self._step(sweeps=sweeps)
+
+    def _step(self, *, sweeps: bool) -> None:
+        shares, now_ns = self._shares, self._monotonic_ns()
+        self._is_woken = False
+        results, self._results = self._results, []
+        for result in results:
+            result()
+        if self._recalls or self._is_closing:
+            shares.recall(None if self._is_closing else self._recalls, now_ns)
+        if sweeps:
+            shares.sweep(now_ns)
+        for request in () if self._is_closing else shares.requests(now_ns):
+            self._open[request.holding.subject[0]] += 1
+            self._start(self._request(request))
+        if not self._is_releasing and (released := shares.releasable(self._tracker.finished)):
+            self._is_releasing = True
+            self._start(self._release(released[:BATCH_EVENTS_MAX]))
+
+    async def _request(self, request: Request) -> None:
+        """Ask until the server answers: a request without an answer may have reserved a share, which has to be released."""
+        (account, metric_code), rng = request.holding.subject, self._client._rng
+        name, answer = f"share-{rng.getrandbits(96):024x}", None
+        for attempt in itertools.count(1):
+            sent_ns = self._monotonic_ns()
+            try:
+                answer = await self._ask(account, metric_code, name, request.wanted, timeout=_CALL_S)
+                break
+            except TallymarkError as error:
+                if not error.retriable and not isinstance(error, OutcomeUnknownError):
+                    if error.message != self._last_refusal:
+                        _log.warning("the server decides each take of %s: %s", metric_code, error.message)
+                    self._last_refusal = error.message
+                    break
+            await asyncio.sleep(backoff_seconds(attempt, rng))
+        if answer is None or not answer.granted:
+            self._count_released(account)
+        now_ns = self._monotonic_ns()
+        self._results.append(
+            partial(self._shares.receive, request, name, answer, sent_ns=sent_ns, now_ns=now_ns)
+        )
+        self._due.notify()
+
+    async def _release(self, shares: list[HeldShare]) -> None:
+        events = [
+            end_event(share.account, share.answer.feature, f"{share.id}/held", id=f"{share.id}/released")
+            for share in shares
+        ]
+        for attempt in itertools.count(1):
+            try:
+                await self._client._store_by_ids(
+                    events, _CALL_S
+                )  # a deleted feature has no reservations either
+                break
+            except InvalidRequestError as error:
+                _log.warning("%d shares stay reserved until they expire: %s", len(shares), error.message)
+                break
+            except TallymarkError:
+                await asyncio.sleep(backoff_seconds(attempt, self._client._rng))
+        for share in shares:
+            self._count_released(share.account)
+        self._results.append(partial(self._forget, shares))
+        self._due.notify()
+
+    def _forget(self, shares: list[HeldShare]) -> None:
+        self._shares.forget(shares)
+        self._is_releasing = False
+
+    def _count_released(self, account: Account) -> None:
+        _count_down(self._open, account)
+        self._progress.notify()
+
+
+def _count_down(counts: Counter[Account], account: Account) -> None:
+    counts[account] -= 1
+    if not counts[account]:
+        del counts[account]

@@ -1,0 +1,130 @@
+"""The payloads of tracked events, and what a reader makes of torn and damaged segments."""
+
+import datetime as dt
+import enum
+import threading
+import uuid
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from tallymark import Event, InvalidRequestError, OperationType, OutboxFullError
+from tallymark.tracking.outbox import Outbox
+from tallymark.tracking.records import RECORD_BYTES_MAX, parse, payload_of, record_of, tracked_of
+
+NOW = 1_800_000_000 * 10**9
+SEED = 7
+PAYLOADS = [b"payload %d" % number for number in range(3)]
+RECORDS = [record_of(payload, SEED) for payload in PAYLOADS]
+
+
+class Code(enum.StrEnum):
+    CALLS = "calls"
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        Event("acme", "calls"),
+        Event(2**64 - 1, Code.CALLS, -5, properties={"model": Code.CALLS}, id="é"),
+        Event(
+            np.uint64(7), "users", "ann", NOW - 1, operation_type=OperationType.REMOVE, id=uuid.UUID(int=5)
+        ),
+        Event(7, "users", 2**64 - 1, id=2**100),
+        Event(7, "calls", 0, id=b"\0"),
+        Event(7, "calls", id=0),
+    ],
+)
+def test_a_payload_has_the_event_with_an_id_and_a_time(event):
+    expected = replace(event, timestamp=event.timestamp or NOW, id="new" if event.id is None else event.id)
+    assert tracked_of(payload_of(event, 1, NOW, "new")).event() == expected
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        {"account": "acme"},
+        Event("", "calls"),
+        Event(-1, "calls"),
+        Event(True, "calls"),
+        Event([], "calls"),
+        Event("acme", "no code"),
+        Event("acme", "calls", 1.5),
+        Event("acme", "calls", 2**64),
+        Event("acme", "calls", timestamp=dt.datetime(2030, 1, 1)),  # noqa: DTZ001
+        Event("acme", "calls", properties={"count": 1}),
+        Event("acme", "calls", properties=None),
+        Event("acme", "calls", id=""),
+        Event("acme", "calls", id="x" * 256),
+    ],
+)
+def test_an_invalid_event_is_refused_at_the_call(event):
+    with pytest.raises(InvalidRequestError):
+        payload_of(event, NOW, NOW, "new")
+
+
+def test_a_torn_tail_is_no_damage():
+    for size in range(len(RECORDS[2])):
+        for zeros in (0, 100):
+            data = RECORDS[0] + RECORDS[1] + RECORDS[2][:size] + bytes(zeros)
+            assert parse(data, SEED, is_end=True, most=9) == (PAYLOADS[:2], len(data), 0)
+
+
+def test_damage_costs_only_its_record():
+    for at in range(len(RECORDS[1])):
+        damaged = bytearray(RECORDS[1])
+        damaged[at] ^= 0x10
+        found = parse(RECORDS[0] + damaged + RECORDS[2], SEED, is_end=True, most=9)
+        assert (found.payloads, found.damaged) == ([PAYLOADS[0], PAYLOADS[2]], len(damaged))
+
+
+def test_a_record_of_another_segment_is_not_read():
+    assert parse(record_of(b"forged", SEED + 1), SEED, is_end=True, most=9).payloads == []
+
+
+def read_all(queue):
+    found = []
+    while (batch := queue.read()) is not None:
+        found += batch
+        queue.finish()
+    return found
+
+
+def test_an_orphan_is_read_across_blocks_and_long_damage(tmp_path, caplog):
+    payloads = [b"%05d" % number * 200 for number in range(1_000)]
+    dead = Outbox(tmp_path, 2**30, "dead", threading.Lock())
+    for payload in payloads:
+        dead.append(payload)
+    heir = Outbox(tmp_path, 2**30, "heir", threading.Lock())
+    (name,) = heir.orphan_names()
+    assert heir.adopt(name) is None
+    dead.abandon()
+    with (tmp_path / name).open("r+b") as file:
+        file.seek(100 * 1_010)
+        file.write(b"\xc1\x01x" * 1_010 * 100)
+    assert 2 * RECORD_BYTES_MAX < 300 * 1_010
+    orphan = heir.adopt(name)
+    assert read_all(orphan) == payloads[:100] + payloads[400:]
+    orphan.remove()
+    heir.close()
+    assert [path.name for path in tmp_path.iterdir()] == [f"{name}.damaged"]
+    assert "303000 bytes" in caplog.text
+
+
+def test_the_limit_is_that_of_the_folder(tmp_path):
+    first, second = (Outbox(tmp_path, 2**16, name, threading.Lock()) for name in "ab")
+    for _ in range(600):
+        first.append(b"x" * 90)
+    second.tidy()
+    for _ in range(55):
+        second.append(b"y" * 90)
+    with pytest.raises(OutboxFullError, match="65536 bytes"):
+        second.append(b"y" * 90)
+    assert len(read_all(first)) == 600
+    second.tidy()
+    second.append(b"y" * 90)
+    assert len(read_all(second)) == 56
+    first.close()
+    second.close()
+    assert not list(tmp_path.iterdir())
