@@ -115,7 +115,13 @@ async def _compare(names: Sequence[str], options: Options) -> list[_Comparison]:
 
 def _peers(seconds: float, *, as_json: bool) -> None:
     try:
-        from tallymark_bench.peers import comparison, postgresql_system, redis_system, tallymark_system
+        from tallymark_bench.peers import (
+            call_times,
+            comparison,
+            postgresql_system,
+            redis_system,
+            tallymark_system,
+        )
     except ImportError as error:
         raise click.ClickException(
             f"{error.name} is missing: `make bench-peers` installs it, as does pip install '.[peers]' in the repository"
@@ -129,8 +135,9 @@ def _peers(seconds: float, *, as_json: bool) -> None:
     sync_us = measured_server.sync_time_us()
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         compared = runner.run(comparison.measure(starts, seconds))
+        times = runner.run(call_times.measure(seconds))
     if as_json:
-        click.echo(msgspec.json.encode(compared).decode())
+        click.echo(msgspec.json.encode([*compared, *times]).decode())
         return
     click.echo(_machine())
     click.echo(
@@ -139,6 +146,8 @@ def _peers(seconds: float, *, as_json: bool) -> None:
     )
     click.echo()
     _show(*comparison.table(compared))
+    click.echo()
+    _show(*call_times.table(times))
 
 
 def _end_all_on_sigterm() -> None:

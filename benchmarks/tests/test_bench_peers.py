@@ -12,7 +12,7 @@ import click
 import pytest
 
 from tallymark_bench import closed_loop
-from tallymark_bench.peers import comparison, postgresql_system, redis_system, tallymark_system
+from tallymark_bench.peers import call_times, comparison, postgresql_system, redis_system, tallymark_system
 from tallymark_bench.peers.comparison import Start, check_counting, compare, measure_round, table
 from tallymark_bench.peers.loads import LOADS, ROWS, Span, SystemLoad
 from tallymark_bench.peers.work import BATCH, CALLERS, Batch, Workload
@@ -188,3 +188,10 @@ def test_the_best_peer_differs_from_row_to_row() -> None:
     figures = {"Tallymark": 4.0, "PostgreSQL": 1.0, "Redis": 2.0}
     compared = compare([{name: [figure] * len(ROWS) for name, figure in figures.items()}])
     assert [one.best_ratio for one in compared] == [2.0 if row.is_rate else 0.25 for row in ROWS]
+
+
+@pytest.mark.long
+async def test_the_times_of_calls_are_compared_with_incr() -> None:
+    """The measurement itself fails unless the server has stored each event once."""
+    _, rows = call_times.table(await call_times.measure(0.05))
+    assert [row[-2:] == ("1.00", "1.00") for row in rows] == [True, False, False] * 2

@@ -86,12 +86,12 @@ class RedisSystem:
         return contextlib.nullcontext(())
 
 
-def _write_settings(file: Path, port: int, password: str) -> None:
+def _write_settings(file: Path, port: int, password: str, *, is_durable: bool) -> None:
     settings = {
         "bind": "127.0.0.1",
         "port": port,
         "requirepass": password,
-        "appendonly": "yes",
+        "appendonly": "yes" if is_durable else "no",
         "appendfsync": "always",
         "save": '""',
         "auto-aof-rewrite-percentage": 0,
@@ -99,33 +99,41 @@ def _write_settings(file: Path, port: int, password: str) -> None:
     file.write_text("".join(f"{name} {value}\n" for name, value in settings.items()), encoding="ascii")
 
 
+async def _connect(port: int, password: str) -> Any:
+    client = Redis(host="127.0.0.1", port=port, password=password, single_connection_client=True)
+    try:
+        await client.initialize()
+        await client.ping()
+    except BaseException:
+        await client.aclose()
+        raise
+    return client
+
+
 @contextlib.asynccontextmanager
-async def redis() -> AsyncIterator[RedisSystem]:
-    """Run a server with an empty disk."""
+async def running_redis(*, is_durable: bool) -> AsyncIterator[tuple[int, str]]:
+    """Run a server with an empty disk, and yield its port and password."""
     if shutil.which("redis-server") is None:
         raise click.ClickException("there is no redis-server on the PATH: `make peers` installs it")
     port, password = free_port(), secrets.token_hex()
-
-    async def connect() -> Any:
-        client = Redis(host="127.0.0.1", port=port, password=password, single_connection_client=True)
-        try:
-            await client.initialize()
-            await client.ping()
-        except BaseException:
-            await client.aclose()
-            raise
-        return client
-
     with private_folder() as folder:
-        _write_settings(folder / "redis.conf", port, password)
+        _write_settings(folder / "redis.conf", port, password, is_durable=is_durable)
         with private_server(["redis-server", "redis.conf"], folder) as server:
             refusals = (exceptions.ConnectionError, exceptions.BusyLoadingError)
-            first = await server.wait_connected(connect, refusals)
-            opened = [first, *[await connect() for _ in range(CALLERS - 1)]]
-            try:
-                yield RedisSystem(
-                    opened, await first.script_load(_STORE), await first.script_load(_STORE_ONE)
-                )
-            finally:
-                for one in opened:
-                    await one.aclose()
+            first = await server.wait_connected(lambda: _connect(port, password), refusals)
+            await first.aclose()
+            yield port, password
+
+
+@contextlib.asynccontextmanager
+async def redis() -> AsyncIterator[RedisSystem]:
+    """Run a server that syncs each write."""
+    async with running_redis(is_durable=True) as (port, password):
+        opened = [await _connect(port, password) for _ in range(CALLERS)]
+        try:
+            yield RedisSystem(
+                opened, await opened[0].script_load(_STORE), await opened[0].script_load(_STORE_ONE)
+            )
+        finally:
+            for one in opened:
+                await one.aclose()

@@ -71,7 +71,7 @@ class Client(BlockingCalls):
         outbox_bytes: int = OUTBOX_BYTES,
         on_refused: Callable[[RefusedEvent], object] | None = None,
     ) -> None:
-        self._async = AsyncClient(
+        self._async: AsyncClient = AsyncClient(
             addresses,
             timeout=timeout,
             key=key,
