@@ -229,7 +229,8 @@ static cap_text value_under(const described *event, cap_text key) {
 }
 
 static int64_t amount_for(const tm_caps *caps, const tm_cap *rule, cap_text value) {
-    for (int64_t low = rule->amounts.start, high = value.kind ? 0 : rule->amounts.end; low < high;) {
+    if (value.kind) return rule->amount;
+    for (int64_t low = rule->amounts.start, high = rule->amounts.end; low < high;) {
         int64_t middle = low + (high - low) / 2;
         cap_text named = rule_text(caps, (tm_interval){caps->amounts[middle].start, caps->amounts[middle].end});
         int64_t order = value.length - named.length;
@@ -357,7 +358,8 @@ static void count_event(
 
 /* Find an account's rules, with room to count an event. Return 0, or what is needed. */
 static int64_t prepare(const tm_caps *caps, const tm_ledger *ledger, const use *event, const tm_cap **rules) {
-    if (!(*rules = rules_of(caps, ledger, event))) return CAPS_NEED_RULES;
+    *rules = rules_of(caps, ledger, event);
+    if (!*rules) return CAPS_NEED_RULES;
     int64_t count = 0;
     while ((*rules)[count].shape) count++;
     bool has_room =
@@ -389,7 +391,8 @@ int64_t tm_count_events(const uint8_t *data, const tm_columns *columns, const ui
         if (!use_of(data, columns, i, base_offset, append_ns, slots, ledger, &event)) continue;
         if (event.source || event.cost <= 0 || caps->common[event.feature] < 0) continue;
         const tm_cap *rules;
-        if ((caps->state->need = prepare(caps, ledger, &event, &rules))) return i;
+        caps->state->need = prepare(caps, ledger, &event, &rules);
+        if (caps->state->need) return i;
         span own = property_set_of(data, columns, properties_of(data, columns, i));
         count_event(caps, ledger, rules, &event, &(described){{data, others}, {own, {0, length}}});
     }
