@@ -211,6 +211,17 @@ def test_local_takes_serve_exactly_the_limit(client, server):
     assert (found.used, found.held, found.overage) == (LIMIT, 0, 0)
 
 
+def test_the_server_decides_a_take_with_an_id(client, server):
+    """A share can't tell a retry from a new take."""
+    with Client(server) as taking:
+        served = 0
+        while not (taking._async._tracker and taking._async._tracker.appended):
+            served += bool(taking.take("retry", "calls", local=True))
+        assert all(taking.take("retry", "calls", id="job", local=True) for _ in range(2))
+        assert taking.take("retry", "calls", id="job")
+    assert len(stored(client, "retry", "calls")) == served + 1
+
+
 async def test_an_idle_share_goes_back(client, server):
     async with AsyncClient(server) as taking, asyncio.timeout(30):
         served = 0

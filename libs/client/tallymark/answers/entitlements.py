@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import functools
 import re
 from collections.abc import Callable
 
@@ -168,6 +169,11 @@ def granted(receipt: Receipt, feature: str, *, names_limit: bool = False) -> boo
 
 def taken_of(receipt: Receipt, now_ns: Callable[[], int]) -> list[Taken]:
     """Return the answer for each event of a taking call. `now_ns` returns the server's time."""
+    if (only := receipt.room_of_single_event()) is not None:  # what nearly every `take` gets
+        left = None if only.left == UNLIMITED else only.left
+        return [
+            Taken(allowed=True, left=left, resets_at=_instant(only.resets_ns), reason=None, over=only.over)
+        ]
     refused = {one.index: (one.reason, without_index(one.message)) for one in receipt.rejected}
     for conflict in receipt.conflicts:
         refused[conflict.index] = Reason.CONFLICT, "another event is stored under this id"
@@ -227,5 +233,6 @@ def _is_in_force(balance: GrantBalance, now_ns: int) -> bool:
     return balance.starts_ns <= now_ns < balance.expires_ns
 
 
+@functools.lru_cache(maxsize=64)  # most accounts reset at one of a few instants
 def _instant(time_ns: int) -> dt.datetime | None:
     return None if time_ns >= TIME_END_NS else from_ns(time_ns)

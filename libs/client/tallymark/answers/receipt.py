@@ -324,6 +324,10 @@ class Receipt:
             for position, room in part.chunk.rooms.items()
         }
 
+    def room_of_single_event(self) -> Room | None:
+        """Return `rooms()[0]` if the call has one event, and has stored it; else None. For internal use."""
+        return self._parts[0].chunk.rooms.get(0) if self.n_events == 1 and self._simple else None
+
     def _event(self, index: int) -> Event | None:
         return None if self._events is None else self._events[index]
 

@@ -200,7 +200,11 @@ class Client(BlockingCalls):
         client = self._async
         if local:
             takes = client._local_takes or self._start_tracking(client._start_local_takes)
-            if timestamp is None and (taken := takes.take(account, metric_code, value, id, properties)):
+            if (
+                id is None
+                and timestamp is None
+                and (taken := takes.take(account, metric_code, value, properties))
+            ):
                 return taken
         ask = client._take_beside_shares if local else client._take_one
         return self._wait(ask(account, metric_code, value, id, timestamp, properties, otherwise, timeout))

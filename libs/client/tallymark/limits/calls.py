@@ -186,7 +186,7 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncTrackCalls):
                 the server did store the event, the client withdraws it as soon as the server responds.
             local: answer from a share of what the account has left, without a round trip, and `track` the event. The client
                 reserves and renews shares in the background. The server still decides near the limit, under caps, for an
-                account with few takes, and with a `timestamp`. A local answer's `left` is an estimate.
+                account with few takes, and with an `id` or a `timestamp`. A local answer's `left` is an estimate.
 
         Raises:
             UnavailableError, OutcomeUnknownError: as for `ingest`. The call is safe to retry if it has an `id`.
@@ -195,7 +195,11 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncTrackCalls):
         """
         if local:
             takes = self._local_takes or self._start_local_takes()
-            if timestamp is None and (taken := takes.take(account, metric_code, value, id, properties)):
+            if (
+                id is None
+                and timestamp is None
+                and (taken := takes.take(account, metric_code, value, properties))
+            ):
                 return taken
         ask = self._take_beside_shares if local else self._take_one
         return await ask(account, metric_code, value, id, timestamp, properties, otherwise, timeout)

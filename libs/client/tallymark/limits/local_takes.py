@@ -29,7 +29,7 @@ from tallymark_protocol.errors import (
     UnavailableError,
 )
 from tallymark_protocol.messages import Share
-from tallymark_protocol.model import Event, EventId
+from tallymark_protocol.model import Event
 
 _log = logging.getLogger("tallymark")
 
@@ -69,12 +69,7 @@ class LocalTakes:
         self._start(self._run())
 
     def take(
-        self,
-        account: Account,
-        metric_code: str,
-        value: int,
-        event_id: EventId | None,
-        properties: Mapping[str, str] | None,
+        self, account: Account, metric_code: str, value: int, properties: Mapping[str, str] | None
     ) -> Taken | None:
         """Answer a take from a share, on any thread; return None if the server has to decide. Raises as `Tracker.track`."""
         if type(value) is not int or value < 0:
@@ -82,7 +77,7 @@ class LocalTakes:
         if not isinstance(account, _ACCOUNTS) or not isinstance(metric_code, str):
             return None
         subject, shares, tracker, taken = (account, metric_code), self._shares, self._tracker, None
-        event = Event(account, metric_code, value, None, dict(properties) if properties else {}, id=event_id)
+        event = Event(account, metric_code, value, None, dict(properties) if properties else {})
         with tracker.lock:
             now_ns = self._monotonic_ns()
             if (share := shares.find(subject, value, now_ns)) is not None:
