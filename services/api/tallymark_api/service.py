@@ -15,13 +15,10 @@ import functools
 import gzip
 import importlib
 import logging
-import math
 import socket
-from collections.abc import Hashable
 from typing import Final
 
 import msgspec
-from aiohttp import web
 
 from tallymark import AsyncClient
 from tallymark_api import limits
@@ -39,15 +36,16 @@ from tallymark_api.requests.rejections import RefusedRequests
 from tallymark_api.requests.route import Answer, ApiContext
 from tallymark_api.route_table import OTHER_ROUTES, ROUTES
 from tallymark_api.routes.otlp import endpoints as otlp_routes
-from tallymark_api.server.connection import HttpConnection, waits_with_body
+from tallymark_api.server.connection import HttpConnection, header_lines
 from tallymark_api.server.executor import Executor
 from tallymark_api.server.idempotency import KeptAnswers
 from tallymark_api.server.origins import Origins
-from tallymark_api.server.validation import CheckedRoute
+from tallymark_api.server.request import Request
+from tallymark_api.server.router import Router
 from tallymark_api.stripe.follower import StripeFollower
 from tallymark_api.uploads.messages import Way
 from tallymark_api.uploads.worker_pool import FileReaders
-from tallymark_documents.problems import Problem, ProblemError, headers_of, problem, problem_of
+from tallymark_documents.problems import ProblemError, headers_of, problem, problem_of
 from tallymark_framing.identity import identity_of
 from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_runtime.auth.access import Guard
@@ -60,6 +58,15 @@ from tallymark_runtime.system.clock import Clock
 _log = logging.getLogger(__name__)
 
 _SWEEP_SECONDS: Final = 5.0
+_SHUTDOWN_SECONDS: Final = 10.0  # for the requests in progress to end
+_SECURITY: Final = header_lines(
+    {
+        "X-Content-Type-Options": "nosniff",
+        "Cache-Control": "no-store",
+        "Cross-Origin-Resource-Policy": "same-origin",
+        "Content-Security-Policy": "default-src 'none'; frame-ancestors 'none'",
+    }
+)
 
 
 class ApiService:
@@ -93,10 +100,10 @@ class ApiService:
         )
         self._around: ApiContext | None = None  # None until a gateway is connected to
         self._listener: asyncio.Server | None = None
-        self._http = web.Server(self._handle)
+        self._connections: set[HttpConnection] = set()
         self._tasks: list[asyncio.Task[None]] = []
         self._is_closing = False
-        self._routes = {(route.method, route.path): CheckedRoute(route) for route in ROUTES + OTHER_ROUTES}
+        self._router = Router(ROUTES + OTHER_ROUTES)
         self._pages = {
             **_described(config.version),
             **screen_files.screen_files(config.frames, config.brand_color, config.brand_logo),
@@ -105,7 +112,7 @@ class ApiService:
     @property
     def connection_count(self) -> int:
         """The number of connections."""
-        return len(self._http.connections)
+        return len(self._connections)
 
     def problem(self) -> str:
         """Return why the instance can't serve; "" while it can."""
@@ -124,7 +131,10 @@ class ApiService:
                 stripe, library.StripeReader(stripe), self._coordinator, self._clock
             )
         self._listener = await loop.create_server(
-            self._accept, sock=listening, backlog=1024, ssl=self._guard.context
+            lambda: HttpConnection(self._handle, self._connections, self._clock.now_ns),
+            sock=listening,
+            backlog=1024,
+            ssl=self._guard.context,
         )
         self._tasks.append(loop.create_task(self._connect()))
         self._tasks.append(loop.create_task(self._sweep()))
@@ -134,11 +144,12 @@ class ApiService:
         self._is_closing = True
         if self._listener is not None:
             self._listener.close()
-        for connection in self._http.connections:
-            assert isinstance(connection, HttpConnection), "`_accept` makes all connections"
-            if connection.quiet_since < math.inf:  # an idle connection would hold the shutdown up
-                connection.close()
-        await self._http.shutdown(timeout=10.0)
+        requests = [connection.task for connection in self._connections if connection.task is not None]
+        for connection in self._connections:
+            connection.close()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_SHUTDOWN_SECONDS):
+                await asyncio.gather(*requests, return_exceptions=True)
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -213,103 +224,52 @@ class ApiService:
 
     # ------------------------------------------------------------ connections
 
-    def _accept(self) -> asyncio.Protocol:
-        if len(self._http.connections) >= limits.CONNECTIONS_MAX:
-            return _Cut()
-        return HttpConnection(self._http)
-
     async def _sweep(self) -> None:
         """Close connections on which no request has come, or only half of one, for long."""
         while True:
             await asyncio.sleep(_SWEEP_SECONDS)
             now = asyncio.get_running_loop().time()
-            for connection in self._http.connections:
-                assert isinstance(connection, HttpConnection), "`_accept` makes all connections"
+            for connection in self._connections:
                 if now - connection.quiet_since > limits.IDLE_SECONDS:
-                    connection.force_close()
+                    connection.abort()
 
     # ------------------------------------------------------------ requests
 
-    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _handle(self, connection: HttpConnection, request: Request) -> None:
         """Answer a request, whatever happens."""
-        connection = request.protocol
-        assert isinstance(connection, HttpConnection), "`_accept` makes all connections"
-        connection.quiet_since = math.inf
-        connection.unfinished = asyncio.current_task()
+        if (page := self._pages.get(request.raw_path)) is not None and request.method in {"GET", "HEAD"}:
+            connection.respond(
+                request, 200, *_page(*page, "gzip" in request.headers.get("Accept-Encoding", ""))
+            )
+            return
         began_ns = self._clock.monotonic_ns()
         self.counters.under_way += 1
         route = ""
-        found: Problem | None = None
-        answer = Answer(500)
-        caller: Hashable = None
         headers: dict[str, str] = {}
         try:
-            page = self._pages.get(request.path)
-            if page is not None and request.method in {"GET", "HEAD"}:
-                return _page(*page, "gzip" in request.headers.get("Accept-Encoding", ""))
-            headers |= self._origins.checked(request)
-            if request.method == "OPTIONS" and headers:
-                return web.Response(status=204, headers=headers)
-            checked, path = self._route(request, headers)
-            route = f"{checked.route.method} {checked.route.path}"
-            answer, caller = await self._executor.answer(request, checked, path)
-        except ProblemError as error:
-            found = error.problem
-        except TallymarkError as error:
-            found = problem_of(error)
-        except Exception:
-            _log.exception("a request failed with an internal error")
-            found = problem(500, "internal", "the server failed: its log says why").problem
+            headers = self._origins.checked(request)
+            if headers and request.method == "OPTIONS":
+                connection.respond(request, 204, header_lines(headers))
+                return
+            checked, path = self._router.route_of(request, headers)
+            route = checked.name
+            answer, caller = await self._executor.answer(connection, request, checked, path)
+        except Exception as error:
+            answer, caller = _refusal(error, request, headers), None
         finally:
             self.counters.under_way -= 1
-            connection.unfinished = None
-            connection.quiet_since = asyncio.get_running_loop().time()
-        status = answer.status if found is None else found.status
+        status, body, media = answer
         self.counters.answered(route, status, self._clock.monotonic_ns() - began_ns)
-        headers["X-Content-Type-Options"] = "nosniff"
-        headers["Cache-Control"] = "no-store"
-        headers["Cross-Origin-Resource-Policy"] = "same-origin"
-        headers["Content-Security-Policy"] = "default-src 'none'; frame-ancestors 'none'"
-        if found is not None:
-            headers |= headers_of(found)
-            headers["Content-Type"], body = _error(found, request)
-            response = web.Response(status=status, body=body, headers=headers)
-            if waits_with_body(request):
-                response.force_close()  # the client may send another request in place of the body
-            return response
-        if answer.document is None:
-            return web.Response(status=status, headers=headers)
-        headers["Content-Type"] = answer.media
-        assert isinstance(answer.document, Pieces), "`_run` has encoded it"
-        if answer.document.size <= limits.LONG_BYTES:
-            return web.Response(status=status, body=b"".join(answer.document), headers=headers)
-        return await self._long_answers.write(request, status, headers, answer.document, caller)
-
-    def _route(
-        self, request: web.BaseRequest, headers: dict[str, str]
-    ) -> tuple[CheckedRoute, dict[str, str]]:
-        parts = request.rel_url.raw_path.split("/")
-        allowed = []
-        for (method, _), checked in self._routes.items():
-            path = checked.match(parts)
-            if path is None:
-                continue
-            if method == request.method:
-                return checked, path
-            allowed.append(method)
-        if not allowed:
-            raise problem(404, "not_found", f"there is no path {request.path!r:.100}: see /docs")
-        headers["Allow"] = ", ".join(allowed)
-        raise problem(405, "method_not_allowed", f"{request.path:.100} takes {', '.join(allowed)}")
-
-
-class _Cut(asyncio.Protocol):
-    """A connection beyond the limit."""
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Asyncio: connected."""
-        with contextlib.suppress(AttributeError):
-            transport.abort()  # type: ignore[attr-defined]
+        lines = _SECURITY + header_lines(headers) if headers else _SECURITY
+        if body is None:
+            connection.respond(request, status, lines)
+            return
+        lines += b"Content-Type: %b\r\n" % media.encode()
+        if isinstance(body, Pieces):
+            connection.begin(request, status, lines, body.size)
+            await self._long_answers.write(connection, body, caller)
+        else:
+            connection.respond(request, status, lines, body)
 
 
 @functools.cache
@@ -322,17 +282,25 @@ def _described(version: str) -> dict[str, tuple[str, bytes, str]]:
     }
 
 
-def _error(found: Problem, request: web.BaseRequest) -> tuple[str, bytes]:
-    """Return the media type and the body of an error, as the request's protocol has them."""
+def _refusal(error: Exception, request: Request, headers: dict[str, str]) -> Answer:
+    """Return the response to a request that has failed, in the format of the request's protocol. Add its headers."""
+    if isinstance(error, ProblemError | TallymarkError):
+        found = problem_of(error)
+    else:
+        _log.error("a request failed with an internal error", exc_info=error)
+        found = problem(500, "internal", "the server failed: its log says why").problem
+    headers |= headers_of(found)
     if request.path.startswith(otlp_routes.PREFIX):
-        return status_of(found, request.headers)
-    return "application/problem+json", msgspec.json.encode(found) + b"\n"
+        media, body = status_of(found, request.headers)
+        return Answer(found.status, body, media)
+    return Answer(found.status, msgspec.json.encode(found) + b"\n", "application/problem+json")
 
 
 _compressed: Final = functools.cache(gzip.compress)  # the pages are few, and never change
 
 
-def _page(content_type: str, body: bytes, security: str, accepts_gzip: bool) -> web.Response:
+def _page(content_type: str, body: bytes, security: str, accepts_gzip: bool) -> tuple[bytes, bytes]:
+    """Return the headers and the body of a page."""
     headers = {
         "Content-Type": f"{content_type}; charset=utf-8",
         "Content-Security-Policy": security,
@@ -343,4 +311,4 @@ def _page(content_type: str, body: bytes, security: str, accepts_gzip: bool) -> 
     }
     if accepts_gzip:
         body, headers["Content-Encoding"] = _compressed(body), "gzip"
-    return web.Response(body=body, headers=headers)
+    return header_lines(headers), body

@@ -4,7 +4,6 @@ import asyncio
 
 import msgspec
 import pytest
-from aiohttp.test_utils import make_mocked_request
 
 from tallymark_api import limits
 from tallymark_api.requests.large_responses import LongAnswers, Pieces, with_rows
@@ -59,28 +58,17 @@ async def test_a_caller_with_many_answers_waits_for_itself(monkeypatch):
 
 
 class Reader:
-    """A client that has read as much as a test says; aiohttp's writer and transport for it."""
+    """The connection of a client that has read as much as a test says."""
 
     def __init__(self):
         self.goes_on = asyncio.Event()
         self.received = b""
         self.is_cut = False
 
-    def __getattr__(self, name):
-        """Do nothing, where aiohttp asks for more than a test looks at."""
-        return lambda *_, **__: None
-
-    async def write_headers(self, *_):
-        """Take the headers."""
-
     async def write(self, piece):
         """Take a piece."""
         await self.goes_on.wait()
         self.received += piece
-
-    async def write_eof(self, piece=b""):
-        """Take the end."""
-        await self.write(piece)
 
     def abort(self):
         """End the connection."""
@@ -92,9 +80,8 @@ async def test_unread_answers_are_bounded():
     answers, readers = LongAnswers(), [Reader(), Reader()]
 
     def write(reader, caller):
-        request = make_mocked_request("GET", "/", writer=reader, transport=reader)
         body = Pieces([bytes(limits.UNREAD_BYTES_MAX // 4)] * 2)
-        return asyncio.create_task(answers.write(request, 200, {}, body, caller))
+        return asyncio.create_task(answers.write(reader, body, caller))
 
     tasks = [write(readers[0], "slow")]
     await asyncio.sleep(0)
@@ -118,9 +105,8 @@ async def test_a_reader_that_reads_nothing_is_hung_up_on(monkeypatch):
     """After a while without a piece."""
     monkeypatch.setattr(limits, "STALL_SECONDS", 0.0)
     reader = Reader()
-    request = make_mocked_request("GET", "/", writer=reader, transport=reader)
     answers = LongAnswers()
-    await answers.write(request, 200, {}, Pieces([bytes(limits.UNREAD_BYTES_MAX)]), "slow")
+    await answers.write(reader, Pieces([bytes(limits.UNREAD_BYTES_MAX)]), "slow")
     assert (reader.is_cut, reader.received, answers.has_room("slow")) == (True, b"", True)
 
 

@@ -8,7 +8,7 @@ first check missed.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextvars import ContextVar
 from typing import Final
 
@@ -21,14 +21,24 @@ from tallymark_runtime.auth.access import check_call, check_events
 _grants: Final = ContextVar("grants", default=EVERYTHING)
 
 
-@contextlib.contextmanager
-def on_behalf_of(grants: Grants) -> Iterator[None]:
+class _OnBehalfOf:
+    """The context of `on_behalf_of`. Every HTTP request enters one, and a generator would cost three times as much."""
+
+    __slots__ = ("_grants", "_token")
+
+    def __init__(self, grants: Grants) -> None:
+        self._grants = grants
+
+    def __enter__(self) -> None:
+        self._token = _grants.set(self._grants)
+
+    def __exit__(self, *_: object) -> None:
+        _grants.reset(self._token)
+
+
+def on_behalf_of(grants: Grants) -> contextlib.AbstractContextManager[None]:
     """Hold the calls of this task, and of the tasks that it starts, to a caller's grants."""
-    token = _grants.set(grants)
-    try:
-        yield
-    finally:
-        _grants.reset(token)
+    return _OnBehalfOf(grants)
 
 
 def current_grants() -> Grants:

@@ -8,11 +8,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import AsyncIterator, Hashable, Iterable, Mapping
-from typing import Any, Final, NamedTuple
+from collections.abc import AsyncIterator, Hashable, Iterable
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
-from aiohttp import web
 
 from tallymark_api import limits
 from tallymark_documents.problems import problem
@@ -61,6 +60,16 @@ async def with_rows(document: msgspec.Struct, name: str, rows: Iterable[Any]) ->
             await turns.step()
     pieces.append((begin if texts or not pieces else b"") + b",".join(texts) + b"]" + tail + b"\n")
     return pieces
+
+
+class Reader(Protocol):
+    """The connection of a client that reads a response."""
+
+    async def write(self, piece: bytes) -> None:
+        """Send a piece of a body, and wait while the client is behind. Raises ConnectionError."""
+
+    def abort(self) -> None:
+        """Close the connection at once."""
 
 
 class _Waiting(NamedTuple):
@@ -127,34 +136,22 @@ class LongAnswers:
             and self._unread[caller] < limits.UNREAD_BYTES_MAX // 2
         )
 
-    async def write(
-        self,
-        request: web.BaseRequest,
-        status: int,
-        headers: Mapping[str, str],
-        body: Pieces,
-        caller: Hashable,
-    ) -> web.StreamResponse:
+    async def write(self, reader: Reader, body: Pieces, caller: Hashable) -> None:
         """Write a long answer as fast as its reader reads, and hang up on a reader that doesn't."""
-        response = web.StreamResponse(status=status, headers=headers)
-        response.content_length = size = body.size
+        size = body.size
         self._unread[caller] += size
         try:
             async with asyncio.timeout(limits.IDLE_SECONDS):
-                await response.prepare(request)
                 for piece in body:
                     async with asyncio.timeout(limits.STALL_SECONDS):
-                        await response.write(piece)
-                await response.write_eof()
+                        await reader.write(piece)
         except TimeoutError:
-            if request.transport is not None:
-                request.transport.abort()
+            reader.abort()
         except ConnectionError:
             pass  # the reader has hung up
         finally:
             _subtract(self._unread, caller, size)
             self._begin_next()
-        return response
 
 
 def _subtract(counts: Counter[Hashable], caller: Hashable, number: int) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from tallymark_api.stripe.follower import StripeFollower
     from tallymark_api.uploads.messages import Way
     from tallymark_api.uploads.worker_pool import FileReaders
+
+T = TypeVar("T")
 
 
 class ApiContext(NamedTuple):
@@ -57,17 +59,25 @@ class Call(NamedTuple):
     headers: Mapping[str, str]
     grants: Grants = EVERYTHING  # what the caller may do
     key_digest: bytes = b""  # of the caller's key
-    ends: AsyncExitStack | None = None  # what ends with the request
+    # What ends with the request: empty until `hold` is called, because most requests hold nothing.
+    ends: list[AsyncExitStack] | None = None
     repeat_key: str = ""  # the `Idempotency-Key`
     # The same for every repeat of a request whose answer is kept: ids and secrets can be made of it.
     seed: bytes = b""
-    connection: Connection | None = None  # over which a request with a body has come
-    route: str = ""  # the path of its route, if it has a body
+    connection: Connection | None = None  # over which the request has come
+    route: str = ""  # the path of its route
 
     @property
     def caller(self) -> Hashable:
         """Who makes the request: a key, or a customer."""
         return self.key_digest, self.grants.is_customer and tuple(self.grants.accounts or ())
+
+    async def hold(self, resource: AbstractAsyncContextManager[T]) -> T:
+        """Enter a context that ends with the request."""
+        assert self.ends is not None, "the executor has made the call"
+        if not self.ends:
+            self.ends.append(AsyncExitStack())
+        return await self.ends[0].enter_async_context(resource)
 
 
 class Answer(NamedTuple):

@@ -7,22 +7,23 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Hashable, Iterator
+import sys
+from collections.abc import Awaitable, Callable, Hashable
 from decimal import Decimal
 from typing import Final
 from urllib.parse import unquote
 
 import msgspec
-from aiohttp import web
 
 from tallymark_api import limits
 from tallymark_api.counters import ApiCounters
 from tallymark_api.requests.large_responses import LongAnswers, Pieces
 from tallymark_api.requests.metric_cache import MetricCache
 from tallymark_api.requests.route import SIGNED, Answer, ApiContext, Call, Repeats, Route
-from tallymark_api.server.connection import HttpConnection, invite_body
+from tallymark_api.server.connection import HttpConnection
 from tallymark_api.server.idempotency import KeptAnswers
 from tallymark_api.server.permissions import check_rights, read_and_check, without_others
+from tallymark_api.server.request import BodyError, Request
 from tallymark_api.server.validation import CheckedRoute
 from tallymark_documents.problems import ProblemError, problem, problem_of
 from tallymark_protocol.errors import NotAllowedError, TallymarkError
@@ -69,79 +70,82 @@ class Executor:
         self._signed_count = 0  # requests of `SIGNED` routes in progress
 
     async def answer(
-        self, request: web.BaseRequest, checked: CheckedRoute, path: dict[str, str]
+        self, connection: HttpConnection, request: Request, checked: CheckedRoute, path: dict[str, str]
     ) -> tuple[Answer, Hashable]:
-        """Answer a request; the document is in `Pieces`. Return who is answered, too.
+        """Answer a request; the document is encoded, a long one in `Pieces`. Return who gets a long one, too.
 
         Raises:
             ProblemError, TallymarkError: the request is refused, or can't be executed now.
         """
-        route = checked.route
+        route, headers = checked.route, request.headers
         if route.permit is SIGNED:
-            return await self._answer_signed(request, checked, path), None
+            return await self._answer_signed(connection, request, checked, path), None
+        request.finishes = route.finishes
         grants, digest = self._caller(request)
         check_rights(grants, route.permit)
-        params, filters = checked.params(request.query.items())
+        params, filters = checked.params(request.query())
         context = await self._connected()
-        key = "" if route.repeated is Repeats.HARMLESS else request.headers.get("Idempotency-Key", "")
+        key = "" if checked.repeats is Repeats.HARMLESS else headers.get("Idempotency-Key", "")
         if len(key) > limits.KEY_BYTES_MAX:
             text = f"the Idempotency-Key has over {limits.KEY_BYTES_MAX} characters"
             raise problem(400, "invalid_argument", text)
-        connection = request.protocol
-        assert isinstance(connection, HttpConnection), "the service makes all connections"
-        if route.body is None:
-            if route.finishes:
-                connection.unfinished = None
-            call = Call(path, params, filters, b"", None, request.headers, grants, digest, repeat_key=key)
-            return await self._answer_once(context, request, route, call), call.caller
+        body, document = b"", None
         try:
-            with self._counted() as count:
-                body = await self._body(request, route.bytes_max, count)
-                grants, digest = self._caller(request)  # the key may have been revoked while the body came
-                document = checked.document(body, request.headers)
-                call = Call(
-                    path,
-                    params,
-                    filters,
-                    body,
-                    document,
-                    request.headers,
-                    grants,
-                    digest,
-                    repeat_key=key,
-                    connection=connection,
-                    route=route.path,
-                )
-                if route.finishes:
-                    connection.unfinished = None
-                return await self._answer_once(context, request, route, call), call.caller
+            if route.body is not None:
+                if request.is_complete and "Content-Encoding" not in headers:
+                    body = self._arrived_body(request, route.bytes_max)
+                else:
+                    body = await self._body(connection, request, route.bytes_max)
+                    grants, digest = self._caller(request)  # the key may have been revoked meanwhile
+                document = checked.document(body, headers)
+            call = Call(
+                path,
+                params,
+                filters,
+                body,
+                document,
+                headers,
+                grants,
+                digest,
+                [],
+                key,
+                b"",
+                connection,
+                route.path,
+            )
+            if key and checked.repeats is Repeats.KEPT:
+                answer = await self._answer_once(context, request, route, call)
+            else:
+                answer = await self._execute(context, request, route, call)
         except (ProblemError, TallymarkError) as error:
-            if route.repeated is Repeats.BY_IDS and context.refused is not None:  # a route that stores events
+            if (
+                checked.repeats is Repeats.BY_IDS and context.refused is not None
+            ):  # a route that stores events
                 context.refused.note(context.now_ns(), route.path, problem_of(error))
             raise
+        finally:
+            self._counters.pending_bytes -= len(body)
+        return answer, call.caller if isinstance(answer.document, Pieces) else None
 
     async def _answer_signed(
-        self, request: web.BaseRequest, checked: CheckedRoute, path: dict[str, str]
+        self, connection: HttpConnection, request: Request, checked: CheckedRoute, path: dict[str, str]
     ) -> Answer:
         """Answer a request that anybody may send. Few are read at once, so they can't use up the room for all bodies."""
         if self._signed_count >= limits.SIGNED_AT_ONCE:
             raise problem(429, "overloaded", "too many requests without a key are in progress")
         self._signed_count += 1
+        body = b""
         try:
-            params, filters = checked.params(request.query.items())
-            with self._counted() as count:
-                body = await self._body(request, checked.route.bytes_max, count)
-                call = Call(path, params, filters, body, None, request.headers)
-                return _in_pieces(await checked.route.handler(await self._connected(), call))
+            params, filters = checked.params(request.query())
+            body = await self._body(connection, request, checked.route.bytes_max)
+            call = Call(path, params, filters, body, None, request.headers)
+            return _encoded(await checked.route.handler(await self._connected(), call))
         finally:
             self._signed_count -= 1
+            self._counters.pending_bytes -= len(body)
 
-    async def _answer_once(
-        self, context: ApiContext, request: web.BaseRequest, route: Route, call: Call
-    ) -> Answer:
+    async def _answer_once(self, context: ApiContext, request: Request, route: Route, call: Call) -> Answer:
         """Execute a request, unless the answer to an earlier attempt was kept."""
-        if not call.repeat_key or route.repeated is not Repeats.KEPT:
-            return await self._execute(context, request, route, call)
 
         async def execute(seed: bytes, was_begun: bool) -> Answer:
             try:
@@ -152,77 +156,76 @@ class Executor:
                     return Answer(204)  # the earlier attempt has deleted it
                 raise
             made_before = was_begun and answer.status == 200 and 201 in route.answers
-            body = None if answer.document is None else b"".join(answer.document)
+            body = b"".join(answer.document) if isinstance(answer.document, Pieces) else answer.document
             return answer._replace(status=201 if made_before else answer.status, document=body)
 
-        return _in_pieces(await self._kept.answer(_identity(request, call), execute))
+        return _encoded(await self._kept.answer(_identity(request, call), execute))
 
-    async def _execute(
-        self, context: ApiContext, request: web.BaseRequest, route: Route, call: Call
-    ) -> Answer:
+    async def _execute(self, context: ApiContext, request: Request, route: Route, call: Call) -> Answer:
         """Check who makes a request, and have its route's function answer it."""
         if self._moving.is_draining:
             raise self._moving.refusal()
         try:
-            async with contextlib.AsyncExitStack() as ends:
-                call = await read_and_check(context, call._replace(ends=ends), route.permit)
-                is_long = route.is_long(call)
-                if is_long:
-                    await ends.enter_async_context(self._long_answers.turn(call.caller))
-                if context.key_clients is not None and route.is_audited(call):
-                    client = await ends.enter_async_context(context.key_clients.of(call.key_digest))
-                    context = context._replace(client=client)
-                with on_behalf_of(call.grants):
-                    answer = _in_pieces(await route.handler(context, call))
-                if not is_long and route.method == "GET" and answer.document is not None:
-                    self._long_answers.check_room(call.caller, answer.document)
-                return answer
+            call = await read_and_check(context, call, route.permit)
+            is_long = route.is_long(call)
+            if is_long:
+                await call.hold(self._long_answers.turn(call.caller))
+            if context.key_clients is not None and route.is_audited(call):
+                context = context._replace(client=await call.hold(context.key_clients.of(call.key_digest)))
+            with on_behalf_of(call.grants):
+                answer = _encoded(await route.handler(context, call))
+            if isinstance(answer.document, Pieces) and not is_long and route.method == "GET":
+                self._long_answers.check_room(call.caller, answer.document)
         except (TallymarkError, ProblemError) as error:
             covered = call.grants.metrics
             if covered is None:
                 raise
-            said = unquote(request.rel_url.raw_path_qs).encode() + call.body
+            said = unquote(request.target).encode("utf-8", "surrogateescape") + call.body
             raise ProblemError(without_others(error, covered, said, self._metrics.has)) from error
-
-    @contextlib.contextmanager
-    def _counted(self) -> Iterator[Callable[[int], None]]:
-        """Return a function that counts the bytes of a body, which are pending until the block ends."""
-        taken = 0
-
-        def count(size: int) -> None:
-            nonlocal taken
-            taken += size
-            self._counters.pending_bytes += size
-
-        try:
-            yield count
         finally:
-            self._counters.pending_bytes -= taken
+            if call.ends:
+                await call.ends.pop().__aexit__(*sys.exc_info())
+        return answer
 
-    async def _body(self, request: web.BaseRequest, bytes_max: int, count: Callable[[int], None]) -> bytes:
-        """Read the body of a request. `count` takes the size of each piece."""
-        body = bytearray()
-        self._check_length(bytes_max, request.content_length or 0)
-        await invite_body(request)
+    def _arrived_body(self, request: Request, bytes_max: int) -> bytes:
+        """Return a body that has arrived and isn't compressed. The caller subtracts its length from the pending bytes."""
+        body = bytes(request.unread or b"")
+        self._check_length(bytes_max, len(body))
+        self._counters.pending_bytes += len(body)
+        request.unread = None
+        return body
+
+    async def _body(self, connection: HttpConnection, request: Request, bytes_max: int) -> bytes:
+        """Wait for a body, and decompress it. The caller subtracts its length from the pending bytes."""
+        self._check_length(bytes_max, int(request.headers.get("Content-Length", "").lstrip("0") or 0))
+        connection.invite_body(request)
+        body, sent = bytearray(), 0
+
+        def on_read(size: int) -> None:
+            nonlocal sent
+            sent += size
+            self._check_length(bytes_max, 0, sent)
+            connection.control_flow()
+
         try:
-            if request.content.is_eof():  # the body came with the request's head
-                whole = request.content.read_nowait()
-                count(len(whole))
-                self._check_length(bytes_max, 0, len(whole))
-                return whole
-            async with asyncio.timeout(limits.BODY_SECONDS):
-                async for piece in request.content.iter_any():
+            async with (
+                asyncio.timeout(limits.BODY_SECONDS),
+                contextlib.aclosing(request.pieces(on_read)) as pieces,
+            ):
+                async for piece in pieces:
                     body += piece
-                    count(len(piece))
+                    self._counters.pending_bytes += len(piece)
                     self._check_length(bytes_max, 0, len(body))
         except TimeoutError:
             raise problem(408, "timeout", f"the body took over {limits.BODY_SECONDS:.0f} s") from None
-        except (web.HTTPException, web.RequestPayloadError, ValueError) as error:
-            cause = " ".join(str(error).split())
-            raise problem(400, "malformed", f"the body can't be read: {cause:.200}") from None
+        except BodyError as error:
+            raise problem(400, "malformed", f"the body can't be read: {error!s:.200}") from None
+        finally:
+            self._counters.pending_bytes -= len(body)
+        self._counters.pending_bytes += len(body)
         return bytes(body)
 
-    def _caller(self, request: web.BaseRequest) -> tuple[Grants, bytes]:
+    def _caller(self, request: Request) -> tuple[Grants, bytes]:
         """Return what the caller may do, and the digest of the caller's key."""
         access = self._guard.access
         if access is None:
@@ -251,11 +254,11 @@ class Executor:
             raise problem(429, "overloaded", "too many request bytes are in flight")
 
 
-def _identity(request: web.BaseRequest, call: Call) -> bytes:
+def _identity(request: Request, call: Call) -> bytes:
     """Return what makes a request the same one: its sender, its key and what it asks for, however its JSON is written."""
     parts = (
         request.method.encode(),
-        request.rel_url.raw_path_qs.encode(),
+        request.target.encode("utf-8", "surrogateescape"),
         request.headers.get("Authorization", "").encode("utf-8", "surrogateescape"),
         call.repeat_key.encode("utf-8", "surrogateescape"),
         call.body if call.document is None else _encoder.encode(_with_text_keys(call.document)),
@@ -268,11 +271,15 @@ def _with_text_keys(document: object) -> object:
     return msgspec.to_builtins(document, str_keys=True, builtin_types=(Decimal,))
 
 
-def _in_pieces(answer: Answer) -> Answer:
-    """Return an answer with its document in pieces, which a slow reader gets one by one."""
-    document = answer.document
-    if document is None or isinstance(document, Pieces):
+def _encoded(answer: Answer) -> Answer:
+    """Return an answer with its document as bytes, or a long one in pieces, which a slow reader gets one by one."""
+    status, body, media = answer
+    if body is None:
         return answer
-    body = document if isinstance(document, bytes) else msgspec.json.encode(document) + b"\n"  # for terminals
-    size = limits.LONG_BYTES
-    return answer._replace(document=Pieces(body[at : at + size] for at in range(0, len(body), size)))
+    if isinstance(body, Pieces):
+        return answer if body.size > limits.LONG_BYTES else Answer(status, b"".join(body), media)
+    if not isinstance(body, bytes):
+        body = msgspec.json.encode(body) + b"\n"  # for terminals
+    if len(body) > (size := limits.LONG_BYTES):
+        body = Pieces(body[at : at + size] for at in range(0, len(body), size))
+    return Answer(status, body, media)

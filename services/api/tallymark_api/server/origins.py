@@ -8,8 +8,7 @@ from collections.abc import Collection
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from aiohttp import web
-
+from tallymark_api.server.request import Request
 from tallymark_documents.problems import problem
 from tallymark_protocol.values.keys import TOKEN_PREFIX
 
@@ -28,7 +27,7 @@ class Origins(NamedTuple):
     hosts: Collection[str]
     sites: Collection[str]
 
-    def checked(self, request: web.BaseRequest) -> dict[str, str]:
+    def checked(self, request: Request) -> dict[str, str]:
         """Return the headers that let a page of another site read the answer; none for other requests.
 
         Raises:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any, get_type_hints
 from urllib.parse import unquote
 
@@ -19,10 +19,13 @@ class CheckedRoute:
 
     def __init__(self, route: Route) -> None:
         self.route = route
+        self.name = f"{route.method} {route.path}"
+        self.repeats = route.repeated
         self._parts = route.path.split("/")
         self._whole = {
             name for name, kind in get_type_hints(route.params).items() if kind is int
         }  # parameters that are numbers
+        self._no_params = None if _has_required(route.params) else route.params()
         self._decoder = None if route.body is None or route.takes_bytes else decimal_decoder(route.body)
 
     def match(self, parts: list[str]) -> dict[str, str] | None:
@@ -37,10 +40,12 @@ class CheckedRoute:
                 return None
         return found
 
-    def params(self, query: Iterable[tuple[str, str]]) -> tuple[Any, dict[str, list[str]]]:
+    def params(self, query: list[tuple[str, str]]) -> tuple[Any, dict[str, list[str]]]:
         """Return the query parameters, and the filters among them."""
         if self.route.takes_query:
-            return list(query), {}
+            return query, {}
+        if not query and self._no_params is not None:
+            return self._no_params, {}
         values: dict[str, Any] = {}
         filters: dict[str, list[str]] = {}
         for name, text in query:
@@ -75,6 +80,10 @@ class CheckedRoute:
             raise problem(400, "invalid_argument", f"the body is invalid: {reason}") from None
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise problem(400, "malformed", f"the body is not JSON: {error!s:.300}") from None
+
+
+def _has_required(params: type[msgspec.Struct]) -> bool:
+    return any(field.required for field in msgspec.structs.fields(params))
 
 
 def _is_whole(text: str) -> bool:
