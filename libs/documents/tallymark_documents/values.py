@@ -167,7 +167,7 @@ def shown_instant(moment: dt.datetime | None) -> str | None:
 
 def shown(value: int, decimals: int | None) -> str:
     """Return a stored value in units, as text."""
-    return f"{in_units(value, decimals or 0):f}"
+    return f"{in_units(value, decimals):f}" if decimals else str(value)
 
 
 assert limits.VALUE_MAX < 10**_DIGITS

@@ -252,6 +252,10 @@ class GatewayCalls:
 
     async def _answer(self, connection: ServerConnection, call: Call) -> Message | None:
         check_unnamed(call)  # also for callers with all rights
+        if isinstance(call, Entitlement):  # first, because it is the most frequent call
+            partition = partition_of(call.account_id, self._partition_count)
+            question = StoreEntitlement(partition, call.account_id, call.feature)
+            return await self._ask_leader(partition, question, EntitlementResult)
         if isinstance(call, ACCOUNT_CALLS):
             return await self._accounts.answer(call)
         if isinstance(call, LevelSet):
@@ -318,10 +322,6 @@ class GatewayCalls:
             )
         if isinstance(call, CorrectionCall):
             return await self._pass_correction_on(connection, call)
-        if isinstance(call, Entitlement):
-            partition = partition_of(call.account_id, self._partition_count)
-            question = StoreEntitlement(partition, call.account_id, call.feature)
-            return await self._ask_leader(partition, question, EntitlementResult)
         if isinstance(call, FeatureUsageCall):
             found = await self._feature_usage.answer(call)
             if isinstance(call, BillingSet):

@@ -396,7 +396,16 @@ class Gateway(AppendSender):
         """Add what each event has left to the receipts of its request."""
         start = 0
         for number, (request, count) in enumerate(zip(append.requests, append.counts, strict=True)):
-            if append.partition in request.left:
+            if append.partition not in request.left:
+                pass
+            elif request.events == 1 and start < len(
+                appended.rooms
+            ):  # finding positions costs more than the rest
+                left, resets_ns = appended.rooms[start]
+                request.rooms.append(
+                    Room(0, left, resets_ns, appended.overs.get(start, 0), appended.caps.get(start))
+                )
+            else:
                 indexes = append.positions(number).tolist()
                 found = enumerate(zip(indexes, appended.rooms[start : start + count], strict=False), start)
                 request.rooms += [

@@ -7,6 +7,7 @@ instead. `boundaries` computes days and months in time zones.
 from __future__ import annotations
 
 import datetime as dt
+import functools
 import operator
 import re
 from collections.abc import Callable
@@ -212,8 +213,12 @@ def from_ns(time_ns: int) -> dt.datetime:
 def rfc3339(time_ns: int) -> str:
     """Return an instant in RFC 3339, in UTC, with as many decimals as it needs."""
     seconds, fraction = divmod(time_ns, SECOND_NS)
-    text = (_EPOCH + dt.timedelta(seconds=seconds)).isoformat()[:19]  # `strftime` takes ten times as long
-    return text + (f".{fraction:09d}".rstrip("0") if fraction else "") + "Z"
+    return _second_text(seconds) + (f".{fraction:09d}".rstrip("0") if fraction else "") + "Z"
+
+
+@functools.lru_cache(maxsize=256)  # the bounds of periods recur in every response
+def _second_text(seconds: int) -> str:
+    return (_EPOCH + dt.timedelta(seconds=seconds)).isoformat()[:19]  # `strftime` takes ten times as long
 
 
 def _datetime_ns(value: dt.datetime) -> int:

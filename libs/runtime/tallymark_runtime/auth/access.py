@@ -377,7 +377,7 @@ def check_events(grants: Grants, kind: int, body: bytes) -> None:
     if kind == FrameType.LOOK_UP:
         _check_look_up(grants, body)
         return
-    may_be_special = any(prefix in body for prefix in _PREFIXES)
+    may_be_special = any(map(body.__contains__, _PREFIXES))
     if not may_be_special:
         check_right(grants, Right.INGEST)
     if may_be_special or grants.accounts is not None or grants.metrics is not None:
@@ -386,7 +386,10 @@ def check_events(grants: Grants, kind: int, body: bytes) -> None:
 
 def _is_among(given: bytes, known: Iterable[bytes]) -> bool:
     """Return whether bytes are among others, in a time that doesn't tell how many are right."""
-    return sum(hmac.compare_digest(given, one) for one in known) > 0
+    is_found = False
+    for one in known:
+        is_found |= hmac.compare_digest(given, one)
+    return is_found
 
 
 class Guard(NamedTuple):

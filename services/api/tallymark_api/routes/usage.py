@@ -16,13 +16,14 @@ from tallymark_api.requests.large_responses import with_rows
 from tallymark_api.requests.periods import billed_period
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Route
 from tallymark_documents import values
-from tallymark_documents.periods import PeriodParams, interval
+from tallymark_documents.periods import PeriodParams, interval, period_of
 from tallymark_documents.usage import Usage, UsageRow
 from tallymark_documents.values import shown_group
 from tallymark_protocol.periods.instants import from_ns
 from tallymark_protocol.rules.access import Right
 
 _AHEAD: Final = dt.timedelta(days=3)  # no event is timed so far ahead, by the clocks of any time zone
+_CURRENT: Final = period_of(PeriodParams())
 
 
 class UsageParams(PeriodParams, frozen=True, kw_only=True):
@@ -61,7 +62,8 @@ async def usage(context: ApiContext, call: Call) -> Answer:
     filters, alone = call.filters or None, params.alone == "true"
     client = context.client
     account = asked_account(call)
-    period = await billed_period(client, params, params.metric, account, latest)
+    is_current = params.billing_day is None and not params.has_period
+    period = _CURRENT if is_current else await billed_period(client, params, params.metric, account, latest)
     named = msgspec.UNSET if params.account is None else params.account
     schema = None
     if params.whole == "true":
@@ -108,7 +110,10 @@ async def usage(context: ApiContext, call: Call) -> Answer:
         found_series = series[used[0] : used[-1] + 1] if used else []
         rows = (_row(item, shown, period=interval(bounds)) for bounds, item in found_series)
         return Answer(200, await with_rows(Usage(metric=params.metric, account=named, rows=[]), "rows", rows))
-    asked = client.query(account, params.metric, period, filters=filters, alone=alone)
+    if account is not None and period == _CURRENT and not filters and not alone:
+        asked = client.query_realtime(account, params.metric)  # the same total, without a plan of buckets
+    else:
+        asked = client.query(account, params.metric, period, filters=filters, alone=alone)
     largest = []
     if account is None and params.limit and not alone:
         best = client.top_accounts(params.metric, period, limit=params.limit, filters=filters)
