@@ -1,24 +1,28 @@
 // The client. index.d.ts describes each method.
 
 import { entriesOf, exact, fromDocument, isObject, newId, sumOf, toDocument } from "./documents.js";
-import { IngestError, invalid, LimitReachedError } from "./errors.js";
+import { checkNone, IngestError, invalid, LimitReachedError } from "./errors.js";
+import { MemoryBox } from "./memory_box.js";
+import { Outbox } from "./outbox.js";
 import { Queue } from "./queue.js";
 import { pause, Requests } from "./requests.js";
+import { eventText, Tracker } from "./tracker.js";
 
 const POLL_MS = 1_000;
+const OUTBOX_BYTES = 2 ** 28;
 
 const listOf = (events) => (typeof events?.[Symbol.iterator] === "function" && typeof events !== "string" ? [...events] : [events]);
-
-/** Refuses options that a method doesn't have: a misspelt one would be ignored. */
-function checkNone(others) {
-  const [name] = Object.keys(others);
-  if (name !== undefined) throw invalid(`there is no option ${name}`);
-}
 
 /** Refuses options that are no numbers, such as the text of a variable of the environment. */
 function checkNumbers(options) {
   for (const [name, value] of Object.entries(options)) if (typeof value !== "number" || !(value >= 0)) throw invalid(`${name} must be a number, 0 or more`);
 }
+
+/** Returns a callback whose failure goes to `onFailure`, and doesn't end the background work that calls it. */
+const guarded = (callback, onFailure) => (argument) => void (async () => callback(argument))().catch(onFailure);
+
+/** Returns the error by which a refused event is reported without `onRefused`. */
+const refusalError = (refusal) => new IngestError(`a tracked event is refused: ${refusal.message}`, { events: [], rejected: [{ index: 0, ...refusal }], code: "events_refused" });
 
 /** Returns the properties of a take, a reservation, a settlement or an amendment, which are texts. */
 const textsOf = (properties) => properties && Object.fromEntries(entriesOf(properties).filter(([, value]) => value !== undefined).map(([name, value]) => [name, ["number", "boolean"].includes(typeof value) ? String(value) : value]));
@@ -61,17 +65,23 @@ function choiceDocument({ account, period, from, to, where = {}, idPrefix, load,
 export class Client {
   #requests;
   #queue;
+  #tracker;
   #timeoutMs;
   #recordTimeoutMs;
   #onError;
   #isClosed = false;
   #hasFailed = false; // whether a recorded event has failed since the last flush
 
-  constructor(addresses, { key, fetch, timeoutMs = 30_000, recordTimeoutMs = 600_000, lingerMs = 5, pendingBytesMax = 64 * 2 ** 20, onError = console.error, ...others } = {}) {
+  constructor(addresses, { key, fetch, timeoutMs = 30_000, recordTimeoutMs = 600_000, lingerMs = 5, pendingBytesMax = 64 * 2 ** 20, onError = console.error, outbox, outboxBytes, onRefused, ...others } = {}) {
     checkNone(others);
-    checkNumbers({ timeoutMs, recordTimeoutMs, lingerMs, pendingBytesMax });
+    checkNumbers({ timeoutMs, recordTimeoutMs, lingerMs, pendingBytesMax, outboxBytes: outboxBytes ?? 0 });
+    if (outboxBytes !== undefined && outbox === undefined) throw invalid("outboxBytes needs an outbox: pendingBytesMax limits the events in memory");
+    if (onRefused !== undefined && typeof onRefused !== "function") throw invalid("onRefused must be a function");
     this.#requests = new Requests(addresses, { key, fetch });
     this.#queue = new Queue(this.#requests, { lingerMs, pendingBytesMax });
+    const report = guarded(onError, console.error);
+    const box = outbox === undefined ? new MemoryBox(pendingBytesMax) : new Outbox(outbox, { bytesMax: outboxBytes ?? OUTBOX_BYTES, onError: report });
+    this.#tracker = new Tracker(this.#requests, box, { lingerMs, onError: report, onRefused: guarded(onRefused ?? ((refusal) => report(refusalError(refusal))), report) });
     this.#timeoutMs = timeoutMs;
     this.#recordTimeoutMs = recordTimeoutMs;
     this.#onError = onError;
@@ -113,19 +123,30 @@ export class Client {
     this.ingest(events, { timeoutMs: this.#recordTimeoutMs }).then(report, fail);
   }
 
+  track(event) {
+    if (this.#isClosed) throw new IngestError("the client is closed", { events: [event], code: "closed" });
+    const id = event?.id ?? newId();
+    this.#tracker.add(eventText(event, id));
+    return id;
+  }
+
   async flush({ timeoutMs = Infinity, ...others } = {}) {
     checkNone(others);
     checkNumbers({ timeoutMs });
-    const isStored = await this.#queue.flush(timeoutMs);
+    const results = await Promise.all([this.#queue.flush(timeoutMs), this.#tracker.flush(timeoutMs)]);
     await pause(0); // `onError` has been called
     const hasFailed = this.#hasFailed;
     this.#hasFailed = false;
-    return isStored && !hasFailed;
+    return results.every(Boolean) && !hasFailed;
   }
 
   async close({ timeoutMs = 10_000, ...others } = {}) {
+    checkNone(others);
+    checkNumbers({ timeoutMs });
     this.#isClosed = true;
-    return this.flush({ timeoutMs, ...others });
+    const isStored = await this.flush({ timeoutMs });
+    this.#tracker.close();
+    return isStored;
   }
 
   // Totals

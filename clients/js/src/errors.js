@@ -33,6 +33,11 @@ export class BackpressureError extends IngestError {
   name = "BackpressureError";
 }
 
+/** The outbox, or without one the memory for tracked events, is full. `events` has the event that is not tracked. */
+export class OutboxFullError extends BackpressureError {
+  name = "OutboxFullError";
+}
+
 /** The account has too little left for a reservation, or a cap refuses it. */
 export class LimitReachedError extends TallymarkError {
   name = "LimitReachedError";
@@ -47,3 +52,9 @@ export class LimitReachedError extends TallymarkError {
 
 /** Returns the error for a wrong argument. */
 export const invalid = (message) => new TallymarkError(message, { code: "invalid_argument" });
+
+/** Refuses options that a method doesn't have: a misspelt one would be ignored. */
+export function checkNone(others) {
+  const [name] = Object.keys(others);
+  if (name !== undefined) throw invalid(`there is no option ${name}`);
+}

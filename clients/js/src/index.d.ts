@@ -21,10 +21,19 @@ export interface ClientOptions {
   recordTimeoutMs?: number | undefined;
   /** How long an event waits to be batched with other events. Default: 5 ms. */
   lingerMs?: number | undefined;
-  /** The memory limit for queued events. Default: 64 MiB, about 100,000 events. */
+  /** The memory limit for queued events, and again for tracked events without an outbox. Default: 64 MiB, about 100,000 events. */
   pendingBytesMax?: number | undefined;
-  /** Called with each failure of `record`. Default: `console.error`. */
+  /**
+   * Called with each failure of `record`, and with failures in the background of `track`: a long outage, a key that the server doesn't take, a damaged
+   * outbox, and events that `close` leaves. `events` has those that the client gives up. Default: `console.error`.
+   */
   onError?: ((error: IngestError) => void) | undefined;
+  /** A folder on a local disk, in which tracked events wait. Processes that send to the same server with the same rights may share it. Needs Node 20.16, 22.3 or newer. */
+  outbox?: string | undefined;
+  /** The size limit of the events in the outbox, from 64 KiB to 4 GiB. Default: 256 MiB, about 1.5 million events. */
+  outboxBytes?: number | undefined;
+  /** Called with each tracked event that the server refuses. Default: it goes to `onError`. */
+  onRefused?: ((refusal: Refusal) => void) | undefined;
   /** Used instead of the global `fetch`. */
   fetch?: typeof fetch | undefined;
 }
@@ -53,6 +62,9 @@ export interface Rejection {
   message: string;
   event: Event;
 }
+
+/** A tracked event that the server has refused, or with the code "too_old" one that has waited longer than 30 days. */
+export type Refusal = Omit<Rejection, "index">;
 
 export interface Receipt {
   /** Whether every event is durably stored, by this call or an earlier call. A rejection doesn't throw, so check this field. */
@@ -615,9 +627,17 @@ export class Client {
   ingest(events: Event | Iterable<Event>, options?: { timeoutMs?: number | undefined }): Promise<Receipt>;
   /** Stores events in the background. Never throws: failures go to `onError`. */
   record(events: Event | Iterable<Event>): void;
-  /** Waits for the queued events, and returns whether they and all events recorded since the last flush are stored. Abandons them after `timeoutMs`. */
+  /**
+   * Queues an event, in the outbox if there is one, and returns its id. The event gets an id and the time of the call unless it has them, and is retried
+   * through any outage. Throws OutboxFullError if there is no room, and a TallymarkError for a malformed event.
+   */
+  track(event: Event): string;
+  /**
+   * Waits for the queued events, and returns whether they and all events recorded or tracked since the last flush are stored. After `timeoutMs`,
+   * recorded events are abandoned, and tracked events stay queued.
+   */
   flush(options?: { timeoutMs?: number | undefined }): Promise<boolean>;
-  /** Flushes, by default for up to 10 seconds, and accepts no further events. */
+  /** Flushes, by default for up to 10 seconds, and accepts no further events. `onError` is told what is left. */
   close(options?: { timeoutMs?: number | undefined }): Promise<boolean>;
 
   /** Returns an account's total. Null selects all accounts, or the account of a customer token. */
@@ -765,6 +785,9 @@ export class IngestError extends TallymarkError {
 
 /** The client's queue is full, and it accepted none of `events`. */
 export class BackpressureError extends IngestError {}
+
+/** The outbox, or without one the memory for tracked events, is full. `events` has the event that is not tracked. */
+export class OutboxFullError extends BackpressureError {}
 
 /** The account has too little left for a reservation, or a cap refuses it. */
 export class LimitReachedError extends TallymarkError {

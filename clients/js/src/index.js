@@ -1,2 +1,2 @@
 export { Client } from "./client.js";
-export { BackpressureError, IngestError, LimitReachedError, TallymarkError, UnavailableError } from "./errors.js";
+export { BackpressureError, IngestError, LimitReachedError, OutboxFullError, TallymarkError, UnavailableError } from "./errors.js";

@@ -4,11 +4,27 @@ import { entriesOf, isObject, newId, toDocument } from "./documents.js";
 import { BackpressureError, IngestError, invalid, UnavailableError } from "./errors.js";
 import { ATTEMPT_MS, pause, pauseMs, TIMER_MS_MAX } from "./requests.js";
 
-const [REQUEST_EVENTS, REQUEST_CHARACTERS] = [5_000, 1_000_000];
+export const REQUEST_EVENTS = 5_000;
+const REQUEST_CHARACTERS = 1_000_000;
 const ENTRY_BYTES = 300; // that an event takes in memory beside its text
-const OF_SOME_EVENT = new Set([400, 403, 413]); // statuses that one event can earn a whole request
+export const OF_SOME_EVENT = new Set([400, 403, 413]); // statuses that one event can earn a whole request
 
-const bytesOf = (entry) => 2 * entry.text.length + ENTRY_BYTES;
+export const bytesOf = (entry) => 2 * entry.text.length + ENTRY_BYTES;
+
+/** Returns the first entries, as many as one request takes. */
+export function nextRequest(entries, most) {
+  let [count, characters] = [0, 0];
+  while (count < Math.min(most, entries.length) && characters < REQUEST_CHARACTERS) characters += entries[count++].text.length;
+  return entries.slice(0, count);
+}
+
+/** Makes one attempt to store the events of some entries. Returns the refusals by the entry's place; all other events are stored. */
+export const postEvents = async (requests, entries, signal) => {
+  const request = { body: `[${entries.map(({ text }) => text).join(",")}]`, timeoutMs: ATTEMPT_MS, signal };
+  const answer = await requests.attempt("POST", "/v1/events", request).catch((error) => (error.code === "events_refused" ? error.problem : Promise.reject(error)));
+  if (typeof answer?.stored !== "number") throw invalid("the address answers, but is not Tallymark's");
+  return new Map((answer.events ?? []).map(({ index, code, detail }) => [index, { code, message: detail }]));
+};
 
 /** Returns an event with an id. An event without one also gets its time, because it may wait here beyond the end of a billing period. */
 function identified(event) {
@@ -143,7 +159,7 @@ export class Queue {
     await pause(this.#lingerMs, this.#signal());
     this.#isLingering = false;
     for (let failures = 0, most = REQUEST_EVENTS; this.#entries.length;) {
-      const entries = this.#next(most);
+      const entries = nextRequest(this.#entries, most);
       try {
         await this.#attempt(entries);
         [failures, most, this.#failure] = [0, Math.min(REQUEST_EVENTS, 2 * most), undefined];
@@ -168,19 +184,9 @@ export class Queue {
     return this.#waking.signal;
   }
 
-  /** Returns the events of the next request. */
-  #next(most) {
-    let [count, characters] = [0, 0];
-    while (count < Math.min(most, this.#entries.length) && characters < REQUEST_CHARACTERS) characters += this.#entries[count++].text.length;
-    return this.#entries.slice(0, count);
-  }
-
   /** Sends some events, and settles them if the answer has the outcome of each. */
   async #attempt(entries) {
-    const request = { body: `[${entries.map(({ text }) => text).join(",")}]`, timeoutMs: ATTEMPT_MS, signal: this.#signal() };
-    const answer = await this.#requests.attempt("POST", "/v1/events", request).catch((error) => (error.code === "events_refused" ? error.problem : Promise.reject(error)));
-    if (typeof answer?.stored !== "number") throw invalid("the address answers, but is not Tallymark's");
-    const refused = new Map((answer.events ?? []).map(({ index, code, detail }) => [index, { code, message: detail }]));
+    const refused = await postEvents(this.#requests, entries, this.#signal());
     this.#settle(entries, (entry, place) => refused.has(place) && entry.call.reject(entry.index, entry.event, refused.get(place)));
   }
 }

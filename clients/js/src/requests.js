@@ -8,14 +8,15 @@ const [FIRST_PAUSE_MS, LONGEST_PAUSE_MS] = [25, 2_000];
 export const TIMER_MS_MAX = 2 ** 31 - 1; // a longer timer fires at once
 export const ATTEMPT_MS = 10_000; // after which a write's answer counts as lost
 
-/** Waits, but not beyond the abort of a signal. */
-export const pause = (ms, signal) => new Promise((done) => {
+/** Waits, but not beyond the abort of a signal. A pause in the background doesn't keep the process alive. */
+export const pause = (ms, signal, { isBackground = false } = {}) => new Promise((done) => {
   const end = () => {
     clearTimeout(timer);
     signal?.removeEventListener("abort", end);
     done();
   };
   const timer = setTimeout(end, signal?.aborted ? 0 : ms);
+  if (isBackground) timer.unref?.();
   signal?.addEventListener("abort", end);
 });
 
