@@ -77,6 +77,8 @@ type Client struct {
 	next      atomic.Uint32 // the address that answered last
 	key       string
 	http      *http.Client
+	tracking  trackOptions
+	tracker   *tracker
 }
 
 // Option changes a client that New makes.
@@ -120,14 +122,15 @@ func New(addresses []string, options ...Option) (*Client, error) {
 	client.Plans = &Plans{client}
 	client.Caps = &Caps{client}
 	client.Subscriptions = &Subscriptions{client}
+	var err error
+	if client.tracker, err = client.tracking.build(client); err != nil {
+		return nil, err
+	}
 	return client, nil
 }
 
-// Close gives up idle connections.
-func (c *Client) Close() error {
-	c.http.CloseIdleConnections()
-	return nil
-}
+// encoded is a body that is JSON already.
+type encoded []byte
 
 // call sends a request that may be repeated as it is, such as a read, or events with their ids.
 func (c *Client) call(ctx context.Context, method, path string, query url.Values, body, answer any) (int, error) {
@@ -151,8 +154,8 @@ func (c *Client) write(ctx context.Context, idempotencyKey, path string, query u
 
 // send repeats a request until a server answers or the context ends.
 func (c *Client) send(ctx context.Context, idempotencyKey, method, path string, query url.Values, body, answer any) (int, error) {
-	var document []byte
-	if body != nil {
+	document, isEncoded := body.(encoded)
+	if body != nil && !isEncoded {
 		var err error
 		if document, err = json.Marshal(body); err != nil {
 			return 0, err

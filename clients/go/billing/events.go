@@ -99,6 +99,18 @@ type event struct {
 	Operation  OperationType     `json:"operation,omitempty"`
 }
 
+// document returns an event as the HTTP API takes it.
+func (e *Event) document() event {
+	found := event{
+		Account: accountText(e.Account, e.AccountID), Metric: e.MetricCode, Value: strconv.FormatInt(e.Value, 10),
+		ID: e.ID, Properties: e.Properties, Operation: e.OperationType,
+	}
+	if !e.Timestamp.IsZero() {
+		found.Time = e.Timestamp.UTC().Format(time.RFC3339Nano)
+	}
+	return found
+}
+
 func accountText(name string, number uint64) string {
 	if name != "" {
 		return name
@@ -119,13 +131,7 @@ func (c *Client) Ingest(ctx context.Context, events []Event) (Result, error) {
 			if one.ID == "" {
 				one.ID = newID()
 			}
-			document[number] = event{
-				Account: accountText(one.Account, one.AccountID), Metric: one.MetricCode, Value: strconv.FormatInt(one.Value, 10),
-				ID: one.ID, Properties: one.Properties, Operation: one.OperationType,
-			}
-			if !one.Timestamp.IsZero() {
-				document[number].Time = one.Timestamp.UTC().Format(time.RFC3339Nano)
-			}
+			document[number] = one.document()
 		}
 		var answer struct{ Stored, Duplicates int }
 		_, err := c.call(ctx, http.MethodPost, "/v1/events", url.Values{"whole": {wholeValues}}, document, &answer)

@@ -1,0 +1,419 @@
+package billing
+
+// Tracked events in a folder that several processes may share. The files are the queue, so memory stays bounded during an outage.
+//
+// A client appends to segment files of its own, named <created>-<random>.<host>-<pid>.go-outbox, and touches them each second. Another
+// client takes a segment over, by renaming it, once the process is gone or the file has not been touched for ten seconds.
+//
+// The standard library has no portable file locks, so a paused process can be taken for dead. That loses nothing. A writer checks after each
+// write that its file still has its name, and otherwise writes the event again to a new segment. It also sends its own segments through
+// files that it keeps open. Some events are then sent twice, and their ids make them count once.
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"sync"
+	"syscall"
+	"time"
+)
+
+const (
+	outboxBytesDefault = 256 << 20
+	outboxBytesMin     = 64 << 10
+	outboxBytesMax     = 4 << 30
+	outboxSegments     = 64                     // that fill the folder; also the most that a client has taken over at a time
+	silentTime         = 10 * time.Second       // after which a segment's owner counts as dead
+	recountTime        = 100 * time.Millisecond // the shortest interval at which a full folder is measured
+	refusedBytesMax    = 8 << 20                // of refused.jsonl, and of the one before it
+	damageBytesMax     = 64 << 10               // that are kept of one damaged place
+	writeAttempts      = 3
+)
+
+var segmentName = regexp.MustCompile(`^(\d+)-\w+\.([0-9a-f]+)-(\d+)\.go-outbox$`)
+
+// segment is an open file of the outbox. Its records in [sent, end) wait.
+type segment struct {
+	path      string
+	file      *os.File
+	sent, end int64
+	isOwn     bool
+}
+
+// listed is a segment of any client, as the folder shows it.
+type listed struct {
+	path, created, host string
+	pid                 int
+	touched             time.Time
+}
+
+type outbox struct {
+	folder   string
+	host     string // equal for processes that see each other's pids
+	bytesMax int64
+
+	mutex          sync.Mutex
+	own, adopted   []*segment // the oldest first
+	active         *segment   // the last of own, while it takes records
+	added, settled int64      // bytes of this client's records, and of those whose events are stored or refused
+	addedAtTick    int64
+	bytes          int64 // of all segments in the folder, as last measured and with this client's changes since
+	measured       time.Time
+	isAdoptedsTurn bool
+	scratch        []byte
+}
+
+func openOutbox(folder string, bytesMax int64) (*outbox, error) {
+	if folder == "" {
+		return nil, fmt.Errorf("%w: an outbox is the path of a folder", ErrInvalid)
+	}
+	if bytesMax < outboxBytesMin || bytesMax > outboxBytesMax {
+		return nil, fmt.Errorf("%w: the size of an outbox is from %d to %d bytes", ErrInvalid, outboxBytesMin, int64(outboxBytesMax))
+	}
+	folder, err := filepath.Abs(folder)
+	if err != nil {
+		return nil, err
+	}
+	name, _ := os.Hostname()
+	namespace, _ := os.Readlink("/proc/self/ns/pid") // only Linux has it
+	box := &outbox{folder: folder, host: fmt.Sprintf("%x", crc32.ChecksumIEEE([]byte(name+namespace))), bytesMax: bytesMax}
+	if err := box.begin(time.Now()); err != nil { // a folder that can't be written fails here, and not in a request
+		return nil, box.failure(errors.Join(err, box.seal()))
+	}
+	return box, nil
+}
+
+func (o *outbox) progress() progress {
+	o.mutex.Lock()
+	defer o.mutex.Unlock()
+	return progress{added: o.added, settled: o.settled, hasAdopted: len(o.adopted) > 0}
+}
+
+func (o *outbox) add(one entry) error {
+	o.mutex.Lock()
+	defer o.mutex.Unlock()
+	o.scratch = encodeRecord(o.scratch, one)
+	err := o.append(o.scratch, one.queued)
+	if err == nil || errors.Is(err, ErrOutboxFull) {
+		return err
+	}
+	err = errors.Join(err, o.seal()) // a part of the record may be in the file, where it stays a torn tail
+	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
+		return fmt.Errorf("%w: %w", ErrOutboxFull, err)
+	}
+	return o.failure(err)
+}
+
+func (o *outbox) append(record []byte, now time.Time) error {
+	size := int64(len(record))
+	if err := o.checkRoom(size, now); err != nil {
+		return err
+	}
+	for range writeAttempts {
+		if o.active == nil {
+			if err := o.begin(now); err != nil {
+				return err
+			}
+		}
+		if _, err := o.active.file.WriteAt(record, o.active.end); err != nil {
+			return err
+		}
+		if _, err := os.Lstat(o.active.path); err == nil {
+			o.active.end += size
+			o.added += size
+			o.bytes += size
+			return nil
+		}
+		// Another client has taken the segment over, and may have read it before the record was there.
+		if err := o.seal(); err != nil {
+			return err
+		}
+	}
+	return errors.New("its files vanish as they are written")
+}
+
+func (o *outbox) checkRoom(size int64, now time.Time) error {
+	if o.active != nil && o.active.end+size > o.bytesMax/outboxSegments {
+		if err := o.seal(); err != nil {
+			return err
+		}
+	}
+	fits := func() bool { return o.bytes+headerBytes+size <= o.bytesMax }
+	// The files of other clients are measured before each new segment, so each client passes the limit by at most one segment.
+	if (fits() && o.active == nil) || (!fits() && now.Sub(o.measured) >= recountTime) {
+		if _, err := o.measure(); err != nil {
+			return err
+		}
+	}
+	if !fits() {
+		return fmt.Errorf("%w: %s has reached its limit of %d bytes", ErrOutboxFull, o.folder, o.bytesMax)
+	}
+	return nil
+}
+
+// next lets own and adopted segments take turns. It reads without the mutex, so that Track doesn't wait: only the caller removes a
+// segment with unsent records.
+func (o *outbox) next(most int) (batch, error) {
+	o.mutex.Lock()
+	var from *segment
+	if place := slices.IndexFunc(o.own, func(one *segment) bool { return one.sent < one.end }); place >= 0 {
+		from = o.own[place]
+	}
+	if o.isAdoptedsTurn = !o.isAdoptedsTurn; len(o.adopted) > 0 && (from == nil || o.isAdoptedsTurn) {
+		from = o.adopted[0]
+	}
+	start, left := from.sent, from.end-from.sent
+	o.mutex.Unlock()
+
+	data, err := readAt(from.file, start, min(left, recordBytesMax))
+	if err != nil {
+		return batch{}, o.failure(err)
+	}
+	if entries, size := decodeRecords(data, most); size > 0 || left == 0 {
+		return batch{entries: entries, segment: from, size: int64(size)}, nil
+	}
+	if data, err = readAt(from.file, start, left); err != nil {
+		return batch{}, o.failure(err)
+	}
+	size, isTorn := recordGap(data)
+	skipped := batch{segment: from, size: int64(size)}
+	if size == len(data) {
+		skipped.size = left
+	}
+	if from.isOwn || !isTorn {
+		skipped.damage = fmt.Errorf("%w: the events in %d bytes at offset %d of %s are lost, and refused.jsonl has what is readable",
+			ErrOutboxDamaged, skipped.size, start, from.path)
+		line := refusedLine{Code: "outbox_damaged", Message: skipped.damage.Error(), Text: string(data[:min(size, damageBytesMax)])}
+		skipped.damage = errors.Join(skipped.damage, o.keep([]refusedLine{line}))
+	}
+	return skipped, nil
+}
+
+func (o *outbox) settle(done batch) error {
+	o.mutex.Lock()
+	defer o.mutex.Unlock()
+	from := done.segment
+	from.sent += done.size
+	if from.isOwn {
+		o.settled += done.size
+	}
+	if from.sent < from.end || from == o.active {
+		_, err := from.file.WriteAt(segmentHeader(from.sent), 0)
+		return o.failure(err)
+	}
+	err := o.remove(from)
+	if !from.isOwn && len(o.adopted) == 0 {
+		err = errors.Join(err, o.takeOverAbandoned())
+	}
+	return o.failure(err)
+}
+
+// refusedLine is a line of refused.jsonl.
+type refusedLine struct {
+	At      time.Time       `json:"at"`
+	Code    string          `json:"code"`
+	Message string          `json:"message"`
+	Event   json.RawMessage `json:"event,omitempty"`
+	Text    string          `json:"text,omitempty"` // of damaged bytes
+}
+
+// keep appends lines to refused.jsonl.
+func (o *outbox) keep(lines []refusedLine) error {
+	var data []byte
+	for _, line := range lines {
+		line.At = time.Now().UTC()
+		text, err := json.Marshal(line)
+		if err != nil {
+			return o.failure(err)
+		}
+		data = append(append(data, text...), '\n')
+	}
+	path := filepath.Join(o.folder, "refused.jsonl")
+	if info, err := os.Stat(path); err == nil && info.Size()+int64(len(data)) > refusedBytesMax {
+		if err := unlessMissing(os.Rename(path, filepath.Join(o.folder, "refused.old.jsonl"))); err != nil {
+			return o.failure(err)
+		}
+	}
+	file, err := os.OpenFile(path, os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o600)
+	if err != nil {
+		return o.failure(err)
+	}
+	_, err = file.Write(data)
+	return o.failure(errors.Join(err, file.Close()))
+}
+
+// tick shows that this client lives, deletes its idle segment, and takes over what dead clients left. It is to be called each second.
+func (o *outbox) tick() error {
+	o.mutex.Lock()
+	defer o.mutex.Unlock()
+	var err error
+	if o.added == o.addedAtTick && o.added == o.settled {
+		err = o.seal()
+	}
+	o.addedAtTick = o.added
+	for _, one := range slices.Concat(o.own, o.adopted) {
+		err = errors.Join(err, unlessMissing(touch(one.path, time.Now())))
+	}
+	return o.failure(errors.Join(err, o.takeOverAbandoned()))
+}
+
+// adopt takes over the segments of dead clients, the oldest first.
+func (o *outbox) adopt() error {
+	o.mutex.Lock()
+	defer o.mutex.Unlock()
+	return o.failure(o.takeOverAbandoned())
+}
+
+// close leaves the unsent events to the next client.
+func (o *outbox) close() (*UnsentError, error) {
+	o.mutex.Lock()
+	defer o.mutex.Unlock()
+	err := o.seal()
+	left := &UnsentError{Outbox: o.folder}
+	for _, one := range slices.Concat(o.own, o.adopted) {
+		left.Bytes += one.end - one.sent
+		// The old time makes the segment abandoned at once, though this process may live on.
+		err = errors.Join(err, one.file.Close(), unlessMissing(touch(one.path, time.Unix(1, 0))))
+	}
+	if left.Bytes == 0 {
+		left = nil
+	}
+	return left, o.failure(err)
+}
+
+func (o *outbox) begin(now time.Time) error {
+	if err := os.MkdirAll(o.folder, 0o700); err != nil {
+		return err
+	}
+	path := o.newPath(strconv.FormatInt(now.UnixMilli(), 10))
+	file, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE|os.O_EXCL, 0o600)
+	if err != nil {
+		return err
+	}
+	o.active = &segment{path: path, file: file, sent: headerBytes, end: headerBytes, isOwn: true}
+	o.own = append(o.own, o.active)
+	o.bytes += headerBytes
+	_, err = file.WriteAt(segmentHeader(headerBytes), 0)
+	return err
+}
+
+// seal ends the active segment.
+func (o *outbox) seal() error {
+	last := o.active
+	o.active = nil
+	if last == nil || last.sent < last.end {
+		return nil
+	}
+	return o.remove(last)
+}
+
+func (o *outbox) remove(done *segment) error {
+	isDone := func(one *segment) bool { return one == done }
+	o.own, o.adopted = slices.DeleteFunc(o.own, isDone), slices.DeleteFunc(o.adopted, isDone)
+	o.bytes -= done.end
+	return errors.Join(done.file.Close(), unlessMissing(os.Remove(done.path)))
+}
+
+func (o *outbox) takeOverAbandoned() error {
+	found, err := o.measure()
+	held := slices.Concat(o.own, o.adopted)
+	for _, one := range found {
+		if len(o.adopted) >= outboxSegments || slices.ContainsFunc(held, func(mine *segment) bool { return mine.path == one.path }) {
+			continue
+		}
+		if time.Since(one.touched).Abs() > silentTime || (one.host == o.host && !lives(one.pid)) {
+			err = errors.Join(err, unlessMissing(o.takeOver(one)))
+		}
+	}
+	return err
+}
+
+func (o *outbox) takeOver(one listed) error {
+	if err := touch(one.path, time.Now()); err != nil { // or a third client would take the renamed file
+		return err
+	}
+	path := o.newPath(one.created)
+	if err := os.Rename(one.path, path); err != nil {
+		return err
+	}
+	file, err := os.OpenFile(path, os.O_RDWR, 0)
+	if err != nil {
+		return err
+	}
+	end, seekErr := file.Seek(0, io.SeekEnd)
+	header, err := readAt(file, 0, headerBytes)
+	if err != nil || seekErr != nil {
+		return errors.Join(err, seekErr, file.Close())
+	}
+	o.adopted = append(o.adopted, &segment{path: path, file: file, sent: min(end, unsentOffset(header)), end: end})
+	return nil
+}
+
+// measure returns the folder's segments, and notes their size.
+func (o *outbox) measure() ([]listed, error) {
+	files, err := os.ReadDir(o.folder)
+	if unlessMissing(err) != nil {
+		return nil, err
+	}
+	var found []listed
+	o.bytes, o.measured = 0, time.Now()
+	for _, file := range files {
+		parts := segmentName.FindStringSubmatch(file.Name())
+		if info, err := file.Info(); parts != nil && err == nil {
+			pid, _ := strconv.Atoi(parts[3])
+			found = append(found, listed{filepath.Join(o.folder, file.Name()), parts[1], parts[2], pid, info.ModTime()})
+			o.bytes += info.Size()
+		}
+	}
+	return found, nil
+}
+
+// newPath returns a path that no other client uses, not even one in this process.
+func (o *outbox) newPath(created string) string {
+	return filepath.Join(o.folder, fmt.Sprintf("%s-%s.%s-%d.go-outbox", created, newID(), o.host, os.Getpid()))
+}
+
+// failure names the outbox in an error; nil stays nil.
+func (o *outbox) failure(err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("the outbox %s can't be used: %w", o.folder, err)
+}
+
+func lives(pid int) bool {
+	process, err := os.FindProcess(pid)
+	if err != nil {
+		return true // unknown: the file's time decides
+	}
+	defer process.Release()
+	return !errors.Is(process.Signal(syscall.Signal(0)), os.ErrProcessDone) // signal 0 only asks
+}
+
+func touch(path string, at time.Time) error { return os.Chtimes(path, at, at) }
+
+// readAt returns fewer bytes if the file ends before them.
+func readAt(file *os.File, offset, size int64) ([]byte, error) {
+	data := make([]byte, size)
+	count, err := file.ReadAt(data, offset)
+	if err == io.EOF {
+		err = nil
+	}
+	return data[:count], err
+}
+
+// unlessMissing drops the error of a file that another process has renamed or deleted.
+func unlessMissing(err error) error {
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	return err
+}
