@@ -21,10 +21,15 @@ def install(folder):
 
 
 @contextlib.asynccontextmanager
-async def started(*command, cwd, **environment):
+async def started(*command, cwd, stdin=None, **environment):
     """Yield a process, and end it afterwards."""
     process = await asyncio.create_subprocess_exec(
-        *command, cwd=cwd, env=os.environ | environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+        *command,
+        cwd=cwd,
+        stdin=stdin,
+        env=os.environ | environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
     )
     try:
         yield process

@@ -37,7 +37,7 @@ import { type AlertChoice, type Cap, Client, type ClientOptions, type Event, typ
 
 type Loose<T> = { [K in keyof T]: {} extends Pick<T, K> ? T[K] | undefined : T[K] };
 type Last<F> = F extends (...all: infer A) => unknown ? (Required<A> extends [...unknown[], infer L] ? L : never) : never;
-type Methods = Exclude<keyof Client, "alerts" | "corrections" | "metrics" | "features" | "plans" | "caps" | "keys" | "record" | "entitlement" | "entitlements" | "subscriptions" | "queryRealtime" | "release">;
+type Methods = Exclude<keyof Client, "alerts" | "corrections" | "metrics" | "features" | "plans" | "caps" | "keys" | "record" | "track" | "entitlement" | "entitlements" | "subscriptions" | "queryRealtime" | "release">;
 type Arguments = { [M in Methods]: Last<Client[M]> } & { a: ClientOptions; b: Event; c: Metric; d: Feature; e: AlertChoice; f: Plan; g: MigrateOptions; h: Cap };
 export const widened = (loose: { [K in keyof Arguments]: Loose<Arguments[K]> }): Arguments => loose;
 

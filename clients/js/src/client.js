@@ -2,11 +2,12 @@
 
 import { entriesOf, exact, fromDocument, isObject, newId, sumOf, toDocument } from "./documents.js";
 import { checkNone, IngestError, invalid, LimitReachedError } from "./errors.js";
+import { LocalTakes } from "./local_takes.js";
 import { MemoryBox } from "./memory_box.js";
 import { Outbox } from "./outbox.js";
 import { Queue } from "./queue.js";
 import { pause, Requests } from "./requests.js";
-import { eventText, Tracker } from "./tracker.js";
+import { eventText, TAKE_ID_PREFIX, Tracker } from "./tracker.js";
 
 const POLL_MS = 1_000;
 const OUTBOX_BYTES = 2 ** 28;
@@ -66,6 +67,7 @@ export class Client {
   #requests;
   #queue;
   #tracker;
+  #localTakes;
   #timeoutMs;
   #recordTimeoutMs;
   #onError;
@@ -82,6 +84,7 @@ export class Client {
     const report = guarded(onError, console.error);
     const box = outbox === undefined ? new MemoryBox(pendingBytesMax) : new Outbox(outbox, { bytesMax: outboxBytes ?? OUTBOX_BYTES, onError: report });
     this.#tracker = new Tracker(this.#requests, box, { lingerMs, onError: report, onRefused: guarded(onRefused ?? ((refusal) => report(refusalError(refusal))), report) });
+    this.#localTakes = new LocalTakes(this.#requests, this.#tracker, report);
     this.#timeoutMs = timeoutMs;
     this.#recordTimeoutMs = recordTimeoutMs;
     this.#onError = onError;
@@ -103,7 +106,7 @@ export class Client {
   }
 
   /** Posts a document that has an id. An error gets the id, because the write may have happened and its repeat needs the id. */
-  #postWithId = (path, document) => this.#post(path, document).catch((error) => Promise.reject(Object.assign(error, { id: document.id })));
+  #postWithId = (path, document, timeoutMs) => this.request("POST", path, { document, timeoutMs }).catch((error) => Promise.reject(Object.assign(error, { id: document.id })));
 
   // Events
 
@@ -144,7 +147,7 @@ export class Client {
     checkNone(others);
     checkNumbers({ timeoutMs });
     this.#isClosed = true;
-    const isStored = await this.flush({ timeoutMs });
+    const [isStored] = await Promise.all([this.flush({ timeoutMs }), this.#localTakes.close(timeoutMs)]);
     this.#tracker.close();
     return isStored;
   }
@@ -175,8 +178,16 @@ export class Client {
 
   // Limits
 
-  async take(account, metric, value = 1, options = {}) {
-    return this.#postWithId("/v1/take", { ...options, id: options.id ?? newId(), account, metric, value, properties: textsOf(options.properties) });
+  async take(account, metric, value = 1, { local = false, timeoutMs = this.#timeoutMs, id, time, properties, ...others } = {}) {
+    checkNone(others);
+    checkNumbers({ timeoutMs });
+    if (typeof local !== "boolean") throw invalid("local is true or false");
+    const texts = textsOf(properties);
+    // Only the server knows whether an id is a repeat, and what was left at another time.
+    const taken = local && (id ?? time ?? null) === null && this.#localTakes.take(account, metric, value, texts);
+    if (taken) return taken;
+    const document = { account, metric, value, id: id ?? (local ? TAKE_ID_PREFIX : "") + newId(), time, properties: texts };
+    return this.#localTakes.askBesideShares(account, metric, () => this.#postWithId("/v1/take", document, timeoutMs), timeoutMs);
   }
 
   async entitlement(account, feature) {

@@ -117,8 +117,42 @@ export interface BreakdownRow extends Totals {
   period?: Period;
 }
 
+export interface TakeOptions {
+  id?: string | undefined;
+  time?: Instant | undefined;
+  properties?: Properties | undefined;
+  /**
+   * Answer from a share of what the account has left, without a round trip, and `track` the event. The client reserves and renews shares in the
+   * background. The server still decides near the limit, under caps, for an account with few takes, and with an `id` or a `time`. A local answer's
+   * `left` is an estimate.
+   */
+  local?: boolean | undefined;
+  /** For a request to the server, including retries. Default: the client's. */
+  timeoutMs?: number | undefined;
+}
+
+export interface MeteringOptions<Request> {
+  /** Returns the account of a request; null or undefined if the request isn't metered. */
+  account: (request: Request) => Account | null | undefined | Promise<Account | null | undefined>;
+  /** The metric of which each request takes 1, with `local`. It must draw on a feature. */
+  take?: string | undefined;
+  /** The metric of which each request that is served tracks 1, without a limit. */
+  track?: string | undefined;
+  /** For a take that the server has to decide. Default: 250 ms. */
+  timeoutMs?: number | undefined;
+  /** Whether a request is served and counted, whatever is left, if the server doesn't decide in time (the default). If not, the status is 503, and the take may still count. */
+  otherwise?: boolean | undefined;
+}
+
+/**
+ * Returns Express middleware that counts each request before the application gets it, and responds with 429 and `Retry-After` if the account has too
+ * little left. Errors, such as OutboxFullError, go to `next`, so no request is served without being counted.
+ */
+export function metering<Request = any>(client: Client, options: MeteringOptions<Request>):
+  (request: Request, response: { statusCode: number; setHeader(name: string, value: string): unknown; end(body: string): unknown }, next: (error?: unknown) => void) => Promise<void>;
+
 export interface Taken {
-  /** Whether the event is stored. */
+  /** Whether the event is stored; for a local take, tracked. */
   allowed: boolean;
   /** The remaining amount; null if unlimited. */
   left: Exact | null;
@@ -637,7 +671,7 @@ export class Client {
    * recorded events are abandoned, and tracked events stay queued.
    */
   flush(options?: { timeoutMs?: number | undefined }): Promise<boolean>;
-  /** Flushes, by default for up to 10 seconds, and accepts no further events. `onError` is told what is left. */
+  /** Flushes, by default for up to 10 seconds, gives shares back, and accepts no further events. `onError` is told what is left. */
   close(options?: { timeoutMs?: number | undefined }): Promise<boolean>;
 
   /** Returns an account's total. Null selects all accounts, or the account of a customer token. */
@@ -652,7 +686,7 @@ export class Client {
   topAccounts(metric: string, options?: Range & { limit?: number | undefined }): Promise<(Totals & { account: string })[]>;
 
   /** Stores an event only if the account has enough left. A refusal doesn't throw: check `allowed`. */
-  take(account: Account, metric: string, value?: Amount, options?: { id?: string | undefined; time?: Instant | undefined; properties?: Properties | undefined }): Promise<Taken>;
+  take(account: Account, metric: string, value?: Amount, options?: TakeOptions): Promise<Taken>;
   /** Returns whether an account may use a feature now, and how much is left. Null selects the account of a customer token. */
   entitlement(account: Account | null, feature: string): Promise<Entitlement>;
   /** Returns an account's entitlement for every feature that the key covers, by the feature's code. */

@@ -1,2 +1,3 @@
 export { Client } from "./client.js";
 export { BackpressureError, IngestError, LimitReachedError, OutboxFullError, TallymarkError, UnavailableError } from "./errors.js";
+export { metering } from "./express.js";

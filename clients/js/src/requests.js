@@ -15,7 +15,7 @@ export const pause = (ms, signal, { isBackground = false } = {}) => new Promise(
     signal?.removeEventListener("abort", end);
     done();
   };
-  const timer = setTimeout(end, signal?.aborted ? 0 : ms);
+  const timer = setTimeout(end, signal?.aborted ? 0 : Math.min(ms, TIMER_MS_MAX));
   if (isBackground) timer.unref?.();
   signal?.addEventListener("abort", end);
 });

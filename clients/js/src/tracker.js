@@ -11,6 +11,8 @@ const TICK_MS = 1_000;
 const OUTAGE_FAILURES = 10; // in a row, after which an outage is reported: about 7 seconds
 const AGE_MS_MAX = 30 * 86_400_000; // the server remembers ids for 35 days by default
 const TOO_OLD = { code: "too_old", message: "the event has waited more than 30 days, and the server may have stored it and forgotten its id: look for it before you send it again" };
+/** Begins the id of a local take that the server decides. If its answer is lost and it is tracked instead, a conflict means that the take is stored. */
+export const TAKE_ID_PREFIX = "tallymark.take.";
 const FIELDS = new Set(["account", "metric", "value", "time", "id", "properties", "operation"]);
 
 const isAmount = (value) => typeof value === "string" || typeof value === "number" || typeof value === "bigint";
@@ -189,7 +191,7 @@ export class Tracker {
     if (this.#isClosed) return;
     const refusals = [
       ...batch.entries.filter(({ queuedMs }) => queuedMs < oldestMs).map(({ text }) => ({ ...TOO_OLD, event: JSON.parse(text) })),
-      ...[...refused].map(([place, why]) => ({ ...why, event: JSON.parse(fresh[place].text) })),
+      ...[...refused].map(([place, why]) => ({ ...why, event: JSON.parse(fresh[place].text) })).filter(({ code, event }) => code !== "conflict" || !event.id.startsWith(TAKE_ID_PREFIX)),
     ];
     if (refusals.length) this.#refuse(refusals);
     this.#hasFailed ||= refusals.length > 0 || batch.isDamaged === true;

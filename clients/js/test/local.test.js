@@ -1,0 +1,139 @@
+// Local takes and the middleware, against a server. tests/clients/test_tracking.py starts it.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:http";
+import { test } from "node:test";
+import { Client, metering } from "tallymark";
+import { admin, key, newFolder, newMetric, totalOf, unreachable, url, waitUntil } from "./server.js";
+
+const LOCAL = { local: true };
+
+/** Returns the code of a metric, and of the feature that it draws on. */
+async function limited(amount, metric = {}) {
+  const code = await newMetric(metric);
+  await admin.features.create({ code, draws: [{ metric: code }], default: { amount, every: "month" } });
+  return code;
+}
+
+const leftOf = async (feature) => (await admin.entitlement("a", feature)).left;
+
+/** Returns a client with its errors and refusals, and its requests by path. Requests to the paths in `away` fail, and those in `lost` lose their answers. */
+function watched(options) {
+  const found = { problems: [], asked: {}, away: new Set(), lost: new Set() };
+  const counting = async (address, request) => {
+    const path = new URL(address).pathname;
+    found.asked[path] = (found.asked[path] ?? 0) + 1;
+    const answer = await (found.away.has(path) ? unreachable() : fetch(address, request));
+    return found.lost.has(path) ? unreachable() : answer;
+  };
+  found.client = new Client(url, { key, fetch: counting, onError: (error) => found.problems.push(error), ...options });
+  return found;
+}
+
+/** Takes until a take is answered without the server. Returns the number of takes. */
+async function warm({ client, asked }, metric, value = 1) {
+  for (let count = 1; ; count++) {
+    const before = asked["/v1/take"];
+    assert.ok((await client.take("a", metric, value, LOCAL)).allowed);
+    if (asked["/v1/take"] === before) return count;
+  }
+}
+
+test("several clients serve exactly the limit, most of it without asking", async (context) => {
+  const [metric, outbox] = [await limited(5_000, { aggregation: "count" }), newFolder(context)];
+  const all = [watched({ outbox }), watched({ outbox }), watched()];
+  let served = 0;
+  await Promise.all([...all, ...all].map(async ({ client }) => {
+    while ((await client.take("a", metric, 1, LOCAL)).allowed) if (++served % 10 === 0) await new Promise(setImmediate);
+  }));
+  assert.deepEqual(await Promise.all(all.map(({ client }) => client.close())), [true, true, true]);
+  assert.deepEqual([served, await totalOf("a", metric), await leftOf(metric), all.flatMap(({ problems }) => problems)], [5_000, "5000", "0", []]);
+  assert.ok(all.reduce((sum, { asked }) => sum + asked["/v1/take"], 0) < 2_500);
+});
+
+test("a take gets what the client's own share holds", async () => {
+  const [metric, one] = [await limited(1_000), watched()];
+  const count = await warm(one, metric);
+  const taken = await one.client.take("a", metric, 1_000 - count, LOCAL);
+  assert.deepEqual([taken.allowed, (await one.client.take("a", metric, 1, LOCAL)).reason], [true, "limit_reached"]);
+  assert.deepEqual([await one.client.close(), await totalOf("a", metric)], [true, "1000"]);
+});
+
+test("an idle share goes back, but not before its events are stored", async () => {
+  const [metric, one] = [await limited(1_000), watched()];
+  one.away.add("/v1/events");
+  const count = await warm(one, metric);
+  await waitUntil(() => one.asked["/v1/events"] >= 8); // the pauses between them add up to more than 1.5 seconds
+  assert.deepEqual([one.asked["/v1/reservations/settle"], await totalOf("a", metric)], [undefined, String(count - 1)]);
+  one.away.clear();
+  await waitUntil(async () => await leftOf(metric) === String(1_000 - count));
+  assert.deepEqual([await totalOf("a", metric), await one.client.close()], [String(count), true]);
+});
+
+test("a share whose answer is lost goes back", async () => {
+  const [metric, one] = [await limited(1_000), watched()];
+  one.lost.add("/v1/shares");
+  for (const _ of [1, 2]) await one.client.take("a", metric, 1, LOCAL);
+  await waitUntil(async () => await leftOf(metric) !== "998");
+  one.lost.clear();
+  assert.deepEqual([await one.client.close(), await leftOf(metric)], [true, "998"]);
+});
+
+test("a local answer looks like the server's, and its event has the server's time", async (context) => {
+  const [metric, one] = [await limited(1_000, { decimals: 2 }), watched()];
+  const first = await one.client.take("a", metric, 0, { ...LOCAL, id: "asks the server" });
+  const count = await warm(one, metric, 0.25);
+  const now = Date.now;
+  const clock = context.mock.method(Date, "now", () => now() + 86_400_000);
+  const taken = one.client.take("a", metric, "0.5", { ...LOCAL, properties: { size: 5 } });
+  clock.mock.restore();
+  assert.deepEqual({ ...await taken, left: null }, { ...first, left: null });
+  assert.ok(Math.abs((await taken).left - (999.5 - count / 4)) <= 1, (await taken).left);
+  assert.deepEqual([await one.client.close(), one.problems, await totalOf("a", metric)], [true, [], String(count / 4 + 0.5)]);
+});
+
+test("the server judges what a share can't", async () => {
+  const [metric, one] = [await limited(1_000), watched()];
+  const count = await warm(one, metric);
+  for (const value of [0.5, 0.5, "0.5", -1, "many", null]) await assert.rejects(one.client.take("a", metric, value, LOCAL), { code: "invalid_argument" });
+  await assert.rejects(one.client.take("a", metric, 1, { ...LOCAL, propertis: {} }), { code: "invalid_argument" });
+  for (const _ of [1, 2]) assert.ok((await one.client.take("a", metric, 5, { ...LOCAL, id: "once" })).allowed);
+  await admin.caps.set("b", metric, { code: "few", amount: 5, every: "month" });
+  const caps = [];
+  for (let turn = 0; turn < 8; turn++) caps.push((await one.client.take("b", metric, 1, LOCAL)).cap);
+  assert.deepEqual(caps, [null, null, null, null, null, "few", "few", "few"]);
+  assert.deepEqual([await one.client.close(), one.problems, await leftOf(metric)], [true, [], String(995 - count)]);
+});
+
+/** Serves a middleware, and returns a function that asks it for an account. */
+async function served(context, middleware) {
+  const server = createServer((request, response) => middleware(request, response, (error) => response.writeHead(error ? 500 : 200).end(error?.message)));
+  context.after(() => server.close().closeAllConnections());
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  return (account) => fetch(`http://127.0.0.1:${server.address().port}`, { headers: account && { account } });
+}
+
+const account = (request) => request.headers.account;
+
+test("the middleware counts what it serves, and refuses with 429 and Retry-After", async (context) => {
+  const [take, track, { client }] = [await limited(100), await newMetric(), watched()];
+  const ask = await served(context, metering(client, { account, take, track, timeoutMs: 30_000 }));
+  for (let count = 0; count < 100; count++) assert.equal((await ask("a")).status, 200);
+  const refused = await ask("a");
+  assert.deepEqual([refused.status, refused.headers.get("Retry-After") > 0, (await refused.json()).status, (await ask()).status], [429, true, 429, 200]);
+  const mistaken = await served(context, metering(client, { account, take: track, timeoutMs: 30_000 }));
+  assert.match(await (await mistaken("a")).text(), /draws on no feature/);
+  assert.deepEqual([await client.close(), await totalOf("a", take), await totalOf(null, track)], [true, "100", "100"]);
+  for (const options of [{ take }, { account }, { account, take, track: take }, { account, take, limit: 5 }]) assert.throws(() => metering(client, options), { code: "invalid_argument" });
+});
+
+test("without an answer the middleware serves and counts once, or responds with 503", async (context) => {
+  const [take, one] = [await limited(100), watched()];
+  const [open, closed] = await Promise.all([true, false].map((otherwise) => served(context, metering(one.client, { account, take, otherwise }))));
+  one.lost.add("/v1/take");
+  assert.equal((await open("stored")).status, 200);
+  one.away.add("/v1/take");
+  assert.deepEqual([(await open("unsent")).status, (await closed("refused")).status, await one.client.close(), one.problems], [200, 503, true, []]);
+  assert.deepEqual(await Promise.all(["stored", "unsent", "refused"].map((name) => totalOf(name, take))), ["1", "1", "0"]);
+});
