@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from tallymark import Event, InvalidRequestError, OperationType, OutboxFullError
-from tallymark.tracking.outbox import Outbox
+from tallymark.tracking.outbox import REFUSED_BYTES_MAX, Outbox
 from tallymark.tracking.records import RECORD_BYTES_MAX, parse, payload_of, record_of, tracked_of
 
 NOW = 1_800_000_000 * 10**9
@@ -128,3 +128,12 @@ def test_the_limit_is_that_of_the_folder(tmp_path):
     first.close()
     second.close()
     assert not list(tmp_path.iterdir())
+
+
+def test_the_files_of_refused_events_are_bounded(tmp_path):
+    outbox = Outbox(tmp_path, 2**16, "writer", threading.Lock())
+    for letter in b"abcde":
+        outbox.add_refused(bytes([letter]) * (REFUSED_BYTES_MAX // 2))
+    outbox.close()
+    kept = {path.name: path.read_bytes()[:: REFUSED_BYTES_MAX // 2] for path in tmp_path.iterdir()}
+    assert kept == {"refused.old.jsonl": b"cd", "refused.jsonl": b"e"}

@@ -176,7 +176,7 @@ async def test_an_event_whose_id_may_be_forgotten_is_not_sent(client, server, no
     await old.close(timeout=0)
     async with AsyncClient(server, outbox=tmp_path, on_refused=refused.append) as heir:
         await heir.flush()
-    assert ["34 days ago" in one.message for one in refused] == [True]
+    assert ["30 days ago" in one.message for one in refused] == [True]
     assert stored(client, "old") == []
 
 

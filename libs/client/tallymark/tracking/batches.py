@@ -21,7 +21,10 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 
 _log = logging.getLogger("tallymark")
 
-AGE_NS_MAX: Final = limits.DEDUP_WINDOW_NS - DAY_NS  # after which the server may have forgotten an event's id
+AGE_NS_MAX: Final = (
+    30 * DAY_NS
+)  # of an event that is sent; with a margin below the time for which the server remembers ids
+assert AGE_NS_MAX < limits.DEDUP_WINDOW_NS
 _ATTEMPT_S: Final = 10.0
 _TOO_OLD: Final = f"it was tracked more than {AGE_NS_MAX // DAY_NS} days ago, so the server can't tell whether it is stored already"
 

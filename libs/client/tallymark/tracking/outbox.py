@@ -22,9 +22,10 @@ from tallymark_protocol.errors import InvalidRequestError
 
 _log = logging.getLogger("tallymark")
 
-SUFFIX: Final = ".events"
+SUFFIX: Final = ".python-outbox"  # the clients of other languages have other formats
 REFUSED_FILE: Final = "refused.jsonl"
-REFUSED_BYTES_MAX: Final = 16 * 2**20
+_OLD_REFUSED_FILE: Final = "refused.old.jsonl"
+REFUSED_BYTES_MAX: Final = 8 * 2**20  # of either file
 _DAMAGED: Final = ".damaged"
 _SEGMENTS: Final = 64  # that fill an outbox; each one of a client's takes a file descriptor
 _BLOCK_BYTES: Final = 2 * records.RECORD_BYTES_MAX
@@ -213,11 +214,13 @@ class Outbox:
         return self._orphan
 
     def add_refused(self, lines: bytes) -> None:
-        """Append to the file of refused events. Raises OSError, also if the file is full."""
+        """Append to the file of refused events, which replaces the older one when it is full. Raises OSError."""
         path = self._folder / REFUSED_FILE
-        with open(path, "ab", buffering=0, opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-            if file.tell() + len(lines) > REFUSED_BYTES_MAX or file.write(lines) < len(lines):
-                raise OSError(errno.EFBIG, "the file is full: move it away", str(path))
+        with contextlib.suppress(FileNotFoundError):
+            if path.stat().st_size + len(lines) > REFUSED_BYTES_MAX:
+                path.replace(self._folder / _OLD_REFUSED_FILE)
+        with open(path, "ab", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+            file.write(lines)
 
     def close(self) -> None:
         """Delete what is stored, and leave the rest to other clients, on the disk. Nobody appends any more."""
