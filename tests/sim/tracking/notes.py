@@ -46,7 +46,8 @@ class Notes:
     async def check(self, client: AsyncClient, *, is_exact: bool) -> int:
         """Check the account's stored events, and return their number. `is_exact`: no client has died, and all was taken."""
         events = [event async for event in client.list_events(self.account, 0, TIME_END_NS, page_size=10_000)]
-        taken = [event for event in events if event.metric_code == TAKEN]
+        withdrawn = {voided.event.offset async for voided in client.list_voided(self.account, TAKEN)}
+        taken = [event for event in events if event.metric_code == TAKEN and event.offset not in withdrawn]
         self._check_once("TRACK-1", TRACKED, (event for event in events if event.metric_code == TRACKED))
         self._check_once("SHARE-2", TAKEN, taken)
         used = sum(int(event.value) for event in taken)
