@@ -118,6 +118,7 @@ def _peers(seconds: float, *, as_json: bool) -> None:
         from tallymark_bench.peers import (
             call_times,
             comparison,
+            http_rates,
             postgresql_system,
             redis_system,
             tallymark_system,
@@ -136,8 +137,9 @@ def _peers(seconds: float, *, as_json: bool) -> None:
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         compared = runner.run(comparison.measure(starts, seconds))
         times = runner.run(call_times.measure(seconds))
+        rates = runner.run(http_rates.measure(seconds))
     if as_json:
-        click.echo(msgspec.json.encode([*compared, *times]).decode())
+        click.echo(msgspec.json.encode([*compared, *times, *rates]).decode())
         return
     click.echo(_machine())
     click.echo(
@@ -148,6 +150,8 @@ def _peers(seconds: float, *, as_json: bool) -> None:
     _show(*comparison.table(compared))
     click.echo()
     _show(*call_times.table(times))
+    click.echo()
+    _show(*http_rates.table(rates))
 
 
 def _end_all_on_sigterm() -> None:

@@ -12,7 +12,14 @@ import click
 import pytest
 
 from tallymark_bench import closed_loop
-from tallymark_bench.peers import call_times, comparison, postgresql_system, redis_system, tallymark_system
+from tallymark_bench.peers import (
+    call_times,
+    comparison,
+    http_rates,
+    postgresql_system,
+    redis_system,
+    tallymark_system,
+)
 from tallymark_bench.peers.comparison import Start, check_counting, compare, measure_round, table
 from tallymark_bench.peers.loads import LOADS, ROWS, Span, SystemLoad
 from tallymark_bench.peers.work import BATCH, CALLERS, Batch, Workload
@@ -195,3 +202,11 @@ async def test_the_times_of_calls_are_compared_with_incr() -> None:
     """The measurement itself fails unless the server has stored each event once."""
     _, rows = call_times.table(await call_times.measure(0.05))
     assert [row[-2:] == ("1.00", "1.00") for row in rows] == [True, False, False] * 2
+
+
+def test_a_rate_of_wrk_counts_only_if_all_requests_succeeded() -> None:
+    report = "  9 requests in 1.00s, 1KB read\n{}Requests/sec:   9066.25\nTransfer/sec:   1KB\n"
+    assert http_rates.rate_in(report.format("")) == 9066.25
+    for failure in ("  Non-2xx or 3xx responses: 3\n", "  Socket errors: connect 0, read 1\n"):
+        with pytest.raises(click.ClickException, match="not all requests"):
+            http_rates.rate_in(report.format(failure))
