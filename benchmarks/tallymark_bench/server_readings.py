@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import http.client
 import os
+import re
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +16,7 @@ from pathlib import Path
 import msgspec
 
 _TIMEOUT_S = 60.0  # a busy server answers late
+_STALL = re.compile(r'^tallymark_loop_stall\w+{cause="(.*)",module="(.*)"} (.+)$', re.MULTILINE)
 _TICKS = os.sysconf("SC_CLK_TCK")
 
 
@@ -117,14 +119,24 @@ class Probe:
         """Return how many remembered ids are in files, and not in memory."""
         return int(self._figures().get("tallymark_partition_remembered_ids_on_disk", 0))
 
-    def _figures(self) -> dict[str, float]:
-        """Return the telemetry's figures by name, each the sum over all labels."""
+    def stalls(self) -> dict[str, tuple[int, float]]:
+        """Return the number and the seconds of the event loop's stalls since the server's start, by cause and module."""
+        found: dict[str, list[float]] = {}
+        for cause, module, value in _STALL.findall(self._text()):  # the seconds come before the numbers
+            found.setdefault(f"{cause} {module}".strip(), []).append(float(value))
+        return {name: (int(count), seconds) for name, (seconds, count) in found.items()}
+
+    def _text(self) -> str:
         connection = http.client.HTTPConnection(self._address, timeout=_TIMEOUT_S)
         try:
             connection.request("GET", "/metrics")
-            text = connection.getresponse().read().decode()
+            return connection.getresponse().read().decode()
         finally:
             connection.close()
+
+    def _figures(self) -> dict[str, float]:
+        """Return the telemetry's figures by name, each the sum over all labels."""
+        text = self._text()
         found: dict[str, float] = {}
         for line in text.splitlines():
             if line and not line.startswith("#"):

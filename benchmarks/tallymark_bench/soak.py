@@ -1,7 +1,8 @@
 """The soak test, which checks that a store stays stable over a long run: `tallymark bench --soak MINUTES`.
 
 One server runs in its own process, with archiving, log recycling, checkpoints and a memory budget. `soak_load` sends it
-events at a fixed rate, or as fast as archiving allows. The command prints one line per minute. At the end it compares
+events at a fixed rate, or as fast as archiving allows, and `soak_probe` times single calls.
+The command prints one line per minute. At the end it compares
 every total of a sample of accounts, and each metric's total over all accounts, with the sent events, both before and
 after killing and restarting the server. It then reports whether each condition held. Wrong totals make the command
 fail. Slowness doesn't, because the command doesn't know how fast the machine is.
@@ -38,6 +39,7 @@ from tallymark_bench.soak_load import (
     Wrong,
     check,
 )
+from tallymark_bench.soak_probe import ProbeProcess, ProbeTimes, probing
 from tallymark_bench.stored_totals import totals_on_disk
 from tallymark_store.memory_budget import memory_of
 
@@ -49,12 +51,16 @@ _ASKERS: Final = 2
 _PAUSE_S: Final = 0.1  # the pause of each querying task between two queries
 _TOP_S: Final = 10.0  # between two queries over all accounts
 _WATCH_S: Final = 0.5
+_IDLE_S: Final = 2.0  # for so long a server uses less than `_IDLE_CORES` before the load begins
+_IDLE_CORES: Final = 0.1
+_SETTLE_S_MAX: Final = 120.0
 _LAG_MAX: Final = 8_000_000  # offsets: at "max", senders wait while more offsets are not archived
 _FIRST: Final = 3  # how many of the first lines later lines are compared with
 _TIMES_WORSE: Final = 3.0
 _GROWTH: Final = 1.10  # of the last third over the middle one; up to this a figure counts as flat
 _HANDLES: Final = 8  # so many more handles or files still count as flat
 _RATE_SHARE: Final = 0.98
+_PROBE_MS_MAX: Final = {0.99: 10.0, 0.999: 50.0}  # by quantile
 _CHECKED: Final = 200  # accounts in the sample
 
 
@@ -82,6 +88,8 @@ class Line(msgspec.Struct, frozen=True, kw_only=True):
     top_ms: float  # the slowest query over all accounts
     cores: float  # the server's use of processor cores
     reading: Reading
+    take_p99_ms: float = 0.0  # of the probe
+    total_p99_ms: float = 0.0
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
@@ -98,7 +106,7 @@ _HEAD = (
     f"{'min':>5} {'events/s':>9} {'memory MiB':>10} {'mapped':>7} {'of budget':>9} {'totals':>7} {'ids M':>6} "
     f"{'on disk':>7} {'log MiB':>8} {'archive':>8} {'B/event':>7} {'files':>5} {'lag K':>6} {'handles':>7} "
     f"{'ckpt MiB':>8} {'files':>5} {'receipt p50':>11} {'p99 ms':>7} {'query p50':>9} {'p99 ms':>7} {'top ms':>7} "
-    f"{'cores':>5}"
+    f"{'cores':>5} {'probe: take p99':>15} {'total p99':>9}"
 )
 
 
@@ -112,8 +120,16 @@ def _show(line: Line, budget: int) -> None:
         f"{r.archive_bytes / max(r.archived, 1):7.2f} {r.archive_files:5} {r.archive_lag / 1e3:6,.0f} "
         f"{r.handles:7} {r.checkpoint_bytes / mib:8,.0f} {r.checkpoint_files:5} {line.receipt_p50_ms:11.1f} "
         f"{line.receipt_p99_ms:7.1f} {line.query_p50_ms:9.2f} {line.query_p99_ms:7.1f} {line.top_ms:7.0f} "
-        f"{line.cores:5.2f}"
+        f"{line.cores:5.2f} {line.take_p99_ms:15.1f} {line.total_p99_ms:9.1f}"
     )
+
+
+def _show_stalls(before: dict[str, tuple[int, float]], after: dict[str, tuple[int, float]]) -> None:
+    click.echo("\nstalls of the server's event loop, by its telemetry:")
+    for name, (count, seconds) in sorted(after.items(), key=lambda item: -item[1][1]):
+        earlier_count, earlier_seconds = before.get(name, (0, 0.0))
+        if count > earlier_count:
+            click.echo(f"{count - earlier_count:7,} {(seconds - earlier_seconds) * 1e3:8,.0f} ms  {name}")
 
 
 class _Soak:
@@ -124,6 +140,7 @@ class _Soak:
         self.ledger = Ledger(plan.accounts)
         self.between_ns = since_ns  # a moment during the load
         self.lag_max = 0
+        self.probed = ProbeTimes()
         self._plan = plan
         self._probe = probe
         self._sender = Sender(client, Generator(plan.accounts, plan.seed), self.ledger)
@@ -160,17 +177,30 @@ class _Soak:
         took = time.perf_counter() - begun
         click.echo(f"{self.ledger.events:,} events with ids, {took:.0f} s: from here on ids go to files")
 
+    async def settle(self) -> None:
+        """Wait until the server has finished the background work that `fill` has caused: the soak is about a steady load."""
+        until = time.perf_counter() + _SETTLE_S_MAX
+        before = await asyncio.to_thread(self._probe.read, time.perf_counter())
+        while before.at_s < until:
+            await asyncio.sleep(_IDLE_S)
+            after = await asyncio.to_thread(self._probe.read, time.perf_counter())
+            if after.cpu_s - before.cpu_s < _IDLE_CORES * _IDLE_S:
+                return
+            before = after
+
     async def _send_ids(self) -> None:
         while not self._over:
             number, self._number = self._number, self._number + KINDS
             await self._sender.send(number + WITH_IDS)
 
-    async def run(self) -> None:
+    async def run(self, calls: ProbeProcess) -> None:
         """Send, query and print lines until the time is over and all calls are answered.
 
         Raises:
             ExceptionGroup: with `Wrong`, or with the errors of failed calls.
         """
+        before = await asyncio.to_thread(self._probe.stalls)
+        await calls.take_times()
         begun = time.perf_counter()
         async with asyncio.TaskGroup() as group:
             for _ in range(_CALLERS):
@@ -180,11 +210,12 @@ class _Soak:
             asking.append(group.create_task(self._look()))
             if self._plan.rate is None:
                 asking.append(group.create_task(self._throttle()))
-            await self._watch(begun)
+            await self._watch(begun, calls)
             self._over = True
             self._flows.set()
             for task in asking:
                 task.cancel()
+        _show_stalls(before, await asyncio.to_thread(self._probe.stalls))
 
     def answered(self) -> Verdict:
         """Return the verdict whether every query was answered."""
@@ -227,14 +258,14 @@ class _Soak:
             else:
                 self._flows.set()
 
-    async def _watch(self, begun: float) -> None:
+    async def _watch(self, begun: float, calls: ProbeProcess) -> None:
         """Print lines until the time is over."""
         before = await asyncio.to_thread(self._probe.read, begun)
         events = self.ledger.events
         until = begun + self._plan.minutes * 60
         budget = memory_of(self._plan.memory_bytes) or 1
         click.echo(_HEAD)
-        while before.at_s < until:
+        while before.at_s < until - _WATCH_S / 10:  # timers may run early
             await asyncio.sleep(max(min(before.at_s + self._plan.every_s, until) - time.perf_counter(), 0))
             if not self.lines:
                 self.between_ns = time.time_ns()
@@ -242,6 +273,10 @@ class _Soak:
             took = reading.at_s - before.at_s
             receipts = self._sender.take_times()
             asked = self._asker.take_times()
+            probed = await calls.take_times()
+            self.probed.takes += probed.takes
+            self.probed.totals += probed.totals
+            self.probed.failures += probed.failures
             top = asked.pop("top", [])
             queries = sorted(taken for times in asked.values() for taken in times)
             line = Line(
@@ -254,6 +289,8 @@ class _Soak:
                 top_ms=max(top, default=0.0) * 1e3,
                 cores=(reading.cpu_s - before.cpu_s) / took,
                 reading=reading,
+                take_p99_ms=percentile(sorted(probed.takes), 0.99) * 1e3,
+                total_p99_ms=percentile(sorted(probed.totals), 0.99) * 1e3,
             )
             self.lines.append(line)
             _show(line, budget)
@@ -326,6 +363,22 @@ def _verdicts(plan: Plan, lines: Sequence[Line]) -> Iterator[Verdict]:
     )
 
 
+def _probe_verdicts(times: ProbeTimes) -> Iterator[Verdict]:
+    """Return the verdicts on all calls of the probe."""
+    for name, seconds in (("take", sorted(times.takes)), ("running total", sorted(times.totals))):
+        for quantile, most in _PROBE_MS_MAX.items():
+            found = percentile(seconds, quantile) * 1e3
+            yield Verdict(
+                what=f"probe: p{quantile * 100:g} of a {name}, ms",
+                wanted=f"<= {most:g}",
+                found=f"{found:,.1f} (p50: {percentile(seconds, 0.5) * 1e3:.1f}; {len(seconds):,} calls)",
+                is_met=bool(seconds) and found <= most,
+            )
+    yield Verdict(
+        what="probe: failed calls", wanted="0", found=str(times.failures), is_met=not times.failures
+    )
+
+
 def _compare_stored(data_dir: Path, ledger: Ledger) -> Verdict:
     """Compare each metric's total over all accounts on the stopped server's disk with the ledger."""
     totals = totals_on_disk(data_dir, PARTITIONS)
@@ -346,12 +399,14 @@ def _compare_stored(data_dir: Path, ledger: Ledger) -> Verdict:
     )
 
 
-async def _run(soak: _Soak) -> Verdict | None:
+async def _run(soak: _Soak, client: AsyncClient, address: str) -> Verdict | None:
     """Run the load. Return a verdict if an answer was wrong."""
     problem = None
     try:
         await soak.fill()
-        await soak.run()
+        await soak.settle()
+        async with probing(client, address) as calls:
+            await soak.run(calls)
     except* Wrong as wrong:
         problem = "; ".join(str(error) for error in wrong.exceptions[:3])
     if problem is None:
@@ -401,10 +456,11 @@ async def measure(plan: Plan) -> list[Verdict]:
             for schema in SCHEMAS:
                 await client.metrics.create(schema)
             soak = _Soak(plan, client, Probe(server.process.pid, telemetry, data_dir), since_ns)
-            problem = await _run(soak)
+            problem = await _run(soak, client, server.address)
             if problem is not None:
                 return [problem]
         verdicts += _verdicts(plan, soak.lines)
+        verdicts += _probe_verdicts(soak.probed)
         verdicts.append(soak.answered())
         verdicts.append(await _checked(server.address, soak, since_ns, "at the end"))
         server.stop(kill=True)

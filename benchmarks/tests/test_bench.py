@@ -21,6 +21,7 @@ from tallymark_bench.figures import Options
 from tallymark_bench.scenarios import SCENARIOS
 from tallymark_bench.server_readings import Probe, Reading
 from tallymark_bench.soak_load import BATCH, COMBINATIONS, KINDS, Generator, Ints, Ledger
+from tallymark_bench.soak_probe import ProbeTimes
 
 pytestmark = pytest.mark.ci
 
@@ -250,3 +251,12 @@ async def test_callers_are_measured(name: str) -> None:
     rows = [row async for row in SCENARIOS[name](options)]
     assert rows
     assert all(any(map(str.isdigit, row.figure)) for row in rows)
+
+
+def test_a_soak_judges_the_tail_of_the_probe() -> None:
+    times = ProbeTimes(takes=[0.001] * 995 + [0.06] * 5, totals=[0.001] * 980 + [0.02] * 20, failures=1)
+    assert {verdict.what for verdict in soak._probe_verdicts(times) if not verdict.is_met} == {
+        "probe: p99.9 of a take, ms",
+        "probe: p99 of a running total, ms",
+        "probe: failed calls",
+    }

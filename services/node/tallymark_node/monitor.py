@@ -152,9 +152,13 @@ async def monitored(
         return
     # Late: a process without telemetry needs none of it.
     from tallymark_runtime.monitoring.endpoint import Endpoint
+    from tallymark_runtime.monitoring.loop_telemetry import add_loop
+    from tallymark_runtime.monitoring.stalls import StallWatch
     from tallymark_runtime.monitoring.telemetry import Telemetry
 
     telemetry = Telemetry(clock, node_id=settings.node_id, version=software_version())
+    watch = StallWatch(clock)
+    telemetry.add("loop", lambda scrape: add_loop(watch, scrape))
     readiness = Readiness()
     endpoint = Endpoint(telemetry, readiness)
     try:
@@ -165,7 +169,8 @@ async def monitored(
             f"telemetry = {settings.telemetry!r}: can't listen there: {error}"
         ) from error
     try:
-        yield Monitor(settings, clock, telemetry, readiness, address)
+        with watch.watching():
+            yield Monitor(settings, clock, telemetry, readiness, address)
     finally:
         await endpoint.close()
 

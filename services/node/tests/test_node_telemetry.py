@@ -431,7 +431,7 @@ def _declared():
 def test_telemetry_names_follow_the_rules():
     """Names end with their unit, and counters with `_total`. Labels are those of a fixed list."""
     allowed = {"node", "role", "version", "source", "operation", "code", "outcome", "kind"}
-    allowed |= {"route", "status", "partition", "change", "follower", "peer"}
+    allowed |= {"route", "status", "partition", "change", "follower", "peer", "cause", "module"}
     for family in _declared().values():
         assert re.fullmatch(r"tallymark_[a-z_]+", family.name)
         assert family.name.endswith("_total") == (family.kind in {"counter", "unknown"})
