@@ -25,6 +25,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_runtime.disk import Disk, DiskError, File
+from tallymark_runtime.disk.paced import SYNC_BYTES
 from tallymark_store.archive.event_columns import SORT_KEY, file_schema
 from tallymark_store.archive.lazy_arrow import pa, pc, pq
 from tallymark_store.archive.name_column import NAME_COLUMN, AccountTexts, name_field
@@ -32,7 +33,6 @@ from tallymark_store.queries.scan.archived_files import ArchiveFile
 
 ROW_GROUP_ROWS: Final = 65_536
 ROW_GROUP_BYTES: Final = 32 * 1024 * 1024  # of different texts; a single row may have more
-PIECE_BYTES: Final = 4 * 1024 * 1024  # written between two syncs
 FORMAT_VERSION: Final = 1
 
 _READ_BYTES: Final = 4 * 1024 * 1024  # at a time, for a checksum
@@ -109,7 +109,7 @@ class _Sink(io.RawIOBase):
 
     def write(self, data: Any) -> int:
         self._waiting += data
-        if len(self._waiting) >= PIECE_BYTES:
+        if len(self._waiting) >= SYNC_BYTES:
             self.flush_piece()
         return len(data)
 

@@ -32,7 +32,7 @@ from tallymark_store.partition.partition import Partition, joined_digest
 from tallymark_store.partition.prepared import FoldItem, Ints
 from tallymark_store.wal import DamagedError, Wal
 
-FOLD_SLICE_NS = 15_000_000  # of the loop's time at once
+FOLD_SLICE_NS = 3_000_000  # of the loop's time at once
 # Of the loop's time at once, for partitions that no subscriber waits for; the others are folded first.
 OTHERS_SLICE_NS = 2_000_000
 CATCH_UP_NS = 2_000_000  # of the loop's time, for a read that would have to wait otherwise

@@ -136,8 +136,9 @@ async def test_events_that_reads_follow_are_folded_before_the_read():
     made.close()
 
 
-async def test_a_slice_goes_around():
+async def test_a_slice_goes_around(monkeypatch):
     """If no caller waits, a slice takes its full time, and all records are folded in the end."""
+    monkeypatch.setattr(fold_scheduler, "FOLD_SLICE_NS", 15 * MS)
     clock, order = Clock(), []
     partitions = [Pieces(name, clock, order, left=10) for name in "abc"]
     made = folding_of(partitions, clock)

@@ -140,7 +140,10 @@ class IdFile:
             return
         blocks = np.empty(many, dtype=np.int64)
         core.locate_ids(self._fences, len(self._fences), keys_lo, chosen, many, blocks)
-        for block in np.unique(blocks[self._verified[blocks] == 0]).tolist():
+        unread = np.unique(blocks[self._verified[blocks] == 0]).tolist()
+        if len(unread) > 1:
+            _prefetch(self._entries, unread)
+        for block in unread:
             self.verify(block, block + 1)
         unverified = np.empty(1, dtype=np.int64)
         done = 0
@@ -483,11 +486,25 @@ def _zeroed(words: int) -> U64:
     return np.frombuffer(mapping, dtype=np.uint64)
 
 
+def _mapping_of(array: npt.NDArray[Any]) -> mmap.mmap | None:
+    """Return the mapping that an array is a view of; None if its disk is in memory."""
+    base: object = array
+    while isinstance(base, np.ndarray | memoryview):
+        base = base.base if isinstance(base, np.ndarray) else base.obj
+    return base if isinstance(base, mmap.mmap) else None
+
+
 def _advise_random(mapped: U8) -> None:
     """Tell the operating system that single pages will be read."""
-    base = mapped.base
-    if isinstance(base, memoryview):
-        base = base.obj
-    if isinstance(base, mmap.mmap):
+    if (mapping := _mapping_of(mapped)) is not None:
         with contextlib.suppress(OSError, AttributeError):
-            base.madvise(mmap.MADV_RANDOM)
+            mapping.madvise(mmap.MADV_RANDOM)
+
+
+def _prefetch(entries: U64, blocks: list[int]) -> None:
+    """Have the disk read blocks concurrently. One page fault after another took three times as long."""
+    if (mapping := _mapping_of(entries)) is not None:
+        with contextlib.suppress(OSError, AttributeError):
+            for block in blocks:
+                start = PAGE_BYTES * (1 + block)
+                mapping.madvise(mmap.MADV_WILLNEED, start - start % mmap.PAGESIZE, mmap.PAGESIZE)
