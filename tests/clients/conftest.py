@@ -10,8 +10,9 @@ ADMIN = "an administrator's key for tests"
 
 @pytest.fixture
 async def node(tmp_path):
-    """Return a server that has a key."""
-    async with dev.running(Settings(port=0, data_dir=str(tmp_path), admin_key=ADMIN)) as running:
+    """Return a server that has a key, and remembers ids for an hour."""
+    settings = Settings(port=0, data_dir=str(tmp_path), admin_key=ADMIN, dedup_window_seconds=3_600)
+    async with dev.running(settings) as running:
         yield running
 
 

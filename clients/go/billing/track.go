@@ -20,7 +20,7 @@ var (
 	ErrClosed        = errors.New("the client is closed")
 )
 
-// Refusal is a tracked event that the server has refused, or with the code "too_old" one that has waited longer than 30 days.
+// Refusal is a tracked event that the server has refused, or with the code "too_old" one whose id the server may have forgotten.
 type Refusal struct {
 	Event  Event
 	Code   string

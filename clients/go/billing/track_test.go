@@ -58,7 +58,7 @@ func (f *tracking) forward(writer http.ResponseWriter, request *http.Request) {
 		panic(http.ErrAbortHandler)
 	}
 	defer answer.Body.Close()
-	if f.lostAnswers.Add(-1) >= 0 {
+	if request.ContentLength > int64(len("[]")) && f.lostAnswers.Add(-1) >= 0 {
 		panic(http.ErrAbortHandler)
 	}
 	writer.WriteHeader(answer.StatusCode)
@@ -320,15 +320,19 @@ func TestDamageOfAnOutboxIsReported(t *testing.T) {
 	}
 }
 
-func TestAnOutboxKeepsBackWhatTheServerMayHaveForgotten(t *testing.T) {
-	f := newTracking(t)
-	path, data := f.leave(1)
-	binary.LittleEndian.PutUint32(data[20:], uint32(time.Now().AddDate(0, 0, -31).Unix()))
-	binary.LittleEndian.PutUint32(data[16:], crc32.ChecksumIEEE(data[20:]))
-	f.rewrite(path, data)
-	var code string
-	expectError(t, f.client(billing.WithOutbox(f.folder), billing.WithOnRefused(func(one billing.Refusal) { code = one.Code })).Close(), billing.ErrRefused)
-	if f.expectTotal(0); code != "too_old" {
-		t.Fatal(code)
+// The server of the tests remembers ids for an hour.
+func TestAnOutboxKeepsToTheWindowOfItsServer(t *testing.T) {
+	for minutes, total := range map[int]int64{50: 1, 52: 0} {
+		f := newTracking(t)
+		path, data := f.leave(1)
+		binary.LittleEndian.PutUint32(data[20:], uint32(time.Now().Add(-time.Duration(minutes)*time.Minute).Unix()))
+		binary.LittleEndian.PutUint32(data[16:], crc32.ChecksumIEEE(data[20:]))
+		f.rewrite(path, data)
+		var refusal billing.Refusal
+		err := f.client(billing.WithOutbox(f.folder), billing.WithOnRefused(func(one billing.Refusal) { refusal = one })).Close()
+		isRefused := errors.Is(err, billing.ErrRefused) && refusal.Code == "too_old" && strings.Contains(refusal.Detail, "3600 seconds")
+		if f.expectTotal(total); isRefused != (total == 0) {
+			t.Fatal(minutes, err, refusal)
+		}
 	}
 }

@@ -18,9 +18,11 @@ const (
 	lingerTime    = 5 * time.Millisecond // for which an event waits for others
 	tickTime      = time.Second
 	trackedEvents = 5_000               // of one request
-	ageMax        = 30 * 24 * time.Hour // the server remembers ids for 35 days by default
-	tooOld        = "the event has waited more than 30 days, and the server may have stored it and forgotten its id: look for it before you send it again"
+	windowDefault = 35 * 24 * time.Hour // for which a server that doesn't tell remembers ids
+	tooOld        = "the event has waited too long for a server that remembers ids for %d seconds (dedup_window_seconds), and may be stored already: look for it before you send it again"
 )
+
+var errForeign = fmt.Errorf("%w: the address answers, but is not Tallymark's", ErrInvalid)
 
 // box is where tracked events wait. Any goroutine may call add and progress; only the sender calls next and settle.
 type box interface {
@@ -56,6 +58,8 @@ type tracker struct {
 	stop    context.CancelFunc
 	running sync.WaitGroup
 	wake    chan struct{}
+
+	window *time.Duration // for which the server remembers ids; nil until it has told. Only the sender uses it
 
 	closing  sync.RWMutex // held for reading while a caller changes the box
 	isClosed bool
@@ -217,7 +221,11 @@ func (t *tracker) send() {
 func (t *tracker) drain() {
 	mark, most, pause := t.box.progress().added, trackedEvents, firstPause
 	for now := t.box.progress(); now.settled < mark || now.hasAdopted; now = t.box.progress() {
-		next, err := t.box.next(most)
+		var next batch
+		err := t.learnWindow()
+		if err == nil {
+			next, err = t.box.next(most)
+		}
 		if err == nil {
 			err = t.store(next)
 		}
@@ -250,6 +258,29 @@ func (t *tracker) note(err error) {
 	}
 }
 
+// learnWindow asks the server once. A key that may store no events fails here, which is no fault of the events: they wait.
+func (t *tracker) learnWindow() error {
+	if t.window != nil {
+		return nil
+	}
+	var answer struct {
+		Stored  *int
+		Seconds *int64 `json:"dedup_window_seconds"`
+	}
+	if _, err := t.client.call(t.ctx, http.MethodPost, "/v1/events", nil, encoded("[]"), &answer); err != nil {
+		return err
+	}
+	if answer.Stored == nil {
+		return errForeign
+	}
+	window := windowDefault
+	if answer.Seconds != nil {
+		window = time.Duration(*answer.Seconds) * time.Second
+	}
+	t.window = &window
+	return nil
+}
+
 // store sends a batch, reports its refused events, and takes it out of the box. It fails if the outcome of an event is unknown.
 func (t *tracker) store(next batch) error {
 	if next.damage != nil {
@@ -260,14 +291,16 @@ func (t *tracker) store(next batch) error {
 	}
 	var fresh []entry
 	var refused []refusedLine
+	// No attempt begins after 6/7 of the window, which is 30 of 35 days, or goes on after 13/14. The rest is for requests on their way.
+	window, attempt, now := *t.window, defaultTimeout, time.Now().Round(0) // the wall clock also runs while a machine sleeps
 	for _, one := range next.entries {
-		if time.Since(one.queued) > ageMax {
-			refused = append(refused, refusedLine{Code: "too_old", Message: tooOld, Event: one.text})
+		if age := max(now.Sub(one.queued), 0); age >= window/7*6 {
+			refused = append(refused, refusedLine{Code: "too_old", Message: fmt.Sprintf(tooOld, window/time.Second), Event: one.text})
 		} else {
-			fresh = append(fresh, one)
+			fresh, attempt = append(fresh, one), min(attempt, window/14*13-age)
 		}
 	}
-	rejected, err := t.post(fresh)
+	rejected, err := t.post(fresh, now.Add(attempt))
 	if refusal := ofSomeEvent(err); refusal != nil && refusal.Code != "" && len(next.entries) == 1 { // a proxy's refusal has no code
 		rejected = []Rejected{{Code: refusal.Code, Detail: refusal.Detail}}
 	} else if err != nil {
@@ -280,8 +313,8 @@ func (t *tracker) store(next batch) error {
 	return t.box.settle(next)
 }
 
-// post returns the events that the server has refused; all others are stored. It retries for 10 seconds.
-func (t *tracker) post(entries []entry) ([]Rejected, error) {
+// post returns the events that the server has refused; all others are stored. It retries until the deadline.
+func (t *tracker) post(entries []entry, deadline time.Time) ([]Rejected, error) {
 	if len(entries) == 0 {
 		return nil, nil
 	}
@@ -291,14 +324,16 @@ func (t *tracker) post(entries []entry) ([]Rejected, error) {
 	}
 	body[len(body)-1] = ']'
 	var answer struct{ Stored *int }
-	_, err := t.client.call(t.ctx, http.MethodPost, "/v1/events?whole="+wholeValues, nil, body, &answer)
+	ctx, cancel := context.WithDeadline(t.ctx, deadline)
+	defer cancel()
+	_, err := t.client.call(ctx, http.MethodPost, "/v1/events?whole="+wholeValues, nil, body, &answer)
 	var refused *RejectedError
 	isOutside := func(one Rejected) bool { return one.Index < 0 || one.Index >= len(entries) }
 	switch {
 	case errors.As(err, &refused) && errors.Is(err, ErrInvalid) && !slices.ContainsFunc(refused.Events, isOutside):
 		return refused.Events, nil
 	case err == nil && answer.Stored == nil:
-		return nil, fmt.Errorf("%w: the address answers, but is not Tallymark's", ErrInvalid)
+		return nil, errForeign
 	}
 	return nil, err
 }

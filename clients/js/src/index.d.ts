@@ -63,7 +63,7 @@ export interface Rejection {
   event: Event;
 }
 
-/** A tracked event that the server has refused, or with the code "too_old" one that has waited longer than 30 days. */
+/** A tracked event that the server has refused, or with the code "too_old" one whose id the server may have forgotten. */
 export type Refusal = Omit<Rejection, "index">;
 
 export interface Receipt {

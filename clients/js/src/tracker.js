@@ -5,12 +5,14 @@ import { entriesOf, exact, isObject } from "./documents.js";
 import { IngestError, invalid, UnavailableError } from "./errors.js";
 import { OF_SOME_EVENT, postEvents, REQUEST_EVENTS } from "./queue.js";
 import { EVENT_BYTES_MAX } from "./records.js";
-import { pause, pauseMs, TIMER_MS_MAX } from "./requests.js";
+import { ATTEMPT_MS, pause, pauseMs, TIMER_MS_MAX } from "./requests.js";
 
 const TICK_MS = 1_000;
 const OUTAGE_FAILURES = 10; // in a row, after which an outage is reported: about 7 seconds
-const AGE_MS_MAX = 30 * 86_400_000; // the server remembers ids for 35 days by default
-const TOO_OLD = { code: "too_old", message: "the event has waited more than 30 days, and the server may have stored it and forgotten its id: look for it before you send it again" };
+// Parts of the time for which the server remembers ids, from when an event was tracked. The rest is for requests on their way.
+const BEGUN_BY = 6 / 7; // no attempt begins later: 30 of the default 35 days
+const ENDED_BY = 13 / 14; // no attempt goes on for longer
+const WINDOW_SECONDS = 35 * 86_400; // of a server that doesn't tell
 /** Begins the id of a local take that the server decides. If its answer is lost and it is tracked instead, a conflict means that the take is stored. */
 export const TAKE_ID_PREFIX = "tallymark.take.";
 const FIELDS = new Set(["account", "metric", "value", "time", "id", "properties", "operation"]);
@@ -54,6 +56,11 @@ export function eventText(event, id) {
   return text;
 }
 
+const tooOld = (windowMs) => ({
+  code: "too_old",
+  message: `the event has waited too long for a server that remembers ids for ${windowMs / 1_000} seconds (dedup_window_seconds), and may be stored already: look for it before you send it again`,
+});
+
 export class Tracker {
   #requests;
   #box;
@@ -64,6 +71,7 @@ export class Tracker {
   #waking; // ends the pause or the attempt that is under way
   #ticker;
   #failure; // of the last attempt
+  #windowMs; // for which the server remembers ids; undefined until it has told
   #isLingering = false;
   #isSending = false;
   #isClosed = false;
@@ -152,6 +160,8 @@ export class Tracker {
       const mark = this.#box.added;
       let batch;
       try {
+        this.#windowMs ??= await this.#askWindow();
+        if (this.#isClosed) break;
         batch = this.#box.next(most);
         await this.#store(batch);
         [failures, most, this.#failure] = [0, Math.min(REQUEST_EVENTS, 2 * most), undefined];
@@ -159,7 +169,7 @@ export class Tracker {
       } catch (error) {
         isBehind = true;
         if (this.#isClosed) break;
-        if (OF_SOME_EVENT.has(error.status) && batch.entries.length > 1) most = batch.entries.length >> 1; // the other events are not to blame
+        if (OF_SOME_EVENT.has(error.status) && batch?.entries.length > 1) most = batch.entries.length >> 1; // the other events are not to blame
         else await this.#backOff(error, ++failures);
       }
       for (const waiter of this.#waiters) if (waiter.isDone()) waiter.end(true);
@@ -181,16 +191,24 @@ export class Tracker {
     await pause(pauseMs(failures - 1, error), this.#signal(), { isBackground: this.#box.isDurable });
   }
 
+  /** A key that may store no events fails here, which is no fault of the events: they wait. */
+  async #askWindow() {
+    const answer = await this.#requests.attempt("POST", "/v1/events", { body: "[]", timeoutMs: ATTEMPT_MS, signal: this.#signal() });
+    if (typeof answer?.stored !== "number") throw invalid("the address answers, but is not Tallymark's");
+    return 1_000 * (answer.dedup_window_seconds ?? WINDOW_SECONDS);
+  }
+
   /** Sends a batch, reports its refused events, and takes it out of the box. Throws if the outcome of an event is unknown. */
   async #store(batch) {
-    const oldestMs = Date.now() - AGE_MS_MAX;
-    const fresh = batch.entries.filter(({ queuedMs }) => queuedMs >= oldestMs);
+    const oldestMs = Date.now() - BEGUN_BY * this.#windowMs;
+    const fresh = batch.entries.filter(({ queuedMs }) => queuedMs > oldestMs);
+    const endMs = fresh.reduce((least, { queuedMs }) => Math.min(least, queuedMs), Infinity) + ENDED_BY * this.#windowMs;
     const isOfEvent = (error) => batch.entries.length === 1 && OF_SOME_EVENT.has(error.status) && error.problem !== undefined;
-    const refused = !fresh.length ? [] : await postEvents(this.#requests, fresh, this.#signal())
+    const refused = !fresh.length ? [] : await postEvents(this.#requests, fresh, this.#signal(), Math.min(ATTEMPT_MS, endMs - Date.now()))
       .catch((error) => (isOfEvent(error) ? [[0, { code: error.code, message: error.message }]] : Promise.reject(error)));
     if (this.#isClosed) return;
     const refusals = [
-      ...batch.entries.filter(({ queuedMs }) => queuedMs < oldestMs).map(({ text }) => ({ ...TOO_OLD, event: JSON.parse(text) })),
+      ...batch.entries.filter(({ queuedMs }) => queuedMs <= oldestMs).map(({ text }) => ({ ...tooOld(this.#windowMs), event: JSON.parse(text) })),
       ...[...refused].map(([place, why]) => ({ ...why, event: JSON.parse(fresh[place].text) })).filter(({ code, event }) => code !== "conflict" || !event.id.startsWith(TAKE_ID_PREFIX)),
     ];
     if (refusals.length) this.#refuse(refusals);

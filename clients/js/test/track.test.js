@@ -78,7 +78,7 @@ for (const kind of ["memory", "an outbox"]) {
 
 test("close hands back the events in memory, which count once if they are sent again", async () => {
   const metric = await newMetric();
-  const { client, errors } = watched({ fetch: (...request) => fetch(...request).then(unreachable) });
+  const { client, errors } = watched({ fetch: (path, request) => fetch(path, request).then((answer) => (request.body === "[]" ? answer : unreachable())) });
   client.track({ account: "a", metric, value: 5 });
   await waitUntil(async () => await totalOf("a", metric) === "5");
   assert.equal(await client.close({ timeoutMs: 0 }), false);
@@ -163,12 +163,25 @@ test("damage is reported, and the events behind it are sent", async (context) =>
 
 test("an event whose id the server may have forgotten is not sent", async (context) => {
   const [metric, outbox] = [await newMetric(), newFolder(context)];
-  const then = Date.now() - 31 * 86_400_000;
-  const clock = context.mock.method(Date, "now", () => then);
-  await left(outbox, metric, [1]);
-  clock.mock.restore();
-  const { client, refusals } = watched({ outbox });
-  assert.deepEqual([await client.close(), refusals.map(({ code }) => code), await totalOf("a", metric)], [false, ["too_old"], "0"]);
+  for (const minutes of [50, 52]) { // the server remembers ids for an hour
+    const then = Date.now() - minutes * 60_000;
+    const clock = context.mock.method(Date, "now", () => then);
+    await left(outbox, metric, [minutes]);
+    clock.mock.restore();
+    const { client, refusals } = watched({ outbox });
+    assert.deepEqual([await client.close(), await totalOf("a", metric)], [minutes === 50, "50"]);
+    assert.deepEqual(refusals.map(({ code, message }) => [code, message.includes("3600 seconds")]), minutes === 50 ? [] : [["too_old", true]]);
+  }
+});
+
+test("events wait for a key that may store them", async (context) => {
+  const [metric, outbox] = [await newMetric(), newFolder(context)];
+  const { secret } = await admin.request("POST", "/v1/keys", { document: { name: metric, allow: ["read"] } });
+  const { client, errors, refusals } = watched({ outbox, key: secret });
+  client.track({ account: "a", metric, value: 5 });
+  await waitUntil(() => errors.length + refusals.length);
+  await client.close({ timeoutMs: 0 });
+  assert.deepEqual([refusals, errors[0].status, await watched({ outbox }).client.close(), await totalOf("a", metric)], [[], 403, true, "5"]);
 });
 
 test("mistakes throw at the call, and a failing callback stops nothing", async (context) => {

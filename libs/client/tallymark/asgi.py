@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any, Final
 
@@ -19,13 +20,15 @@ Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 
+_log = logging.getLogger("tallymark")
+
 _SHUTDOWN: Final = frozenset({"lifespan.shutdown.complete", "lifespan.shutdown.failed"})
 
 
 class MeteringMiddleware:
     """Counts each HTTP request before the application gets it, and responds with 429 if the account has too little left.
 
-    The client needs no `connect`. The middleware closes it at the end of the application's lifespan. Errors of `take` and
+    The client needs no `connect`. The middleware closes it when the ASGI server shuts down. Errors of `take` and
     `track`, such as `OutboxFullError`, fail the request, so no request is served without being counted.
 
     Args:
@@ -85,12 +88,29 @@ class MeteringMiddleware:
         await self._app(scope, receive, send)
 
     async def _lifespan(self, scope: Scope, receive: Receive, send: Send) -> None:
+        has_listened = False
+
+        async def listen() -> Message:
+            nonlocal has_listened
+            has_listened = True
+            return await receive()
+
         async def close_first(message: Message) -> None:
+            nonlocal has_listened
+            has_listened = True
             if message["type"] in _SHUTDOWN:
                 await self._client.close()
             await send(message)
 
-        await self._app(scope, receive, close_first)
+        try:
+            await self._app(scope, listen, close_first)
+        except Exception:
+            if has_listened:
+                raise
+            _log.debug("the application has no lifespan", exc_info=True)
+        if not has_listened:  # as with Django. The last events would be lost if nobody closed the client
+            for _ in ("startup", "shutdown"):
+                await close_first({"type": f"{(await receive())['type']}.complete"})
 
 
 async def _refuse(taken: Taken, send: Send) -> None:

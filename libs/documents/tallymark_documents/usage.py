@@ -54,6 +54,12 @@ class Stored(msgspec.Struct, frozen=True):
         Annotated[str, Meta(description="A warning about a possible mistake in the request.")]
         | msgspec.UnsetType
     ) = msgspec.UNSET
+    dedup_window_seconds: (
+        Annotated[
+            int, Meta(description="For how long ids are remembered. Only for a request without events.")
+        ]
+        | msgspec.UnsetType
+    ) = msgspec.UNSET
 
 
 class Dimension(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from tallymark_ingest.unimeter.calls import UnimeterConfig
+from tallymark_protocol import limits
 from tallymark_protocol.values.partitions import Move
 from tallymark_runtime.network.peer import PeerOptions
 from tallymark_runtime.network.pool import POOL_OPTIONS
@@ -49,6 +50,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     node_id: str
     partition_count: int  # of the cluster; fixed when it was created
     moves: tuple[Move, ...] = ()  # that the cluster has come from
+    dedup_window_ns: int = limits.DEDUP_WINDOW_NS  # of the cluster; clients ask for it
     listen: str = "127.0.0.1:0"
     advertise: str = ""  # the address by which clients reach this gateway, if not the one it listens on
     gateways: list[str] = []  # further addresses for clients, beside those registered with the coordinator

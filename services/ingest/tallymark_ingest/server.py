@@ -425,6 +425,7 @@ class GatewayServer(HandlerBase):
             alerts=merged(config.alerts, "alerts"),
             refresh_seconds=config.topology_refresh_s,
             now_ns=self._now_ns(),
+            dedup_window_ns=config.dedup_window_ns,
         )
 
     def _welcome(self) -> Welcome:

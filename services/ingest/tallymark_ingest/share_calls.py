@@ -46,6 +46,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.access import Grants, covers_feature
 from tallymark_protocol.rules.shares import highest_rate, share_size, usable_until_ns
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
+from tallymark_runtime.auth.delegation import with_right_to_read
 from tallymark_runtime.server.frame_server import call_deadline
 from tallymark_runtime.stores.requests import less_margin
 from tallymark_runtime.system.clock import Clock
@@ -119,7 +120,9 @@ class ShareCalls:
         entitlement, client = entitlement_of(found), await self._connected()
         size = share_size(wanted=call.wanted, left=entitlement.left, rate=rate, caps=caps.caps)
         amount, made_ns, left = size * rate, found.now_ns, entitlement.left
-        if found.held and (earlier := await _earlier(client, account, feature, name, found.now_ns)):
+        with with_right_to_read():  # an API in this process passes its caller's rights on
+            earlier = await _earlier(client, account, feature, name, found.now_ns) if found.held else None
+        if earlier:
             amount, made_ns = earlier
             if amount // rate > call.wanted:
                 raise AlreadyExistsError(

@@ -73,6 +73,7 @@ def gateway_config(settings: Settings, cluster: Cluster, listen: str) -> ServerC
         node_id=settings.node_id,
         partition_count=cluster.partition_count,
         moves=cluster.moves,
+        dedup_window_ns=cluster.dedup_window_ns,
         listen=listen,
         advertise=settings.advertise,
         erasure_list=settings.erasure_list,

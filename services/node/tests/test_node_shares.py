@@ -111,3 +111,14 @@ async def test_a_key_for_some_metrics_needs_the_right_to_reserve(client, server,
     async with AsyncClient(server, key=secret) as narrow:
         with pytest.raises(NotAllowedError, match=r"tallymark\.grants\.FEATURE"):
             await narrow._share("narrow", "calls", "first", 1)
+
+
+def test_a_key_that_only_ingests_can_repeat_its_request(client, api):
+    """Else the share of a lost answer would stay reserved."""
+    metrics = ["calls", "tallymark.grants.credits"]
+    secret = client.keys.create("sender", "ingest", accounts=["lost"], metric_codes=metrics).secret
+    body = {"account": "lost", "metric": "calls", "id": "first", "wanted": 100}
+    for _ in range(2):
+        status, found, *_ = api("POST", "/v1/shares", body, headers={"Authorization": f"Bearer {secret}"})
+        assert (status, found.get("granted")) == (200, "100")
+    assert client.entitlement("lost", "credits").held == 100

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import shutil
 import signal
 import socket
 import subprocess
@@ -28,7 +29,9 @@ from tallymark import (
     UnavailableError,
 )
 from tallymark.asgi import MeteringMiddleware
-from tallymark.tracking.batches import AGE_NS_MAX
+from tallymark_node import dev
+from tallymark_node.config import Settings
+from tallymark_protocol.periods.boundaries import DAY_NS
 
 pytestmark = pytest.mark.ci
 
@@ -171,13 +174,33 @@ def test_events_wait_for_a_key_that_may_store_them(client, server, tmp_path):
 
 async def test_an_event_whose_id_may_be_forgotten_is_not_sent(client, server, nowhere, tmp_path):
     old, refused = AsyncClient(nowhere, outbox=tmp_path), []
-    old._track_options = replace(old._track_options, wall_ns=lambda: time.time_ns() - AGE_NS_MAX - 1)
+    old._track_options = replace(old._track_options, wall_ns=lambda: time.time_ns() - 30 * DAY_NS - 10**6)
     old.track(Event("old", "bytes"))
     await old.close(timeout=0)
     async with AsyncClient(server, outbox=tmp_path, on_refused=refused.append) as heir:
         await heir.flush()
-    assert ["30 days ago" in one.message for one in refused] == [True]
+    assert ["3024000 seconds" in one.message for one in refused] == [True]
     assert stored(client, "old") == []
+
+
+async def test_a_file_that_was_partly_sent_counts_once_after_a_short_window(nowhere, tmp_path):
+    outbox, copy, refused = tmp_path / "outbox", tmp_path / "copy", []
+    settings = Settings(port=0, data_dir=str(tmp_path / "data"), dedup_window_seconds=2)
+    async with dev.running(settings) as node, AsyncClient(node.address) as admin:
+        await admin.metrics.create(MetricSchema(code="calls"))
+        await admin.ingest(Event("other", "calls"))  # the server is ready
+        away = AsyncClient(nowhere, outbox=outbox)
+        away.track(Event("acme", "calls"))
+        await away.close(timeout=0)
+        shutil.copytree(outbox, copy)  # as a process leaves it that dies after sending
+        async with AsyncClient(node.address, outbox=outbox, on_refused=refused.append) as first:
+            await first.flush()
+        assert refused == []
+        await asyncio.sleep(2.5)  # the window passes
+        async with AsyncClient(node.address, outbox=copy, on_refused=refused.append) as heir:
+            await heir.flush()
+        assert (await admin.query_realtime("acme", "calls")).total == 1
+    assert ["2 seconds (dedup_window_seconds)" in one.message for one in refused] == [True]
 
 
 def test_a_stored_event_is_a_duplicate_after_its_period_is_sealed(client, server):
@@ -264,6 +287,24 @@ async def test_the_middleware_counts_and_refuses(client, server):
     assert (await site.call())["status"] == 200
     await site.call("lifespan")
     assert [len(stored(client, "web", metric)) for metric in ("calls", "bytes")] == [200, 200]
+
+
+async def test_the_middleware_closes_its_client_for_an_application_without_a_lifespan(client, server):
+    async def serve(scope, receive, send):
+        if scope["type"] != "http":
+            raise ValueError("Django can only handle ASGI/HTTP connections")
+
+    app = MeteringMiddleware(serve, AsyncClient(server), account=lambda scope: "django", track="bytes")
+    received, sent = asyncio.Queue(), asyncio.Queue()
+    lifespan = asyncio.create_task(app({"type": "lifespan"}, received.get, sent.put))
+    async with asyncio.timeout(30):
+        received.put_nowait({"type": "lifespan.startup"})
+        assert await sent.get() == {"type": "lifespan.startup.complete"}
+        await app({"type": "http"}, None, None)
+        received.put_nowait({"type": "lifespan.shutdown"})
+        await lifespan
+    assert sent.get_nowait() == {"type": "lifespan.shutdown.complete"}
+    assert len(stored(client, "django")) == 1
 
 
 @pytest.mark.parametrize(("otherwise", "status"), [(True, 200), (False, 503)])

@@ -140,6 +140,13 @@ class AsyncCalls:
         count = topology.partition_count
         return range(count) if account is None else [partition_of(account, count)]
 
+    async def _dedup_window_ns(self, timeout: float | None) -> int:
+        """Return for how long the cluster remembers event ids."""
+        await self._gateways.wait_up(self._deadline(timeout))
+        topology = self._gateways.topology
+        assert topology is not None, "a gateway has answered"
+        return topology.dedup_window_ns
+
     async def _check_unmoved(
         self, partitions: Sequence[int], account: int | None, timeout: float | None
     ) -> None:

@@ -12,21 +12,25 @@ import msgspec
 from tallymark.answers.entitlements import without_index
 from tallymark.connections.gateways import backoff_seconds
 from tallymark.events.calls import AsyncIngestCalls
-from tallymark.tracking.records import tracked_of
-from tallymark_protocol import limits
-from tallymark_protocol.errors import InvalidRequestError, Reason, TallymarkError, outcome_text
+from tallymark.tracking.records import Tracked, tracked_of
+from tallymark_protocol.errors import (
+    ErrorCode,
+    InvalidRequestError,
+    Reason,
+    TallymarkError,
+    UnavailableError,
+    outcome_text,
+)
 from tallymark_protocol.messages import AccountNumbers, AccountNumbersResult
 from tallymark_protocol.model import Event
-from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.periods.instants import SECOND_NS
 
 _log = logging.getLogger("tallymark")
 
-AGE_NS_MAX: Final = (
-    30 * DAY_NS
-)  # of an event that is sent; with a margin below the time for which the server remembers ids
-assert AGE_NS_MAX < limits.DEDUP_WINDOW_NS
 _ATTEMPT_S: Final = 10.0
-_TOO_OLD: Final = f"it was tracked more than {AGE_NS_MAX // DAY_NS} days ago, so the server can't tell whether it is stored already"
+# Parts of the time for which the cluster remembers ids, from when an event was tracked. The rest is for requests on their way.
+_BEGUN_BY: Final = 6 / 7  # no attempt begins later: 30 of the default 35 days
+_ENDED_BY: Final = 13 / 14  # no attempt goes on for longer
 
 
 class RefusedEvent(msgspec.Struct, frozen=True):
@@ -55,13 +59,13 @@ class Batches:
         """Return once each event is stored or refused."""
         waiting, refused, attempt = list(map(tracked_of, payloads)), [], 0
         while True:
-            oldest_ns = self._wall_ns() - AGE_NS_MAX
-            refused += [
-                RefusedEvent(one.event(), None, _TOO_OLD) for one in waiting if one.tracked_ns < oldest_ns
-            ]
-            waiting = [one for one in waiting if one.tracked_ns >= oldest_ns]
             try:
-                refused += await self._attempt([one.event() for one in waiting]) if waiting else []
+                window_ns = await self._client._dedup_window_ns(_ATTEMPT_S)
+                oldest_ns = self._wall_ns() - int(window_ns * _BEGUN_BY)
+                refused += [_too_old(one, window_ns) for one in waiting if one.tracked_ns <= oldest_ns]
+                if waiting := [one for one in waiting if one.tracked_ns > oldest_ns]:
+                    end_ns = min(one.tracked_ns for one in waiting) + int(window_ns * _ENDED_BY)
+                    refused += await self._attempt([one.event() for one in waiting], end_ns)
             except TallymarkError as error:
                 self.note_failure(error)
                 attempt += 1
@@ -76,13 +80,17 @@ class Batches:
             _log.warning("tracked events wait, and the client keeps trying: %s", error)
         self.error = error
 
-    async def _attempt(self, events: list[Event]) -> list[RefusedEvent]:
+    async def _attempt(self, events: list[Event], end_ns: int) -> list[RefusedEvent]:
+        if (left_s := (end_ns - self._wall_ns()) / SECOND_NS) <= 0:
+            raise UnavailableError(
+                "the server is too slow for its dedup_window_seconds", code=ErrorCode.TIMEOUT
+            )
         try:
-            receipt = await self._client._store_by_ids(events, _ATTEMPT_S)
+            receipt = await self._client._store_by_ids(events, min(left_s, _ATTEMPT_S))
         except InvalidRequestError as error:
             # A key that is wrong or revoked fails here too, and is no fault of the events: they wait.
             await self._client._call(AccountNumbers([], registers=True), AccountNumbersResult, _ATTEMPT_S)
-            return await self._attempt_in_parts(events, error)
+            return await self._attempt_in_parts(events, end_ns, error)
         if receipt.ok:
             return []
         conflict = outcome_text(Reason.CONFLICT)
@@ -94,7 +102,9 @@ class Batches:
             *(RefusedEvent(events[one.index], Reason.CONFLICT, conflict) for one in receipt.conflicts),
         ]
 
-    async def _attempt_in_parts(self, events: list[Event], error: InvalidRequestError) -> list[RefusedEvent]:
+    async def _attempt_in_parts(
+        self, events: list[Event], end_ns: int, error: InvalidRequestError
+    ) -> list[RefusedEvent]:
         """Find the events for which the server has refused a whole request. A key covers accounts and metrics."""
         subjects = list(dict.fromkeys((event.account_id, event.metric_code) for event in events))
         if len(subjects) == 1:
@@ -103,6 +113,15 @@ class Batches:
         refused = []
         for is_first in (True, False):
             refused += await self._attempt(
-                [event for event in events if ((event.account_id, event.metric_code) in first) is is_first]
+                [event for event in events if ((event.account_id, event.metric_code) in first) is is_first],
+                end_ns,
             )
         return refused
+
+
+def _too_old(one: Tracked, window_ns: int) -> RefusedEvent:
+    message = (
+        f"the event has waited too long for a server that remembers ids for {window_ns // SECOND_NS} seconds "
+        "(dedup_window_seconds), and may be stored already: look for it before you send it again"
+    )
+    return RefusedEvent(one.event(), None, message)

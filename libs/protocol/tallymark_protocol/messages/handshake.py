@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tallymark_protocol import limits
 from tallymark_protocol.messages.base import Message
 
 
@@ -25,6 +26,7 @@ class Topology(Message, frozen=True):
     alerts: list[str] = []
     refresh_seconds: int = 30
     now_ns: int = 0  # as in `Welcome`, refreshed on long connections; 0: not given
+    dedup_window_ns: int = limits.DEDUP_WINDOW_NS  # for which the cluster remembers event ids
 
 
 class Welcome(Message, frozen=True):

@@ -40,6 +40,7 @@ from tallymark_documents.usage import NewEvent, Stored
 from tallymark_framing.turns import Turns, in_steps
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import MetricSchema
+from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.rules.access import Right, rights_to_store
 
 _TOGETHER: Final = 5_000  # events that go to the cluster in one call
@@ -72,6 +73,9 @@ async def read(context: ApiContext, call: Call) -> Reading:
 
 async def store(context: ApiContext, call: Call) -> Answer:
     """Store the events that `read` has found in a request."""
+    if not call.document.events and not call.document.refused:
+        window_ns = await context.client._dedup_window_ns(limits.CALL_SECONDS)
+        return Answer(200, Stored(0, 0, dedup_window_seconds=window_ns // SECOND_NS))
     stored, duplicates, refused = await store_events(context, call, call.document)
     if call.repeat_key:  # the answer is that to the first attempt, which may have stored them
         stored, duplicates = stored + duplicates, 0
