@@ -33,12 +33,19 @@ export function metering(client, { account: accountOf, take, track, timeoutMs = 
   }
 
   return async (request, response, next) => {
+    let account;
     try {
-      const account = await accountOf(request) ?? null;
-      if (account !== null && take !== undefined && !await admit(account, response)) return;
-      if (account !== null && track !== undefined) client.track({ account, metric: track, value: 1 });
+      account = await accountOf(request) ?? null;
     } catch (error) {
       next(error);
+      return;
+    }
+    try {
+      if (account !== null && take !== undefined && !await admit(account, response)) return;
+      if (account !== null && track !== undefined) client.track({ account, metric: track, value: 1 });
+    } catch (cause) {
+      // Express would give the customer the error's `status`, such as the 401 of a missing Tallymark key.
+      next(new Error(`the request can't be metered: ${cause.message}`, { cause }));
       return;
     }
     next();

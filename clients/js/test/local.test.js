@@ -108,7 +108,7 @@ test("the server judges what a share can't", async () => {
 
 /** Serves a middleware, and returns a function that asks it for an account. */
 async function served(context, middleware) {
-  const server = createServer((request, response) => middleware(request, response, (error) => response.writeHead(error ? 500 : 200).end(error?.message)));
+  const server = createServer((request, response) => middleware(request, response, (error) => response.writeHead(error ? error.status ?? 500 : 200).end(error?.message)));
   context.after(() => server.close().closeAllConnections());
   await once(server.listen(0, "127.0.0.1"), "listening");
   return (account) => fetch(`http://127.0.0.1:${server.address().port}`, { headers: account && { account } });
@@ -124,6 +124,8 @@ test("the middleware counts what it serves, and refuses with 429 and Retry-After
   assert.deepEqual([refused.status, refused.headers.get("Retry-After") > 0, (await refused.json()).status, (await ask()).status], [429, true, 429, 200]);
   const mistaken = await served(context, metering(client, { account, take: track, timeoutMs: 30_000 }));
   assert.match(await (await mistaken("a")).text(), /draws on no feature/);
+  const misspelt = await served(context, metering(client, { account, take: "no_such_metric", timeoutMs: 30_000 }));
+  assert.equal((await misspelt("a")).status, 500); // and not the 404 that Tallymark gave the application
   assert.deepEqual([await client.close(), await totalOf("a", take), await totalOf(null, track)], [true, "100", "100"]);
   for (const options of [{ take }, { account }, { account, take, track: take }, { account, take, limit: 5 }]) assert.throws(() => metering(client, options), { code: "invalid_argument" });
 });

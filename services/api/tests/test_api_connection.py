@@ -114,6 +114,7 @@ async def test_pipelined_requests_are_answered_in_order_and_few_wait_parsed():
         (b"\x16\x03\x01\x02\x00", "method"),
         (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "HTTP"),
         (b"CONNECT localhost:1 HTTP/1.1\r\n\r\n", "isn't supported"),
+        ("GET /?a=ü HTTP/1.1\r\n\r\n".encode(), "percent-encode"),
         (b"GET /" + b"a" * 9_000, "a line has over"),
         (b"GET / HTTP/1.1\r\nA: " + b"a" * 9_000 + b"\r\n\r\n", "a line has over"),
         (b"GET / HTTP/1.1\r\nA: " + b"a" * 60_000, "a line has over"),

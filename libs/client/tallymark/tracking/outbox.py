@@ -150,7 +150,7 @@ class Outbox:
             size = segment.size + len(record)
             if size + self._others_bytes > self._bytes_max:
                 raise OutboxFullError(
-                    f"tracked events fill the {self._bytes_max} bytes of outbox_bytes in {self._folder}: the server is away or too slow"
+                    f"tracked events fill the {self._bytes_max} bytes of outbox_bytes in {self._folder}: the server is away or too slow; call track again later, or raise outbox_bytes"
                 )
             # The next record overwrites one that has failed or was interrupted.
             if os.pwrite(segment.descriptor, record, segment.size) < len(record):

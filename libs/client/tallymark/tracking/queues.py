@@ -67,7 +67,7 @@ class MemoryQueue:
         added = self._added_bytes + len(payload) + _ENTRY_BYTES
         if added - self._finished_bytes > self._bytes_max:
             raise OutboxFullError(
-                f"tracked events fill the {self._bytes_max} bytes of outbox_bytes in memory: the server is away or too slow"
+                f"tracked events fill the {self._bytes_max} bytes of outbox_bytes in memory: the server is away or too slow; call track again later, or raise outbox_bytes"
             )
         self._added_bytes = added
         self._payloads.append(payload)

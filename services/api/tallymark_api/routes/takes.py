@@ -156,7 +156,9 @@ async def reserve(context: ApiContext, call: Call) -> Answer:
                 left=left,
                 expires_at=None,
                 cap=error.cap,
-                message=error.message if error.cap else "the account has too little left for it",
+                message=error.message
+                if error.cap
+                else "the account has too little left for this reservation",
                 retry_after=error.retry_after,
             ),
         )

@@ -49,6 +49,8 @@ class RequestParser:
             except httptools.HttpParserUpgrade as upgrade:
                 data = self._without_upgrade(parser) + data[upgrade.args[0] :]
                 continue
+            except httptools.HttpParserInvalidURLError as error:
+                self.stop(f"{error}: percent-encode spaces and characters that aren't ASCII")
             except httptools.HttpParserError as error:
                 self.stop(str(error.__context__ if isinstance(error.__context__, _Malformed) else error))
             if self._silent_bytes > _SILENT_BYTES_MAX:
