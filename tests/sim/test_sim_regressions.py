@@ -46,3 +46,8 @@ def test_sim_moved_credits_after_all_gateways_restart() -> None:
 def test_sim_a_sender_with_usage_of_an_erased_account() -> None:
     """The report log refused the entries of an erased account because they named the payer, so the sender failed for ever."""
     bills.PROFILE.check([1_344], bills.Options(plans=False))
+
+
+def test_sim_usage_that_moves_into_the_hours_that_a_sender_reports() -> None:
+    """A void of an old event and a late event cancelled out in a closed line, so the sender's report had no counterpart."""
+    bills.PROFILE.check([5_066])

@@ -49,7 +49,7 @@ def _settle_nothing_by_closing() -> list[Patch]:
 
 def _bill_what_a_sender_reports() -> list[Patch]:
     async def settled(_: Any, line: Any, _mark: Mark, _bill: Any) -> Any:
-        return [line]
+        return [line] * differences.is_due(line)
 
     return [(senders.SentParts, "settled", settled)]
 

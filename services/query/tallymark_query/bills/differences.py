@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from tallymark_protocol.arithmetic import int128
@@ -40,7 +40,7 @@ def total_of(source: LineSource, stats: Stats) -> int | None:
 
 
 def due_adjustments(
-    bill: BillInfo, sources: Mapping[int, LineSource], *, has_groups: bool
+    bill: BillInfo, sources: Mapping[int, LineSource], *, has_groups: bool, sent: Container[int] = ()
 ) -> Iterator[AdjustmentLine]:
     """Yield the adjustments of a bill that was read for a review, without ids and causes.
 
@@ -48,6 +48,7 @@ def due_adjustments(
         bill: with its present lines and all its adjustments.
         sources: by uid.
         has_groups: whether the present lines have the same dimension values as the closed ones; an erasure changes them.
+        sent: the uids of metrics with senders. Their unchanged lines are yielded too, because usage may have moved between hours.
     """
     if bill.present is None:
         return
@@ -79,8 +80,14 @@ def due_adjustments(
                 bill.account_id, source, key, (closed.get(key), present.get(key)), own, has_groups=has_groups
             )
         )
-        if found is not None:
+        if found is not None and (source.is_feature or key.uid in sent or is_due(found)):
             yield found
+
+
+def is_due(line: AdjustmentLine) -> bool:
+    """Return whether a line of `due_adjustments` changes a bill."""
+    assert line.details is not None, "a review has made the adjustment"
+    return bool(line.details.source.is_feature or difference_of(line.change) or line.details.groups)
 
 
 def _key(line: UsageLine | FeatureLine) -> _Line:
@@ -100,15 +107,13 @@ def _of_usage(
     earlier: Sequence[AdjustmentLine],
     *,
     has_groups: bool,
-) -> AdjustmentLine | None:
+) -> AdjustmentLine:
     closed, present = (Stats() if line is None else line.stats for line in lines)
     before, after = total_of(source, closed), total_of(source, present)
     if earlier:
         before = (before or 0) + sum(difference_of(one.change) for one in earlier)
         before = None if not before and earlier[-1].change.after is None else before
     groups = _group_changes(source, lines, earlier) if has_groups and source.keys else None
-    if (before or 0) == (after or 0) and not groups:
-        return None
     events = present.count - closed.count - sum(one.change.events for one in earlier)
     change = TotalChange(
         account, source.code, key.start_ns, key.end_ns, _bytes(before), _bytes(after), events, is_sealed=True

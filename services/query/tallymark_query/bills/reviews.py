@@ -224,13 +224,14 @@ class _Review:
         self, page: Page, marks: Mark | Mapping[int, Mark], bills: list[BillInfo]
     ) -> list[AdjustmentLine]:
         sources, erased = {source.uid: source for source in page.stored.sources}, set(page.stored.erased)
+        around, found = self._around, []
+        senders = await around.senders() if any(bill.present is not None for bill in bills) else []
+        sent = {sender.record.metric_uid for sender in senders}
         due = [
             (bill, line)
             for bill in bills
-            for line in due_adjustments(bill, sources, has_groups=bill.account_id not in erased)
+            for line in due_adjustments(bill, sources, has_groups=bill.account_id not in erased, sent=sent)
         ]
-        around, found = self._around, []
-        senders = await around.senders() if due else []
         parts = SentParts(
             senders, around.asking, self._reader.partition_count, self._joins, around.clock.now_ns()
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -27,7 +28,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.periods.boundaries import hour_of
 from tallymark_protocol.rules.joins import Joins
 from tallymark_protocol.values.identifiers import partition_of
-from tallymark_query.bills.differences import difference_of
+from tallymark_query.bills.differences import difference_of, is_due
 from tallymark_runtime.stores.requests import Asking
 
 
@@ -49,6 +50,11 @@ class Sender(NamedTuple):
     voids: str | None  # the code of the metric that has the copies of its voided events
 
 
+def _adds_events(sender: Sender) -> bool:
+    aggregation = sender.metric.schema.aggregation
+    return aggregation.subtracts and not aggregation.is_over_time
+
+
 class SentParts:
     """Settles adjustments by the senders of one moment. Methods raise as `Asking.ask`."""
 
@@ -62,18 +68,42 @@ class SentParts:
         self._now_ns = now_ns
 
     async def settled(self, line: AdjustmentLine, mark: Mark, bill: BillInfo) -> list[AdjustmentLine]:
-        """Return an adjustment of a bill as open, as settled by a sender, or in two parts."""
+        """Return an adjustment of a bill as open, as settled by a sender, or in two parts; nothing if nothing is due."""
+        if difference_of(line.change):
+            return await self._parts(line, mark, bill)
+        return await self._moved_parts(line, mark, bill) or [line] * is_due(line)
+
+    async def _moved_parts(self, line: AdjustmentLine, mark: Mark, bill: BillInfo) -> list[AdjustmentLine]:
+        """Return two opposite parts of an unchanged total, if usage has moved between reportable hours and older ones."""
+        sender, change = self._sender_of(line), line.change
+        if sender is None or not bill.closed_ns or not _adds_events(sender):
+            return []
+        oldest_ns = self._oldest_ns(sender)
+        if change.start_ns < sender.record.start_ns < oldest_ns:
+            return []  # neither the report log nor the events tell what was reported since the closing
+        parts = await self._parts(line, mark, bill)
+        if len(parts) == 1:
+            return []
+        # The report log also lacks usage that was never reported, such as that of an account without a customer.
+        corrections = {one.correction for one in (line, *bill.adjustments)}
+        with contextlib.suppress(InvalidRequestError):  # raw events are gone
+            if await self._stored_later(
+                sender, line, (oldest_ns, change.end_ns), bill.closed_ns, corrections
+            ):
+                return parts
+        return []
+
+    def _oldest_ns(self, sender: Sender) -> int:
+        return max(sender.record.start_ns, oldest_reportable(self._now_ns, sender.metric.zone))
+
+    async def _parts(self, line: AdjustmentLine, mark: Mark, bill: BillInfo) -> list[AdjustmentLine]:
         details, change = line.details, line.change
         assert details is not None, "a review has made the adjustment"
         sender = self._sender_of(line)
-        if (
-            sender is None
-            or change.before == change.after
-            or (mark.is_sealed and not details.source.is_feature)
-        ):
+        if sender is None or (mark.is_sealed and not details.source.is_feature):
             return [line]  # no total of an hour has changed
         sent = msgspec.structs.replace(line, settlement=Settlement("sender", sender.id))
-        oldest_ns = max(sender.record.start_ns, oldest_reportable(self._now_ns, sender.metric.zone))
+        oldest_ns = self._oldest_ns(sender)
         if oldest_ns <= max(mark.changed_ns, change.start_ns):
             return [sent]
         if oldest_ns >= change.end_ns:
@@ -92,11 +122,7 @@ class SentParts:
                 - sum(difference_of(one.change) for one in earlier)
                 + by_sender
             )
-        elif (
-            bill.closed_ns
-            and sender.metric.schema.aggregation.subtracts
-            and not sender.metric.schema.aggregation.is_over_time
-        ):
+        elif bill.closed_ns and _adds_events(sender):
             # The ledger has nothing of the line's beginning, so the events tell what has come since the closing.
             corrections = {one.correction for one in (line, *earlier)}
             try:
