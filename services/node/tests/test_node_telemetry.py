@@ -435,7 +435,7 @@ def test_telemetry_names_follow_the_rules():
     for family in _declared().values():
         assert re.fullmatch(r"tallymark_[a-z_]+", family.name)
         assert family.name.endswith("_total") == (family.kind in {"counter", "unknown"})
-        assert (family.scale == 1e-9) == family.name.endswith("_seconds")
+        assert (family.scale == 1e-9) == family.name.removesuffix("_total").endswith("_seconds")
         assert "\n" not in family.documentation
         assert family.documentation.endswith(".")
         assert set(family.labels) <= allowed
