@@ -68,7 +68,7 @@ class LedgerKeeper:
         ledger = partition.judged.ledger
         urgent, ledger.urgent = list(islice(ledger.urgent, _URGENT_MAX)), {}
         if offset is not None and ledger.tables.counters.item(LedgerCounters.HAS_STALE):
-            urgent += [chain for chain in self._early(partition, offset) if chain not in urgent]
+            urgent += self._early(partition, offset, urgent)
         try:
             self.recount(partition, urgent)
         except TallymarkError as error:  # no room, no leadership, or a failed log
@@ -76,8 +76,11 @@ class LedgerKeeper:
         if ledger.tables.counters[LedgerCounters.HAS_STALE]:
             self.recounts_due.set()
 
-    def _early(self, partition: Partition, offset: int) -> list[Chain]:
-        """Return the accounts of a record that are recounted ahead of the background: each one once a second, and only a few."""
+    def _early(self, partition: Partition, offset: int, urgent: Sequence[Chain]) -> list[Chain]:
+        """Return the accounts of a record that are recounted ahead of the background: each one once a second, and only a few.
+
+        The `urgent` ones are left out. They are recounted anyway, as after a void, and that must not make their next late event wait.
+        """
         now_s, recent = asyncio.get_running_loop().time(), self._recounted_s
         while recent and next(iter(recent.values())) <= now_s - RECOUNT_INTERVAL_S:
             del recent[next(iter(recent))]
@@ -85,7 +88,7 @@ class LedgerKeeper:
             return []
         grants = partition.judged.ledger.tables.made_stale(offset)[: _EARLY_MAX - len(recent)]
         chains = zip(grants["account"].tolist(), grants["feature"].tolist(), strict=True)
-        found = [chain for chain in chains if chain not in recent]
+        found = [chain for chain in chains if chain not in recent and chain not in urgent]
         recent |= dict.fromkeys(found, now_s)
         return found
 
