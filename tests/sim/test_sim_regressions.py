@@ -8,6 +8,7 @@ from .bills import simulation as bills
 from .calls import simulation as calls
 from .erasures import simulation as erasures
 from .joins import simulation as joins
+from .mixed import simulation as mixed
 from .stores import simulation as stores
 
 pytestmark = pytest.mark.ci
@@ -51,3 +52,8 @@ def test_sim_a_sender_with_usage_of_an_erased_account() -> None:
 def test_sim_usage_that_moves_into_the_hours_that_a_sender_reports() -> None:
     """A void of an old event and a late event cancelled out in a closed line, so the sender's report had no counterpart."""
     bills.PROFILE.check([5_066])
+
+
+def test_sim_a_correction_of_a_sealed_day_of_joined_accounts() -> None:
+    """The adjustment was left to a review, which waits until the bill's whole month is sealed."""
+    mixed.PROFILE.check([7_003, 7_006])

@@ -9,6 +9,7 @@ from tallymark_protocol.arithmetic.aggregations import Aggregation
 from tallymark_protocol.definitions.loads import BACKFILL_PREFIX
 from tallymark_protocol.definitions.metrics import Part
 from tallymark_protocol.messages import EventRecord
+from tallymark_protocol.model import PeriodType
 from tallymark_protocol.periods.account_months import NO_BILLINGS, AccountMonths
 from tallymark_protocol.rules.corrections import sealed_change_error
 from tallymark_store.fold import SchemaTable
@@ -136,3 +137,8 @@ class Concerned:
         """Return whether an account's period of a slot is sealed at some event time."""
         owner = self._parts[slot][0] if slot in self._parts else slot
         return time_ns < self._open_for(account).get(owner, 0)
+
+    def has_days(self, slot: int) -> bool:
+        """Return whether a slot's periods are days. These are sealed long before the bill's line, which covers a month."""
+        owner = self._parts[slot][0] if slot in self._parts else slot
+        return self.schemas.record(owner).schema.period_type is PeriodType.DAY

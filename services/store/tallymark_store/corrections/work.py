@@ -296,15 +296,18 @@ class Work:
                 event.account_id
                 for slot, event in joined
                 if metrics.is_sealed(slot, event.account_id, event.event_time_ns)
+                and not metrics.has_days(slot)
             }
         )
 
     def _own_adjustments(
-        self, changes: list[tuple[int, TotalChange]], deferred: list[int]
+        self, metrics: Concerned, changes: list[tuple[int, TotalChange]], deferred: list[int]
     ) -> list[tuple[int, TotalChange]]:
-        """Return the changes of sealed periods that no join concerns."""
+        """Return the changes of sealed periods that no review makes: those of days, and those that no join concerns."""
 
         def is_joined(uid: int, change: TotalChange) -> bool:
+            if metrics.has_days(metrics.schemas.slot_of_uid(uid)):
+                return False
             ranges = (term.range_of(uid) for term in self._joined[change.account_id])
             return any(
                 max(start_ns, change.start_ns) < min(end_ns, change.end_ns) for start_ns, end_ns in ranges
@@ -395,7 +398,9 @@ class Work:
             taken_out=packed(np.sort(_offsets(taken))),
             put_back=packed(_offsets(back)),
             adjustments=self._own_adjustments(
-                [(uid, one) for uid, one in changes if one.is_sealed and one.account_id in chosen], deferred
+                metrics,
+                [(uid, one) for uid, one in changes if one.is_sealed and one.account_id in chosen],
+                deferred,
             ),
             deferred=deferred,
             charged=packed(charging.charged(events)),
@@ -531,7 +536,7 @@ class Work:
             link,
             deferred=deferred,
             values=packed([row for change in plan.changes.values() for row in change.values]),
-            adjustments=self._own_adjustments(await changes_of(reader, plan), deferred),
+            adjustments=self._own_adjustments(reader.metrics, await changes_of(reader, plan), deferred),
             charged=packed(await reader.offload(charging.charged, events)),
             used_again=packed(await reader.offload(charging.uses, events, reader.metrics)),
         )
