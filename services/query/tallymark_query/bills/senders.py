@@ -20,7 +20,10 @@ from tallymark_protocol.messages import (
     Consistency,
     EventsResult,
     Mark,
+    MarksGet,
+    MarksResult,
     Settlement,
+    StoreBills,
     StoreEvents,
     StoreTotals,
     TotalsResult,
@@ -70,8 +73,26 @@ class SentParts:
     async def settled(self, line: AdjustmentLine, mark: Mark, bill: BillInfo) -> list[AdjustmentLine]:
         """Return an adjustment of a bill as open, as settled by a sender, or in two parts; nothing if nothing is due."""
         if difference_of(line.change):
-            return await self._parts(line, mark, bill)
+            return await self._parts(line, await self._with_other_causes(line, mark), bill)
         return await self._moved_parts(line, mark, bill) or [line] * is_due(line)
+
+    async def _with_other_causes(self, line: AdjustmentLine, mark: Mark) -> Mark:
+        """Return a mark whose `changed_ns` covers all changes in a line, where that decides what a sender reports.
+
+        A review starts from the marks of one partition. The line was read later, and may count accounts of other partitions.
+        A mark that was cleared since that read needs no care: the store then refuses this review's adjustments.
+        """
+        sender, payer = self._sender_of(line), line.change.account_id
+        if sender is None or not line.change.start_ns < self._oldest_ns(sender) <= mark.changed_ns:
+            return mark
+        by_partition: dict[int, list[int]] = {}
+        for account in sorted({payer, *self._joins.joined_into(payer)}):
+            by_partition.setdefault(partition_of(account, self._partition_count), []).append(account)
+        times = [mark.changed_ns]
+        for partition, accounts in by_partition.items():
+            found = await self._asking.ask(partition, StoreBills(partition, MarksGet(accounts)), MarksResult)
+            times += [one.changed_ns for one in found.marks.values()]
+        return msgspec.structs.replace(mark, changed_ns=min(times))
 
     async def _moved_parts(self, line: AdjustmentLine, mark: Mark, bill: BillInfo) -> list[AdjustmentLine]:
         """Return two opposite parts of an unchanged total, if usage has moved between reportable hours and older ones."""
