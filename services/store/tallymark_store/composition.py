@@ -109,6 +109,7 @@ def compose(
     *,
     address: str,
     failed: asyncio.Event,
+    on_erasure: Callable[[], None],
     spawn: Callable[[Coroutine[Any, Any, None]], object],
 ) -> StoreParts:
     """Make the parts of a store. Nothing of it runs yet.
@@ -121,6 +122,7 @@ def compose(
         erasures: those that the coordinator has, now and later.
         address: "host:port" by which others reach this store.
         failed: set when the log has failed.
+        on_erasure: called when another store tells of an erasure; starts the purger.
         spawn: runs a coroutine until the store stops.
     """
     clock, offload, identity, recovered = ports.clock, ports.offload, opened.identity, opened.recovered
@@ -181,7 +183,7 @@ def compose(
     # After an erasure or a move a store archives, whatever the setting says: its log lacks the archived events.
     has_erased = bool(erasures.requested) or any(one.fold.erased.end for one in recovered.partitions.values())
     must_archive = has_erased or bool(opened.cluster.moves)
-    archiving = Archiving(drops_log=config.recycle or must_archive)
+    archiving = Archiving(drops_log=config.recycle or must_archive, has_erasure=has_erased)
     if config.archive or must_archive:
         archiving.archiver = _make_archiver(config, ports, opened, store, home_threads)
 
@@ -200,6 +202,7 @@ def compose(
         loans,
         clock,
         archiving=archiving,
+        on_erasure=on_erasure,
         config=replica_config(config),
         salt=opened.salt,
         dedup_window_ns=opened.cluster.dedup_window_ns,

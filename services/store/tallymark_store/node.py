@@ -126,6 +126,7 @@ class StoreNode:
             self._erasures,
             address=address,
             failed=self.failed,
+            on_erasure=self._has_erasure.set,
             spawn=self._background.spawn,
         )
         parts.copies.adopt(opened.foundings, opened.outdated)

@@ -14,10 +14,14 @@ class Archiving:
     Attributes:
         archiver: None while there is no archive.
         drops_log: whether the log is dropped below the checkpoints, as far as the archive has its events, if there is one.
+        has_erasure: whether an erasure requires the archive, of this store and of all others.
     """
 
-    __slots__ = ("archiver", "drops_log")
+    __slots__ = ("archiver", "drops_log", "has_erasure")
 
-    def __init__(self, archiver: Archiver | None = None, *, drops_log: bool = False) -> None:
+    def __init__(
+        self, archiver: Archiver | None = None, *, drops_log: bool = False, has_erasure: bool = False
+    ) -> None:
         self.archiver = archiver
         self.drops_log = drops_log
+        self.has_erasure = has_erasure

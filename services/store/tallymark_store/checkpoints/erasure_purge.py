@@ -180,7 +180,7 @@ class Purger:
             self._report(
                 "archiving is enabled from now on, regardless of the setting, because an account was erased"
             )
-        archiving.drops_log = True
+        archiving.drops_log = archiving.has_erasure = True
 
     async def _purge(self) -> bool:
         """Do what is due once; return whether anything was."""

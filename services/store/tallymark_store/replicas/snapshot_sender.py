@@ -91,6 +91,7 @@ class Sending:
             members_offset=members_offset,
             files=[(file.name, file.size, file.crc32c) for file in files],
             archive=(archive[0].size, archive[0].crc32c) if archive else None,
+            has_erasure=self._archiving.has_erasure,
         )
         self._store.replicating.send(number, to, offer)
 

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 from collections import defaultdict
+from collections.abc import Callable
 
 from tallymark_protocol.errors import TallymarkError
 from tallymark_runtime.disk import DiskError, DiskFullError
@@ -46,6 +47,7 @@ class Snapshots:
         loans: keep files that are sent.
         clock: for waiting times.
         archiving: archives go along with snapshots, if there are any.
+        on_erasure: has the store turn its archive on, soon.
         config: of the replicas: times, and the rate at which copies are brought up.
         salt: of this process's tables.
         dedup_window_ns: of the partitions.
@@ -67,6 +69,7 @@ class Snapshots:
         clock: Clock,
         *,
         archiving: Archiving,
+        on_erasure: Callable[[], None],
         config: ReplicaConfig,
         salt: int,
         dedup_window_ns: int,
@@ -90,6 +93,7 @@ class Snapshots:
         self._loans = loans
         self._clock = clock
         self._archiving = archiving
+        self._on_erasure = on_erasure
         self._config = config
         self._fetcher = Fetcher(store, archiving=archiving, clock=clock, config=config, offload=offload)
         self._transfers: dict[int, Transfer] = {}  # by partition
@@ -144,6 +148,11 @@ class Snapshots:
         manifest = incoming_checkpoint.manifest_of(offer)
         now_ns = self._clock.monotonic_ns()
         if not self._is_running or (number in self._failed and now_ns < self._failed[number][1]):
+            return
+        if offer.has_erasure and self._archiving.archiver is None:
+            # The coordinator's news of the erasure is late. Without an archive, this replica would lose the raw events
+            # below the snapshot. The offer is repeated.
+            self._on_erasure()
             return
         before = self._transfers.get(number)
         if before is not None:

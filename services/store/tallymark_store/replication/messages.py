@@ -141,6 +141,7 @@ class Offer(Message, frozen=True, gc=False):
     # Length and CRC-32C of the manifest of an archive of what lies below `offset`; None: no archive comes along. Its
     # place is the one behind `files`, those of the files that it lists follow.
     archive: tuple[int, int] | None = None
+    has_erasure: bool = False  # an account of any partition was erased, so every store has to archive
 
 
 class Ask(Message, frozen=True, gc=False):

@@ -330,3 +330,26 @@ async def test_a_copy_made_of_a_snapshot_never_answers_for_what_it_lacks() -> No
         assert await raw_count(cluster, 5, 90, leader) == 85
     finally:
         await cluster.close()
+
+
+@pytest.mark.ci
+async def test_a_store_that_hears_of_an_erasure_from_an_offer_takes_the_archive() -> None:
+    """Its archive is off, and the coordinator hasn't told it of the erasure."""
+    cluster = Cluster(**{**ARCHIVED, "archive": "", "recycle": False})
+    await cluster.create()
+    try:
+        await cluster.start()
+        leader = await cluster.wait_leader()
+        name = next(name for name in sorted(cluster.nodes) if name != leader)
+        cluster.kill(name)
+        await fill(cluster, 0, 16)
+        leader = await cluster.wait_leader()
+        cluster.nodes[leader]._has_erasure.set()
+        await cluster.until(lambda: cluster.nodes[leader].archiver)
+        await archive(cluster, leader)
+        assert await checkpoint(cluster, leader) > 0
+        await cluster.start(name)
+        await cluster.until(lambda: cluster.nodes[name].snapshots.installed)  # type: ignore[union-attr]
+        assert await raw_count(cluster, 5, 90, name, consistency=Consistency.STALE) == 85
+    finally:
+        await cluster.close()
