@@ -57,3 +57,18 @@ def test_sim_usage_that_moves_into_the_hours_that_a_sender_reports() -> None:
 def test_sim_a_correction_of_a_sealed_day_of_joined_accounts() -> None:
     """The adjustment was left to a review, which waits until the bill's whole month is sealed."""
     mixed.PROFILE.check([7_003, 7_006])
+
+
+def test_sim_an_old_void_during_a_review() -> None:
+    """A review had read the marks before the void, and left it to a sender, which reports nothing older than 34 days."""
+    bills.PROFILE.check([6_186])
+
+
+def test_sim_a_late_event_right_after_a_void() -> None:
+    """The void used up the account's immediate recount, so an alert was raised from a provisional balance."""
+    calls.PROFILE.check([7_090])
+
+
+def test_sim_a_snapshot_for_a_store_that_has_not_heard_of_an_erasure() -> None:
+    """The store's archive was still off, so it installed the snapshot without the raw events below it."""
+    erasures.PROFILE.check([7_061])
