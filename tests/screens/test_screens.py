@@ -208,15 +208,14 @@ async def test_a_customer_sees_one_account_in_another_sites_frame(tmp_path, site
         assert [line for line in text.splitlines() if line][:4] == ["← earlier", "This month", "calls", "2"]
         assert "names no token" in await shown("customer#metrics=calls")
         assert "has expired" in await shown("customer#token=tm_wrong&metrics=calls")
-        assert set(page.errors) == {
-            "Failed to load resource: the server responded with a status of 401 (Unauthorized)"
-        }
-        page.errors.clear()
+        refused = "Failed to load resource: the server responded with a status of 401 (Unauthorized)"
+        assert set(page.errors) == {refused}
         await page.load(f"{site}/?of={quote(f'http://{running.api_address}/')}")
         async with asyncio.timeout(30):
-            while not page.errors:
+            # The last page's other requests may still be refused.
+            while not (errors := [error for error in page.errors if error != refused]):
                 await page.run("new Promise((done) => setTimeout(done, 50))")
-        assert "frame-ancestors 'none'" in page.errors[0]
+        assert "frame-ancestors 'none'" in errors[0]
 
 
 async def test_a_key_shows_what_it_covers(node):
