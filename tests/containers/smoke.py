@@ -20,7 +20,11 @@ from tallymark import (
     PeriodType,
     TallymarkError,
 )
-from tallymark_protocol.values.identifiers import partition_of
+
+try:
+    from tallymark_protocol.values.identifiers import partition_of
+except ModuleNotFoundError:  # the application of an upgrade has the SDK of the earlier release
+    from tallymark_protocol.identifiers import partition_of
 
 ROOT = Path(__file__).resolve().parents[2]
 METRIC = "container_events"
@@ -166,6 +170,8 @@ async def smoke(addresses: list[str]) -> None:
     total = 0
     for address in addresses:
         async with AsyncClient([address]) as client:
+            with contextlib.suppress(AlreadyExistsError):
+                await client.metrics.create(MetricSchema(code="compute_seconds", agg_type=AggType.SUM))
             receipt = await client.ingest(
                 [
                     Event(account_id=7, metric_code="compute_seconds", value=3),
