@@ -66,7 +66,7 @@ class AsyncCaps:
     ) -> builtins.list[CapState]:
         """Give an account a cap, in place of the feature's or the plan's cap with the same code. Return its caps of the feature.
 
-        What was used stays, unless the cap counts other usage or has other windows than before. The call is idempotent. A key without
+        The cap keeps its count, unless it counts other usage or has other windows than before. The call is idempotent. A key without
         the `read` right gets an empty list.
 
         Args:

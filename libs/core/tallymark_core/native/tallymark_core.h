@@ -822,7 +822,7 @@ TM_LONG void tm_fill_index_shard(uint64_t *entries, int64_t capacity, const uint
 
 enum {
     EVERY_DEFAULT = 4, /* of a feature's default allowance; 0 to 3: never anew, each day, month, year */
-    EVERY_ADDED = 5,   /* never anew, and beside the default allowance; any other grant takes its place */
+    EVERY_ADDED = 5,   /* not recurring, and beside the default allowance; any other grant takes its place */
     EVERY_PLAN = 8,    /* added to 0 to 3: the grant follows from a subscription */
     EVERY_ADD_ON = 16  /* added to that: the grant is beside the default allowance */
 };

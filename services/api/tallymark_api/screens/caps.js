@@ -51,7 +51,7 @@ function amountForm({ account, zoneOf }, opened, value) {
     const expiry = ends === dayOf(known) ? known.expires_at : ends ? midnight(ends, zoneOf(feature)) : null;
     if (amount === before && expiry === known.expires_at) throw new Error("the form has no changes");
     return {
-      says: `The cap ${code} changes from ${limitInWords(before)} to ${limitInWords(amount)}${value ? ` for ${per} ${value.value}` : ""}. What was used stays.`,
+      says: `The cap ${code} changes from ${limitInWords(before)} to ${limitInWords(amount)}${value ? ` for ${per} ${value.value}` : ""}. The cap keeps its count.`,
       notes: durationOf(known, ends),
       work: () => put(account, feature, cap, { expires_at: expiry, by_customer: isCustomers(known) }),
       isFinal: false,

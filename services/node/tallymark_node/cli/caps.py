@@ -61,7 +61,7 @@ async def list_(
     short_help="Give an account a cap.",
     help="Give ACCOUNT a cap on FEATURE, in place of the feature's or the plan's cap with the same code.\n\n"
     "EVERY is like minute, 15minutes, hour, day, week or month. The amount `unlimited` lifts a cap. "
-    f"The terms are {TERMS}. What was used stays if the cap counts the same usage in the same windows.",
+    f"The terms are {TERMS}. The cap keeps its count if it counts the same usage in the same windows.",
 )
 @click.argument("account", type=ACCOUNT)
 @click.argument("feature")

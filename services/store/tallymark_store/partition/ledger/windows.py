@@ -213,7 +213,7 @@ class GrantWindows:
         return Windows(present, unused(present.period.start_ns - 1))
 
     def _of_plan(self, grant: Row, now_ns: int) -> Windows:
-        """Return `renewed` of a plan grant. What each window leaves goes into the next one."""
+        """Return `renewed` of a plan grant. The remainder of each window rolls over into the next one."""
         assert self._plans is not None, "the account has subscribed"
         (known, past), key = self.stored(grant), int(grant["offset"])
         carried, turns_ns = self._plans.carried(key), int(grant["turns_ns"])
