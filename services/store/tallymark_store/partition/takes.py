@@ -241,6 +241,7 @@ def _judge_takes(
     )
     capped = frozenset() if ledger.caps is None else ledger.caps.places.intersection(places)
     by_caps = _CapJudge(ledger, ledger.caps, data, columns, append_ns) if capped and ledger.caps else None
+    renewals: dict[tuple[int, int], int] = {}  # by account and feature
     events = zip(accounts, metrics, values, times, verdicts.tolist(), keys, standings, strict=True)
     for event, (account, metric, value, sent_ns, verdict, key, present) in enumerate(events):
         drawing, place = drawings[metric], places[metric]
@@ -267,6 +268,10 @@ def _judge_takes(
             _has_room(standing, used + reserved, cost),
             None,
         )
+        if not has_room and (is_new or verdict == _REPEAT) and standing.resets_ns >= TIME_END_NS:
+            if (account, place) not in renewals:
+                renewals[account, place] = ledger.renewal(account, place, append_ns)
+            standing = standing._replace(resets_ns=renewals[account, place])
         # The answer to a repeated chunk names the cap too, in case that its event was refused.
         if by_caps is not None and place in capped and cost > 0 and (is_new or verdict == _REPEAT):
             cap = by_caps.refusal(

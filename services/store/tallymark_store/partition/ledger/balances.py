@@ -128,5 +128,18 @@ def standing_of(found: list[Balance], now_ns: int, time_ns: int, *, has_books: b
     )
 
 
+def renewal_of(found: list[Balance], now_ns: int) -> int:
+    """Return when another grant, or the default allowance, comes into force with something left; TIME_END_NS if none does."""
+    running = balances_in_force(found, now_ns)
+    for change_ns in sorted(
+        {ns for one in found for ns in (one.starts_ns, one.expires_ns) if now_ns < ns < TIME_END_NS}
+    ):
+        for one in balances_in_force(found, change_ns):
+            if one not in running and (one.amount or one.overage_max):
+                is_spent = one.amount != UNLIMITED and one.used >= one.amount and not one.overage_max
+                return max(change_ns, one.window.end_ns) if is_spent else change_ns
+    return TIME_END_NS
+
+
 def _sum(amounts: list[int]) -> int:
     return UNLIMITED if UNLIMITED in amounts else min(sum(amounts), limits.VALUE_MAX)

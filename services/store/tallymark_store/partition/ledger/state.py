@@ -38,7 +38,14 @@ from tallymark_store.fold.billings import Billings
 from tallymark_store.fold.cell_stats import aggregation
 from tallymark_store.fold.correction_steps import Charged, Charges, Step, unpacked
 from tallymark_store.fold.rules import BILLS, EXACT_GIVING_BACK, GIVING_BACK, VERSION
-from tallymark_store.partition.ledger.balances import PRESENT, Balance, Standing, balances_of, standing_of
+from tallymark_store.partition.ledger.balances import (
+    PRESENT,
+    Balance,
+    Standing,
+    balances_of,
+    renewal_of,
+    standing_of,
+)
 from tallymark_store.partition.ledger.cap_sources import AccountCaps
 from tallymark_store.partition.ledger.caps import Caps
 from tallymark_store.partition.ledger.corrected_uses import CorrectedUses
@@ -349,6 +356,17 @@ class Ledger:
         return balances_of(
             map(self.tables.grant, self.tables.chain(account, place)), self.windows(account, place), now_ns
         )
+
+    def renewal(self, account: int, place: int, now_ns: int) -> int:
+        """Return `renewal_of` for an account, such as the end of its trial or the start of its next plan."""
+        grants = map(self.tables.grant, self.tables.chain(account, place))
+        if any(
+            now_ns < int(grant[edge]) < TIME_END_NS
+            for grant in grants
+            for edge in ("starts_ns", "expires_ns")
+        ):
+            return renewal_of(self.balances(account, place, now_ns), now_ns)
+        return TIME_END_NS
 
     def windows(self, account: int, place: int, kept: Callable[[int], int] | None = None) -> GrantWindows:
         """Return the windows of an account's grants of a feature. `kept` replaces that of `AccountPlans`."""
