@@ -9,8 +9,9 @@ Use `AsyncClient` in asyncio code, and `Client`, which has the same methods, in 
 
 # Each subpackage imports only from the subpackages listed below it:
 #
+#     asgi.py, wsgi.py   middleware that meters the requests of a web application
 #     blocking/      the blocking client, derived from the asynchronous one
-#     asgi.py        middleware that meters the requests of a web application
+#     middleware.py  what both kinds of middleware decide
 #     client.py      the asynchronous client: construction, connecting and closing
 #     history/       stored events: bills, explanations, corrections, statements and backfills
 #     limits/        subscriptions, grants, takes, reservations and entitlements
@@ -20,6 +21,7 @@ Use `AsyncClient` in asyncio code, and `Client`, which has the same methods, in 
 #     events/        the ingest path, from a call to its receipt
 #     connections/   gateways, credentials, account names, and the base class of all calls
 #     answers/       the result types that calls return
+#     hosts.py       how the programs that host a client fork, exit and run threads
 
 from tallymark import _former_paths
 from tallymark.answers.bills import AdjustmentLine, Bill, Closed, FeatureLine, PlanLine, UsageLine
@@ -78,8 +80,8 @@ from tallymark.history.named_corrections import AsyncCorrections
 from tallymark.history.statements import Statement
 from tallymark.limits.reservations import AsyncReservation
 from tallymark.reading.alerts import AlertSubscription, AsyncAlerts
-from tallymark.tracking.batches import RefusedEvent
 from tallymark.tracking.queues import OutboxFullError
+from tallymark.tracking.refusals import RefusedEvent
 from tallymark_protocol.arithmetic.quotients import Held
 from tallymark_protocol.definitions.loads import LoadState
 from tallymark_protocol.errors import (

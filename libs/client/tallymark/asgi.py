@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import signal
+import threading
 from collections.abc import Awaitable, Callable, MutableMapping
+from types import FrameType
 from typing import Any, Final
 
-import msgspec
-
-from tallymark.answers.entitlements import Taken
-from tallymark.client import AsyncClient
+from tallymark.client import CLOSE_SECONDS, AsyncClient
 from tallymark.connections.account_numbers import Account
-from tallymark_protocol.errors import InvalidRequestError, Reason
-from tallymark_protocol.model import Event
+from tallymark.middleware import (
+    BODY_HEADERS,
+    FORGED_PREFLIGHT,
+    SERVER_ERROR,
+    Charge,
+    Options,
+    Response,
+    is_metered,
+)
+from tallymark_protocol.errors import InvalidRequestError
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
@@ -23,22 +32,26 @@ Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 _log = logging.getLogger("tallymark")
 
 _SHUTDOWN: Final = frozenset({"lifespan.shutdown.complete", "lifespan.shutdown.failed"})
+_OK: Final = 200
 
 
 class MeteringMiddleware:
     """Counts each HTTP request before the application gets it, and responds with 429 if the account has too little left.
 
-    The client needs no `connect`. The middleware closes it when the ASGI server shuts down. Errors of `take` and
-    `track`, such as `OutboxFullError`, fail the request, so no request is served without being counted.
+    The client needs no `connect`. When the ASGI server shuts down, the middleware stores the client's events and releases its
+    shares. Errors of `take` and `track`, such as `OutboxFullError`, fail the request, so no request is served without being
+    counted. A browser's preflight costs nothing, and its response has no body.
 
     Args:
         app: the application.
         client: one that belongs to no other event loop.
-        account: returns the account of a request's ASGI scope, or None for a request that isn't metered.
+        account: returns the account of a request's ASGI scope. None or "" stands for a request that isn't metered.
         take: the metric of which each request takes 1, with `local=True`. It must draw on a feature.
         track: the metric of which each request that is served tracks 1, without a limit.
         timeout: in seconds, for a take that the server has to decide.
         otherwise: whether a request is served if the server doesn't decide in time, as in `take`. If not, the status is 503.
+        refund_errors: whether a request costs nothing if its status is 500 or above, or it raises before it has a status.
+        websockets: whether the handshake of a WebSocket is a request.
     """
 
     def __init__(
@@ -51,41 +64,93 @@ class MeteringMiddleware:
         track: str | None = None,
         timeout: float = 0.25,
         otherwise: bool = True,
+        refund_errors: bool = False,
+        websockets: bool = False,
     ) -> None:
         if not isinstance(client, AsyncClient):
             raise InvalidRequestError(f"the middleware needs an AsyncClient, not a {type(client).__name__}")
-        if take == track:
-            raise InvalidRequestError(
-                "name a metric as take or as track, not as both: a take also stores its event"
-            )
         self._app = app
         self._client = client
+        client._connects_itself = True
         self._account = account
-        self._take = take
-        self._track = track
-        self._timeout = timeout
-        self._otherwise = otherwise
+        self._options = Options(take, track, timeout, otherwise, refund_errors).checked()
+        self._metered = {"http", "websocket"} if websockets else {"http"}
+        self._hears_shutdown = False  # by the lifespan, or by a signal
+        self._is_ending = False  # whether the process may be killed as soon as its last request has ended
+        self._ending: asyncio.Task[None] | None = None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve or refuse a request."""
         if scope["type"] == "lifespan":
+            self._hears_shutdown = True
             await self._lifespan(scope, receive, send)
             return
-        if scope["type"] == "http" and (account := self._account(scope)) is not None:
-            if self._take is not None:
-                taken = await self._client.take(
-                    account, self._take, timeout=self._timeout, otherwise=self._otherwise, local=True
-                )
-                if taken.reason is Reason.NO_FEATURE:
-                    raise InvalidRequestError(
-                        f"{self._take!r} draws on no feature: pass it as track, not as take"
-                    )
-                if not taken:
-                    await _refuse(taken, send)
-                    return
-            if self._track is not None:
-                self._client.track(Event(account, self._track))
-        await self._app(scope, receive, send)
+        if not self._hears_shutdown:
+            self._hears_shutdown = True
+            self._listen_for_sigterm()
+            self._watch_outbox()
+        try:
+            if scope["type"] not in self._metered:
+                await self._app(scope, receive, send)
+            elif (
+                scope.get("method") == "OPTIONS"
+                and {b"origin", b"access-control-request-method"} <= dict(scope["headers"]).keys()
+            ):
+                await self._preflight(scope, receive, send)
+            elif is_metered(account := self._account(scope)):
+                await self._meter(account, scope, receive, send)
+            else:
+                await self._app(scope, receive, send)
+        finally:
+            if self._is_ending:
+                await self._drain()
+
+    async def _meter(self, account: Account, scope: Scope, receive: Receive, send: Send) -> None:
+        client, options, taken = self._client, self._options, None
+        charge = Charge(client, options, account, client.track)
+        if charge.request is not None:
+            taken = charge.take_locally(client._start_local_takes()) or await client._take_beside_shares(
+                charge.request, options.otherwise, options.timeout
+            )
+        if (refusal := charge.admit(taken)) is not None:
+            await _respond(refusal, scope, send)
+            return
+        if not options.refund_errors:
+            await self._app(scope, receive, send)
+            return
+
+        async def conclude_first(message: Message) -> None:
+            charge.conclude(message.get("status", _OK))
+            await send(message)
+
+        try:
+            await self._app(scope, receive, conclude_first)
+        except Exception:
+            charge.conclude(SERVER_ERROR)
+            raise
+        finally:
+            charge.conclude(_OK)  # the reader has hung up
+
+    async def _preflight(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Let the application answer without a body: anybody can make a request look like a preflight."""
+        sent = dict(scope["headers"])
+        if sent.get(b"content-length", b"0") != b"0" or b"transfer-encoding" in sent:
+            await _respond(FORGED_PREFLIGHT, scope, send)
+            return
+
+        async def send_head(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                headers = [
+                    pair
+                    for pair in message.get("headers", ())
+                    if pair[0].decode("latin-1").lower() not in BODY_HEADERS
+                ]
+                await send({"type": "http.response.start", "status": message["status"], "headers": headers})
+                await send({"type": "http.response.body", "body": b""})
+
+        await self._app(scope, receive, send_head)
+
+    # ------------------------------------------------------------ the server's end
 
     async def _lifespan(self, scope: Scope, receive: Receive, send: Send) -> None:
         has_listened = False
@@ -95,32 +160,70 @@ class MeteringMiddleware:
             has_listened = True
             return await receive()
 
-        async def close_first(message: Message) -> None:
+        async def finish_first(message: Message) -> None:
             nonlocal has_listened
             has_listened = True
             if message["type"] in _SHUTDOWN:
-                await self._client.close()
+                await self._client._disconnect(is_last=True)
             await send(message)
 
+        self._watch_outbox()
         try:
-            await self._app(scope, listen, close_first)
+            await self._app(scope, listen, finish_first)
         except Exception:
             if has_listened:
                 raise
             _log.debug("the application has no lifespan", exc_info=True)
-        if not has_listened:  # as with Django. The last events would be lost if nobody closed the client
+        if not has_listened:  # as with Django
             for _ in ("startup", "shutdown"):
-                await close_first({"type": f"{(await receive())['type']}.complete"})
+                await finish_first({"type": f"{(await receive())['type']}.complete"})
+
+    def _watch_outbox(self) -> None:
+        """Begin to send what dead workers leave in the outbox, if the client has one."""
+        if self._client._track_options.outbox is not None and not self._client._closed:
+            self._client._start_tracker()
+
+    def _listen_for_sigterm(self) -> None:
+        """Drain the client before the server hears of SIGTERM.
+
+        A mounted application gets no lifespan, and uvicorn kills its process after the last request, without exit handlers.
+        """
+        of_server, loop = signal.getsignal(signal.SIGTERM), asyncio.get_running_loop()
+        if not callable(of_server) or threading.current_thread() is not threading.main_thread():
+            return
+
+        async def drain_first(number: int) -> None:
+            try:
+                await self._drain()
+            finally:
+                of_server(number, None)
+
+        def begin(number: int) -> None:
+            self._ending = loop.create_task(drain_first(number))
+
+        def handle(number: int, frame: FrameType | None) -> None:
+            if self._is_ending or not loop.is_running():
+                of_server(number, frame)
+            else:
+                self._is_ending = True
+                loop.call_soon_threadsafe(begin, number)
+
+        signal.signal(signal.SIGTERM, handle)
+
+    async def _drain(self) -> None:
+        client = self._client
+        if (
+            not await client._drain(CLOSE_SECONDS, is_patient=client._track_options.outbox is None)
+            and client._tracker
+        ):
+            client._tracker.report_left()
 
 
-async def _refuse(taken: Taken, send: Send) -> None:
-    """Respond with a problem document (RFC 9457)."""
-    status, detail = (
-        (429, taken.message) if taken.is_certain else (503, "the limit can't be checked at present")
-    )
-    body = msgspec.json.encode({"status": status, "detail": detail})
-    headers = [(b"content-type", b"application/problem+json"), (b"content-length", b"%d" % len(body))]
-    if taken.retry_after is not None:
-        headers.append((b"retry-after", b"%d" % taken.retry_after))
-    await send({"type": "http.response.start", "status": status, "headers": headers})
-    await send({"type": "http.response.body", "body": body})
+async def _respond(response: Response, scope: Scope, send: Send) -> None:
+    kind = "http" if scope["type"] == "http" else "websocket.http"
+    if kind != "http" and "websocket.http.response" not in (scope.get("extensions") or ()):
+        await send({"type": "websocket.close", "code": 1008})  # the server responds with 403
+        return
+    headers = [(name.encode(), value.encode()) for name, value in response.headers]
+    await send({"type": f"{kind}.response.start", "status": response.status, "headers": headers})
+    await send({"type": f"{kind}.response.body", "body": response.body})

@@ -1,8 +1,9 @@
-"""`AsyncClient`: construction, connecting, closing and fork handling. It inherits its calls from the subpackages."""
+"""`AsyncClient`: construction, connecting, closing, forks and event loops. It inherits its calls from the subpackages."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import random
 import weakref
@@ -10,6 +11,7 @@ from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Final, Self
 
+from tallymark import hosts
 from tallymark.cluster.accounts import AsyncAccounts
 from tallymark.cluster.caps import AsyncCaps
 from tallymark.cluster.features import AsyncFeatures
@@ -36,15 +38,18 @@ from tallymark.limits.reservations import Aggregations
 from tallymark.limits.subscriptions import AsyncSubscriptionCalls
 from tallymark.limits.unanswered_takes import UnansweredTakes
 from tallymark.reading.alerts import AsyncAlerts
-from tallymark.tracking.batches import RefusedEvent
 from tallymark.tracking.calls import track_options
-from tallymark.tracking.tracker import OUTBOX_BYTES
+from tallymark.tracking.queues import MemoryQueue
+from tallymark.tracking.refusals import RefusedEvent
+from tallymark.tracking.tracker import OUTBOX_BYTES, Tracker, start_task
 from tallymark_framing.identity import Identity
+from tallymark_protocol.errors import TallymarkError
 
 __all__ = ["CLOSE_SECONDS", "TIMEOUT_SECONDS", "TIMEOUT_SECONDS_MAX", "AsyncClient"]
 
 TIMEOUT_SECONDS: Final = 30.0
 CLOSE_SECONDS: Final = 10.0
+_REACH_S: Final = 1.0  # for which an ending client waits for a connection, if its events are safe without one
 _clients: weakref.WeakSet[AsyncClient] = weakref.WeakSet()
 
 
@@ -52,8 +57,8 @@ class AsyncClient(AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls,
     """A Tallymark client for asyncio code.
 
     Use it as `async with AsyncClient(["localhost:7001"]) as client:`, or call `connect()` first and `close()` last.
-    The client is bound to the event loop on which it connected. Any number of tasks may share it, so one client per
-    process is enough. After a fork, the client in the child process reconnects with a new producer id.
+    The client is bound to the event loop on which it connected, until that loop ends. Any number of tasks may share it, so
+    one client per process is enough. After a fork, the client in the child process reconnects with a new producer id.
 
     Wherever a call takes an account, pass the account's name or its 64-bit number. Every `timeout` is in seconds.
 
@@ -65,7 +70,7 @@ class AsyncClient(AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls,
             that file. An `ssl.SSLContext` is used as given. None uses the file named by `TALLYMARK_CA`, or else no
             encryption. Only False allows sending a key to another machine unencrypted.
         outbox: a folder on a local disk in which tracked events wait, so that they survive the process. The processes of one
-            machine may share it if they use the same server and key. None keeps tracked events in memory.
+            machine may share it if their keys have the same rights. None keeps tracked events in memory.
         outbox_bytes: the most that tracked events may fill, in the folder or in memory.
         on_refused: is called with a `RefusedEvent` for each tracked event that the server refuses. It runs on the client's
             event loop, and must not block. None logs an error.
@@ -110,6 +115,12 @@ class AsyncClient(AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls,
         self._track_options = track_options(outbox, outbox_bytes, on_refused)
         self._tracker = None
         self._local_takes = None
+        self._memory = MemoryQueue(outbox_bytes)
+        self._starting = hosts.new_lock()
+        self._blocks = {}
+        self._unchecked_takes = 0
+        self._watcher: asyncio.Task[None] | None = None  # waits for the end of the tracker's loop
+        self._at_exit: Callable[[], None] | None = None  # of a blocking client, in place of `_finish_at_exit`
         self._names = NameCache(self._call_until)
         self.operations = AsyncOperations(self)
         self.accounts = AsyncAccounts(self, self.operations)
@@ -135,7 +146,7 @@ class AsyncClient(AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls,
         """
         if self._closed:
             raise closed()
-        if self._loop is None:
+        if self._loop is None and not self._connects_itself:
             self._open()
         self._ready()
         try:
@@ -168,46 +179,155 @@ class AsyncClient(AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls,
 
     def _link_up(self) -> None:
         self._names.forget()
+        if self._tracker is not None and self._gateways.topology is not None:
+            self._tracker.connected(self._gateways.topology.cluster)
         self._sender.link_up()
+
+    def _run_tracker(self, tracker: Tracker) -> None:
+        if tracker is not self._tracker:
+            return
+        tracker.resume()
+        if self._gateways.topology is not None:
+            tracker.connected(self._gateways.topology.cluster)
+        self._watcher = start_task(self._watch_loop())
+        hosts.at_exit(self, self._at_exit or self._finish_at_exit)
+
+    # ------------------------------------------------------------ ends
 
     async def close(self, *, timeout: float = CLOSE_SECONDS) -> int:
         """Wait up to `timeout` seconds for tracked events and calls in flight, then close the connections.
 
         Returns how many tracked events aren't known to be stored. They stay in the outbox; without one, they may be lost.
-        Calls that are still in flight raise `UnavailableError`. Alert subscriptions raise it immediately. A closed client
-        can't be reused.
+        The blocks of `reserve` that still run are settled with the usage that they have reported. Calls that are still in
+        flight raise `UnavailableError`. Alert subscriptions raise it immediately. A closed client can't be reused.
         """
-        left = 0
-        if self._tracker is not None and not self._closed:
-            loop = asyncio.get_running_loop()
-            deadline = loop.time() + timeout
-            await self._tracker.drain(deadline)
-            if self._local_takes is not None:
-                await self._local_takes.close(deadline)
-            left = await self._tracker.close()
-            timeout = max(deadline - loop.time(), 0.0)
-        await self._close_calls(timeout)
-        return left
+        return await self._disconnect(timeout, is_closing=True, is_last=True)
 
-    async def _close_calls(self, timeout: float) -> None:
-        if self._closed:
-            return
-        if self._loop is not None:
-            await self._unanswered.close(timeout)
-        if self._closed or self._loop is None:  # it may have been closed meanwhile
-            self._closed = True
-            return
-        self._closed = True
+    async def _drain(self, timeout: float, *, is_patient: bool) -> float:
+        """Store what is queued, and release the shares. Return the seconds that are left.
+
+        Unless `is_patient`, the wait ends early if no gateway can be reached.
+        """
+        tracker, takes, loop = self._tracker, self._local_takes, asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        is_done = tracker is None or not (
+            tracker.finished < tracker.appended or (takes and takes.has_any_share)
+        )
+        while tracker is not None and not is_done and tracker is self._tracker and loop.time() < deadline:
+            until = deadline if is_patient else min(deadline, loop.time() + _REACH_S)
+            try:
+                await self._gateways.wait_up(until)
+            except TallymarkError:
+                return 0.0
+            is_done = await tracker.wait_finished(until) and (takes is None or await takes.release_all(until))
+        return max(deadline - loop.time(), 0.0)
+
+    async def _disconnect(
+        self, timeout: float = CLOSE_SECONDS, *, is_closing: bool = False, is_last: bool = False
+    ) -> int:
+        """Finish the client's work on its loop, and return how many entries of its queue aren't known to be stored.
+
+        Args:
+            timeout: in seconds.
+            is_closing: False lets the next call connect again, on any loop.
+            is_last: whether the process may end now, and with it the running blocks and a queue in memory.
+        """
+        hosts.notice_fork()
+        if self._loop is not None and self._loop.is_closed():
+            self._drop_loop()
+        for block in [*self._blocks] if is_last and not self._closed else ():
+            block._end(GeneratorExit)
+        if self._memory.count and not self._closed:
+            self._start_tracker()
+        if self._closed or self._loop is None:
+            self._closed |= is_closing
+            return 0
+        gateways, loop = self._gateways, self._loop
+        if is_closing and self._tracker is not None:
+            self._tracker.refuse_more()
+        has_outbox = self._track_options.outbox is not None
+        deadline = loop.time() + await self._drain(
+            timeout, is_patient=(is_last and not has_outbox) or is_closing
+        )
+        await self._unanswered.close(max(deadline - loop.time(), 0.0))
+        if (
+            self._closed or self._loop is None or self._gateways is not gateways
+        ):  # another task has been quicker
+            self._closed |= is_closing
+            return 0
+        self._closed = is_closing
+        tracker, tasks = self._tracker, self._end_tracker()
+        left = tracker.report_left() if tracker is not None and (is_last or has_outbox) else 0
+        if is_closing or not self._memory.count:
+            hosts.at_exit(self, None)
         readers = list(self._readers)
         for reader in readers:
             reader.stop(closed())
         try:
+            await asyncio.gather(*tasks, return_exceptions=True)
             for reader in readers:
                 await reader.stopped()
-            await self._sender.wait_idle(self._loop.time() + timeout)
+            await self._sender.wait_idle(deadline)
         finally:
             self._sender.close()
-            await self._gateways.close()
+            if not is_closing:
+                self._forget_loop()
+            await gateways.close()
+        return left
+
+    def _end_tracker(self) -> list[asyncio.Task[None]]:
+        """Stop the work in the background, and return its cancelled tasks."""
+        parts, watcher = (self._local_takes, self._tracker), self._watcher
+        self._local_takes = self._tracker = self._watcher = None
+        tasks = [task for part in parts if part is not None for task in part.end()]
+        if watcher is not None and not watcher.get_loop().is_closed():
+            watcher.cancel()
+            tasks.append(watcher)
+        return tasks
+
+    def _forget_loop(self) -> None:
+        self._end_tracker()  # a call may have started another one while the client was disconnecting
+        self._loop = None
+        self._readers = set()
+        self._unanswered = UnansweredTakes(self)
+        self._connects_itself = True
+
+    def _drop_loop(self) -> None:
+        self._gateways.abandon()
+        self._sender.abandon_all()
+        self._forget_loop()
+
+    async def _watch_loop(self) -> None:
+        """Disconnect when the loop ends: `asyncio.run` cancels all tasks then, and waits for them."""
+        task = asyncio.current_task()
+        assert task is not None, "a coroutine runs in a task"
+        try:
+            await asyncio.get_running_loop().create_future()
+        except asyncio.CancelledError:
+            if self._watcher is task:
+                self._watcher = None
+                task.uncancel()
+                await asyncio.sleep(0)  # cancelled blocks queue their settlements
+                for part in (self._tracker, self._local_takes):
+                    if part is not None:
+                        part.resume()
+                await self._disconnect()
+            raise
+
+    def _finish_at_exit(self) -> None:
+        """Store what is queued, on the client's loop if that has only stopped, or else on a new one."""
+        loop = self._loop
+        if asyncio._get_running_loop() is not None or (loop is not None and loop.is_running()):
+            if loop is not None and loop is not asyncio._get_running_loop():  # of a daemon thread
+                with contextlib.suppress(TimeoutError):
+                    asyncio.run_coroutine_threadsafe(self._disconnect(is_last=True), loop).result(
+                        2 * CLOSE_SECONDS
+                    )
+        elif loop is not None and not loop.is_closed():
+            loop.run_until_complete(self._disconnect(is_last=True))
+        else:
+            with contextlib.closing(hosts.new_loop()) as loop:
+                loop.run_until_complete(self._disconnect(is_last=True))
 
     async def __aenter__(self) -> Self:
         return await self.connect()
@@ -226,10 +346,14 @@ class AsyncClient(AsyncLimitCalls, AsyncSubscriptionCalls, AsyncCorrectionCalls,
         self._rng = random.SystemRandom()
         self._order = AsyncClient._order
         self._unresolved.rebuild()
+        self._memory = MemoryQueue(self._track_options.outbox_bytes)
+        self._starting = hosts.new_lock()
+        self._blocks = {}
+        self._unchecked_takes = 0
         if self._tracker is not None:
-            self._inherited += (self._tracker, self._local_takes)
+            self._inherited += (self._tracker, self._local_takes, self._watcher)
             self._tracker.abandon()
-            self._tracker = self._local_takes = None
+            self._tracker = self._local_takes = self._watcher = None
         if self._loop is not None and not self._closed:
             self._inherited += (self._loop, self._gateways, self._sender, self._readers)
             self._readers = set()
@@ -245,5 +369,4 @@ def _after_fork() -> None:
         client._after_fork()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork)
+hosts.after_fork(_after_fork)

@@ -10,8 +10,10 @@ import pytest
 from msgspec.structs import replace
 
 from tallymark import Event, InvalidRequestError, OperationType, OutboxFullError
+from tallymark.tracking import file_names, kept_files
+from tallymark.tracking.entries import entry_of, payload_of
 from tallymark.tracking.outbox import REFUSED_BYTES_MAX, Outbox
-from tallymark.tracking.records import RECORD_BYTES_MAX, parse, payload_of, record_of, tracked_of
+from tallymark.tracking.records import RECORD_BYTES_MAX, parse, record_of
 
 NOW = 1_800_000_000 * 10**9
 SEED = 7
@@ -38,7 +40,15 @@ class Code(enum.StrEnum):
 )
 def test_a_payload_has_the_event_with_an_id_and_a_time(event):
     expected = replace(event, timestamp=event.timestamp or NOW, id="new" if event.id is None else event.id)
-    assert tracked_of(payload_of(event, 1, NOW, "new")).event() == expected
+    entry = entry_of(payload_of(event, 1, NOW, "new"))
+    assert entry.event() == expected
+    assert kept_files.entry_in(kept_files.line_of(entry)) == entry
+
+
+def test_a_kept_event_needs_no_more_room_than_it_had_in_its_segment():
+    """Otherwise an outbox that is full couldn't keep all its events."""
+    payload = payload_of(Event("acme", "calls"), NOW, NOW, f"{2**95:024x}-100000")
+    assert len(kept_files.line_of(entry_of(payload))) <= len(record_of(payload, SEED))
 
 
 @pytest.mark.parametrize(
@@ -64,11 +74,12 @@ def test_an_invalid_event_is_refused_at_the_call(event):
         payload_of(event, NOW, NOW, "new")
 
 
-def test_a_torn_tail_is_no_damage():
+def test_a_torn_or_zeroed_tail_is_damage():
+    """A loss of power can leave both in place of any number of records."""
     for size in range(len(RECORDS[2])):
         for zeros in (0, 100):
             data = RECORDS[0] + RECORDS[1] + RECORDS[2][:size] + bytes(zeros)
-            assert parse(data, SEED, is_end=True, most=9) == (PAYLOADS[:2], len(data), 0)
+            assert parse(data, SEED, is_end=True, most=9) == (PAYLOADS[:2], len(data), size + zeros)
 
 
 def test_damage_costs_only_its_record():
@@ -93,27 +104,28 @@ def read_all(queue):
 
 def test_an_orphan_is_read_across_blocks_and_long_damage(tmp_path, caplog):
     payloads = [b"%05d" % number * 200 for number in range(1_000)]
-    dead = Outbox(tmp_path, 2**30, "dead", threading.Lock())
+    dead = Outbox(tmp_path, 2**30, "dead", "at-here", threading.Lock())
     for payload in payloads:
         dead.append(payload)
-    heir = Outbox(tmp_path, 2**30, "heir", threading.Lock())
-    (name,) = heir.orphan_names()
-    assert heir.adopt(name) is None
+    heir = Outbox(tmp_path, 2**30, "heir", "at-here", threading.Lock())
+    (name,) = heir.others(file_names.SEGMENTS)
+    with heir.adopted(name) as orphan:
+        assert orphan is None
     dead.abandon()
     with (tmp_path / name).open("r+b") as file:
         file.seek(100 * 1_010)
         file.write(b"\xc1\x01x" * 1_010 * 100)
     assert 2 * RECORD_BYTES_MAX < 300 * 1_010
-    orphan = heir.adopt(name)
-    assert read_all(orphan) == payloads[:100] + payloads[400:]
-    orphan.remove()
+    with heir.adopted(name) as orphan:
+        assert read_all(orphan) == payloads[:100] + payloads[400:]
+        orphan.remove()
     heir.close()
     assert [path.name for path in tmp_path.iterdir()] == [f"{name}.damaged"]
-    assert "303000 bytes" in caplog.text
+    assert sum(record.args[0] for record in caplog.records) == 303_000
 
 
 def test_the_limit_is_that_of_the_folder(tmp_path):
-    first, second = (Outbox(tmp_path, 2**16, name, threading.Lock()) for name in "ab")
+    first, second = (Outbox(tmp_path, 2**16, name, "at-here", threading.Lock()) for name in "ab")
     for _ in range(600):
         first.append(b"x" * 90)
     second.tidy()
@@ -131,7 +143,7 @@ def test_the_limit_is_that_of_the_folder(tmp_path):
 
 
 def test_the_files_of_refused_events_are_bounded(tmp_path):
-    outbox = Outbox(tmp_path, 2**16, "writer", threading.Lock())
+    outbox = Outbox(tmp_path, 2**16, "writer", "at-here", threading.Lock())
     for letter in b"abcde":
         outbox.add_refused(bytes([letter]) * (REFUSED_BYTES_MAX // 2))
     outbox.close()

@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 
 from tallymark_protocol.errors import (
+    CURABLE_REASONS,
     AlreadyExistsError,
     BackpressureError,
     ErrorCode,
@@ -19,6 +20,7 @@ from tallymark_protocol.errors import (
 )
 
 _NAME_MAX: Final = 256  # characters of an account or an id that an error quotes
+_CURABLE: Final = {"not_allowed", "unknown_type", *(reason.name.lower() for reason in CURABLE_REASONS)}
 TITLES: Final = {
     400: "The request is wrong",
     401: "A key is needed",
@@ -36,7 +38,7 @@ TITLES: Final = {
 
 
 class RefusedEvent(msgspec.Struct, frozen=True):
-    """A rejected event. Sending it again won't help."""
+    """A rejected event. With `curable`, it can be stored once the cause is gone."""
 
     index: int  # in the request, from 0
     code: str
@@ -44,6 +46,7 @@ class RefusedEvent(msgspec.Struct, frozen=True):
     metric: str | None = None  # the metric that it doesn't count for; None: any
     account: str | msgspec.UnsetType = msgspec.UNSET  # as far as the event could be read
     id: str | msgspec.UnsetType = msgspec.UNSET
+    curable: bool | msgspec.UnsetType = msgspec.UNSET  # true or absent
 
 
 def refused_event(
@@ -53,7 +56,7 @@ def refused_event(
     account_text, id_text = (
         str(one)[:_NAME_MAX] if isinstance(one, str | int) else msgspec.UNSET for one in (account, event_id)
     )
-    return RefusedEvent(index, code, detail, metric, account_text, id_text)
+    return RefusedEvent(index, code, detail, metric, account_text, id_text, code in _CURABLE or msgspec.UNSET)
 
 
 class Choice(msgspec.Struct, frozen=True):

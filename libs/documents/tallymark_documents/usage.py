@@ -60,6 +60,15 @@ class Stored(msgspec.Struct, frozen=True):
         ]
         | msgspec.UnsetType
     ) = msgspec.UNSET
+    cluster: (
+        Annotated[
+            str,
+            Meta(
+                description="The cluster's id, for the header `Tallymark-Cluster`. Only for a request without events."
+            ),
+        ]
+        | msgspec.UnsetType
+    ) = msgspec.UNSET
 
 
 class Dimension(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -25,7 +25,7 @@ stored in the log with the event, so these numbers are part of the disk format. 
 from __future__ import annotations
 
 import enum
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 import msgspec
 
@@ -333,6 +333,10 @@ class Reason(enum.IntEnum):
     def rejected(self) -> bool:
         """Whether the event was rejected. False for accepted events, duplicates and retried chunks."""
         return self is Reason.CONFLICT or self >= Reason.UNKNOWN_METRIC
+
+
+# The same event can be stored later, once an operator has acted or time has passed. Outboxes keep such events.
+CURABLE_REASONS: Final = frozenset({Reason.UNKNOWN_METRIC, Reason.TIME_IN_FUTURE, Reason.TOO_MANY_ACCOUNTS})
 
 
 _SENTENCES: dict[int, str] = {

@@ -75,6 +75,7 @@ REQUESTS = [
     ("POST /v1/levels", "", {"account": "acme", "metric": "seats", "value": 5}),
     ("POST /v1/levels", "", {"account": "acme", "metric": "seats", "value": 3}),
     ("POST /v1/take", "", {"account": "acme", "metric": "gb", "value": 5}),
+    ("POST /v1/take/refund", "", {"account": "acme", "metric": "gb", "secret": "s"}),
     ("POST /v1/shares", "", {"account": "acme", "metric": "gb", "id": "share", "wanted": 1000}),
     ("POST /v1/reservations", "", {"account": "acme", "feature": "plan", "id": "job", "amount": 7}),
     (

@@ -283,6 +283,13 @@ RULES = {
         lambda c: c.accounts.set_billing("acme", day=1, time_zone="Nowhere"),
     ),
     "POST /v1/take": Rule("i", "am", "", {"account": "acme", "metric": "gb"}, lambda c: c.take("acme", "gb")),
+    "POST /v1/take/refund": Rule(
+        "i",
+        "am",
+        "",
+        {"account": "acme", "metric": "gb", "secret": "s"},
+        lambda c: c._refund("acme", "gb", "s"),
+    ),
     "POST /v1/shares": Rule(
         "i",
         "am",

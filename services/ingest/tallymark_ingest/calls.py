@@ -38,7 +38,8 @@ from tallymark_ingest.share_calls import ShareCalls
 from tallymark_ingest.single_changes import SingleChanges
 from tallymark_ingest.subscription_calls import SubscriptionCalls
 from tallymark_ingest.withdrawals import withdraw
-from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableError
+from tallymark_protocol import limits
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.messages import (
     AdjustmentList,
     AdjustmentsPage,
@@ -73,6 +74,8 @@ from tallymark_protocol.messages import (
     FeaturesResult,
     FeatureUsageCall,
     FrameType,
+    IngestCheck,
+    IngestChecked,
     JoinCall,
     KeyToken,
     LeftResult,
@@ -114,11 +117,20 @@ from tallymark_protocol.messages import (
     StoreMetric,
     StoreSources,
     SubscriptionCall,
+    TakeRefund,
+    TakeRefunded,
     TakeWithdraw,
     VoidsOpen,
 )
 from tallymark_protocol.model import Event, MetricSchema
-from tallymark_protocol.rules.access import EVERYTHING, Grants, Right, covers_feature, hide_others
+from tallymark_protocol.rules.access import (
+    EVERYTHING,
+    Grants,
+    Right,
+    covers_feature,
+    hide_others,
+    ingest_refusals,
+)
 from tallymark_protocol.rules.audit import check_unnamed
 from tallymark_protocol.rules.caps import check_cap_call
 from tallymark_protocol.rules.joins import Joins
@@ -267,6 +279,17 @@ class GatewayCalls:
             if voided.is_new:
                 await self.moved_credits.follow(call.event.account_id)
             return voided
+        if isinstance(call, TakeRefund):
+            refunded = await self._single_changes.refund(call)
+            if refunded is not None and refunded.is_new:
+                await self.moved_credits.follow(call.account_id)
+            return TakeRefunded(is_found=refunded is not None)
+        if isinstance(call, IngestCheck):
+            if len(call.subjects) > limits.REQUEST_EVENTS_MAX:
+                raise InvalidRequestError(
+                    f"a call checks at most {limits.REQUEST_EVENTS_MAX} accounts and metrics"
+                )
+            return IngestChecked(ingest_refusals(self._grants(connection), call.subjects))
         if isinstance(call, OperationSubmit):
             return await self._submit(connection, call)
         if isinstance(call, OperationsCheck):

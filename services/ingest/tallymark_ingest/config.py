@@ -51,6 +51,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     partition_count: int  # of the cluster; fixed when it was created
     moves: tuple[Move, ...] = ()  # that the cluster has come from
     dedup_window_ns: int = limits.DEDUP_WINDOW_NS  # of the cluster; clients ask for it
+    lasting_id: str = ""  # of the cluster; clients name it in the files of their outboxes
     listen: str = "127.0.0.1:0"
     advertise: str = ""  # the address by which clients reach this gateway, if not the one it listens on
     gateways: list[str] = []  # further addresses for clients, beside those registered with the coordinator

@@ -426,6 +426,7 @@ class GatewayServer(HandlerBase):
             refresh_seconds=config.topology_refresh_s,
             now_ns=self._now_ns(),
             dedup_window_ns=config.dedup_window_ns,
+            cluster=config.lasting_id,
         )
 
     def _welcome(self) -> Welcome:

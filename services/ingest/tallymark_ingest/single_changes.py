@@ -1,4 +1,4 @@
-"""Forwards a void, an amendment or a level to its account's leader, which makes the change in one step."""
+"""Forwards a void, an amendment, a refund or a level to its account's leader, which makes the change in one step."""
 
 from __future__ import annotations
 
@@ -13,21 +13,24 @@ from tallymark_ingest.audit_log import AuditLog
 from tallymark_ingest.load_admin import LoadAdmin
 from tallymark_ingest.node_releases import OlderReleaseError
 from tallymark_protocol.definitions.metrics import check_metric_code
-from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotFoundError, UnavailableError
 from tallymark_protocol.messages import (
     EventFind,
+    EventName,
     EventVoid,
     LevelResult,
     LevelSet,
     StoreLevel,
     StoreVoid,
+    TakeRefund,
     VoidResult,
     VoidsOpen,
 )
 from tallymark_protocol.metric_kinds import is_internal
+from tallymark_protocol.rules import refunds
 from tallymark_protocol.rules.audit import AUDIT_CODE
 from tallymark_protocol.rules.corrections import check_reason
-from tallymark_protocol.values.identifiers import check_account_id, partition_of
+from tallymark_protocol.values.identifiers import check_account_id, encode_event_id, partition_of
 from tallymark_runtime.server.audited_changes import Actor, new_name
 from tallymark_runtime.system.clock import Clock
 
@@ -78,10 +81,35 @@ class SingleChanges:
         asked = StoreVoid(partition_of(account, self._partition_count), call)
         if isinstance(call, EventVoid):
             asked = await self._prepared(asked, call, actor)
+        found = await self._carry_out(asked)
+        return found if actor.is_operation else covered_result(found, actor.grants.metrics)
+
+    async def refund(self, call: TakeRefund) -> VoidResult | None:
+        """Void the take that a secret stands for; return None if there is none. A refund is usage, so the audit log has no entry of it."""
+        account, code = check_account_id(call.account_id), call.metric_code
+        check_metric_code(code)
+        _check_changeable(code)
+        event = EventName(account, code, [encode_event_id(refunds.refundable_id(call.secret))])
+        partition, seconds = (
+            partition_of(account, self._partition_count),
+            await self._loads.second_metrics(code),
+        )
+        try:
+            return await self._carry_out(
+                StoreVoid(partition, EventVoid(event, reason=refunds.REASON), [*seconds])
+            )
+        except NotFoundError as error:
+            if error.code == ErrorCode.UNKNOWN_METRIC:
+                raise
+            return None
+
+    async def _carry_out(self, asked: StoreVoid) -> VoidResult:
+        """Ask the leader, and open the metrics that it needs."""
+        code = asked.call.event.metric_code
         for _ in range(_ATTEMPTS_MAX):
             found: VoidResult = await self._ask(asked, VoidResult)
             if not found.unopened:
-                return found if actor.is_operation else covered_result(found, actor.grants.metrics)
+                return found
             revision = await self._log.open() if AUDIT_CODE in found.unopened else 0
             if found.unopened != [AUDIT_CODE]:
                 await self._loads.answer(VoidsOpen(code))
@@ -91,10 +119,7 @@ class SingleChanges:
     async def _prepared(self, asked: StoreVoid, call: EventVoid, actor: Actor) -> StoreVoid:
         account, code = call.event.account_id, call.event.metric_code
         check_reason(call.reason)
-        if is_internal(code):
-            raise InvalidRequestError(
-                f"{code!r} is an internal metric: it has no loads, and its events can't be changed"
-            )
+        _check_changeable(code)
         if call.amendment is not None and call.amendment.factor is not None:
             raise InvalidRequestError("a single event is amended to a value, and not by a factor")
         kind, entry = "void" if call.amendment is None else "amend", None
@@ -114,6 +139,13 @@ class SingleChanges:
             raise OlderReleaseError(
                 f"the leader of partition {question.partition} runs a release that can't make this change: finish the upgrade"
             ) from error
+
+
+def _check_changeable(code: str) -> None:
+    if is_internal(code):
+        raise InvalidRequestError(
+            f"{code!r} is an internal metric: it has no loads, and its events can't be changed"
+        )
 
 
 def covered_result(found: VoidResult, covered: frozenset[str] | None) -> VoidResult:

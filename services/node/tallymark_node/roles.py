@@ -74,6 +74,7 @@ def gateway_config(settings: Settings, cluster: Cluster, listen: str) -> ServerC
         partition_count=cluster.partition_count,
         moves=cluster.moves,
         dedup_window_ns=cluster.dedup_window_ns,
+        lasting_id=cluster.lasting_id,
         listen=listen,
         advertise=settings.advertise,
         erasure_list=settings.erasure_list,

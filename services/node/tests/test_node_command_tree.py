@@ -62,6 +62,7 @@ def test_help_names_the_short_spellings():
         "caps",
         "subscribe",
         "loads",
+        "outbox",
         "operations",
     ]
     for command, path in SHORT.items():
@@ -81,7 +82,8 @@ def test_examples_are_valid_command_lines(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for file in ("usage.csv", "usage.xlsx", "customers.csv", "openmeter.csv", "acme.json"):
         (tmp_path / file).touch()
-    (tmp_path / "tallymark-data").mkdir()
+    for folder in ("tallymark-data", "outbox"):
+        (tmp_path / folder).mkdir()
     command = find(name)
     for line in examples_of(f"tallymark {name}", command):
         command.make_context(name, shlex.split(line)[1 + len(name.split()) :]).close()

@@ -360,6 +360,24 @@ async def test_events_of_both_sides_of_a_move_are_counted_again_in_their_order(t
     await command("statement", "verify", statement, "--archive", site.data / "store" / "archive")
 
 
+@pytest.mark.ci
+async def test_a_moved_or_restored_cluster_is_the_same_one_for_outboxes(tmp_path: Path) -> None:
+    """Unless the restore declares it separate."""
+    async with Site(tmp_path) as site:
+        first = (await site.client._topology(None)).cluster
+        await site.move(8)
+        assert (await site.client._topology(None)).cluster == first != ""
+        await command("--server", site.node.address, "cluster", "backup", tmp_path / "backups")
+    for name, options in (("restored", []), ("staging", ["--separate"])):
+        await command("cluster", "restore", tmp_path / "backups", "--data-dir", tmp_path / name, *options)
+        async with (
+            dev.running(Settings(port=0, data_dir=str(tmp_path / name))) as node,
+            AsyncClient(node.address) as client,
+        ):
+            cluster = (await client._topology(None)).cluster
+        assert (bool(cluster), cluster == first) == (True, not options)
+
+
 async def test_a_preview_for_all_accounts_from_before_the_move_holds(tmp_path: Path) -> None:
     """The operation corrects all successors of its partitions. A released SDK would correct only the heirs, and is refused."""
     accounts = apart(8)

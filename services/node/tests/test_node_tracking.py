@@ -1,6 +1,8 @@
-"""Tracked events, local takes and the middleware of the SDK, against a server."""
+"""Tracked events, local takes and queued settlements of the SDK, against a server. `tests/clients/rules` has the rules of all clients."""
 
 import asyncio
+import contextlib
+import itertools
 import json
 import shutil
 import signal
@@ -28,7 +30,6 @@ from tallymark import (
     Reason,
     UnavailableError,
 )
-from tallymark.asgi import MeteringMiddleware
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_protocol.periods.boundaries import DAY_NS
@@ -100,7 +101,7 @@ def test_an_outage_fills_the_queue_and_no_more(client, server, nowhere, tmp_path
     assert away.close(timeout=0.05) == len(accepted) > 400
     assert f"{len(accepted)} tracked events {'stay in' if has_outbox else 'may be lost'}" in caplog.text
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 2**16
-    with Client(server, outbox=tmp_path) as heir:
+    with Client([server, nowhere], outbox=tmp_path) as heir:
         heir.flush()
     assert len(stored(client, account)) == len(accepted) * has_outbox
 
@@ -156,7 +157,9 @@ def test_refused_events_are_reported_and_the_others_stored(client, server, tmp_p
         {("covered", Reason.UNKNOWN_METRIC), ("covered", Reason.CONFLICT), ("other", None)},
     )
     lines = [json.loads(line) for line in (tmp_path / "refused.jsonl").read_text().splitlines()]
-    assert [line["id"] for line in lines] == [one.event.id for one in refused]
+    assert [line["id"] for line in lines] == [one.event.id for one in refused if not one.is_kept] == ["same"]
+    kept = [json.loads(line) for path in tmp_path.glob("refused-*") for line in path.read_text().splitlines()]
+    assert {line[3] for line in kept} == {one.event.id for one in refused if one.is_kept}
 
 
 def test_events_wait_for_a_key_that_may_store_them(client, server, tmp_path):
@@ -177,7 +180,7 @@ async def test_an_event_whose_id_may_be_forgotten_is_not_sent(client, server, no
     old._track_options = replace(old._track_options, wall_ns=lambda: time.time_ns() - 30 * DAY_NS - 10**6)
     old.track(Event("old", "bytes"))
     await old.close(timeout=0)
-    async with AsyncClient(server, outbox=tmp_path, on_refused=refused.append) as heir:
+    async with AsyncClient([server, nowhere], outbox=tmp_path, on_refused=refused.append) as heir:
         await heir.flush()
     assert ["3024000 seconds" in one.message for one in refused] == [True]
     assert stored(client, "old") == []
@@ -193,11 +196,11 @@ async def test_a_file_that_was_partly_sent_counts_once_after_a_short_window(nowh
         away.track(Event("acme", "calls"))
         await away.close(timeout=0)
         shutil.copytree(outbox, copy)  # as a process leaves it that dies after sending
-        async with AsyncClient(node.address, outbox=outbox, on_refused=refused.append) as first:
+        async with AsyncClient([node.address, nowhere], outbox=outbox, on_refused=refused.append) as first:
             await first.flush()
         assert refused == []
         await asyncio.sleep(2.5)  # the window passes
-        async with AsyncClient(node.address, outbox=copy, on_refused=refused.append) as heir:
+        async with AsyncClient([node.address, nowhere], outbox=copy, on_refused=refused.append) as heir:
             await heir.flush()
         assert (await admin.query_realtime("acme", "calls")).total == 1
     assert ["2 seconds (dedup_window_seconds)" in one.message for one in refused] == [True]
@@ -258,58 +261,200 @@ async def test_an_idle_share_goes_back(client, server):
     assert found.used == served
 
 
-class Site:
-    """An application behind the middleware."""
-
-    def __init__(self, client, **options):
-        self.app = MeteringMiddleware(self._serve, client, account=lambda scope: scope.get("user"), **options)
-
-    async def _serve(self, scope, receive, send):
-        kind = "lifespan.shutdown.complete" if scope["type"] == "lifespan" else "http.response.start"
-        await send({"type": kind, "status": 200})
-
-    async def call(self, kind="http", **scope):
-        sent = []
-
-        async def send(message):
-            sent.append(message)
-
-        await self.app({"type": kind, **scope}, None, send)
-        return sent[0]
+# ---------------------------------------------------------------- cancellations
 
 
-async def test_the_middleware_counts_and_refuses(client, server):
-    client.grant("web", "api", 200, every="month")
-    site = Site(AsyncClient(server), take="calls", track="bytes")
-    answers = [await site.call(user="web") for _ in range(201)]
-    assert [answer["status"] for answer in answers] == [200] * 200 + [429]
-    assert int(dict(answers[-1]["headers"])[b"retry-after"]) > 86_400
-    assert (await site.call())["status"] == 200
-    await site.call("lifespan")
-    assert [len(stored(client, "web", metric)) for metric in ("calls", "bytes")] == [200, 200]
+async def cancel_until_done(task):
+    """Cancel at each turn of the loop, as anyio's scopes do."""
+    while not task.done():
+        task.cancel()
+        await asyncio.sleep(0)
 
 
-async def test_the_middleware_closes_its_client_for_an_application_without_a_lifespan(client, server):
-    async def serve(scope, receive, send):
-        if scope["type"] != "http":
-            raise ValueError("Django can only handle ASGI/HTTP connections")
-
-    app = MeteringMiddleware(serve, AsyncClient(server), account=lambda scope: "django", track="bytes")
-    received, sent = asyncio.Queue(), asyncio.Queue()
-    lifespan = asyncio.create_task(app({"type": "lifespan"}, received.get, sent.put))
-    async with asyncio.timeout(30):
-        received.put_nowait({"type": "lifespan.startup"})
-        assert await sent.get() == {"type": "lifespan.startup.complete"}
-        await app({"type": "http"}, None, None)
-        received.put_nowait({"type": "lifespan.shutdown"})
-        await lifespan
-    assert sent.get_nowait() == {"type": "lifespan.shutdown.complete"}
-    assert len(stored(client, "django")) == 1
+async def balance(found, account):
+    await found.flush()
+    entitlement = await found.entitlement(account, "api")
+    return entitlement.used, entitlement.held
 
 
-@pytest.mark.parametrize(("otherwise", "status"), [(True, 200), (False, 503)])
-async def test_the_middleware_starts_during_an_outage(nowhere, otherwise, status):
-    away = AsyncClient(nowhere)
-    site = Site(away, take="calls", timeout=0.01, otherwise=otherwise)
-    assert (await site.call(user="web"))["status"] == status
-    await away.close(timeout=0)
+@pytest.mark.parametrize("is_repeated", [False, True])
+async def test_a_block_that_is_cancelled_at_any_turn_stores_its_usage_and_holds_nothing(
+    client, server, is_repeated
+):
+    async def work(account, reported):
+        async with found.reserve(account, "api", 100) as job:
+            job.use({"calls": 3})
+            reported.append(3)
+            await asyncio.sleep(0)
+
+    async with AsyncClient(server) as found:
+        for turns in itertools.count():
+            account, reported = f"cancelled {is_repeated} {turns}", []
+            await found.account_number(account, registers=True)
+            task = asyncio.create_task(work(account, reported))
+            for _ in range(turns):
+                await asyncio.sleep(0.0002 * (turns > 8))
+            if task.done():
+                break
+            await (
+                cancel_until_done(task)
+                if is_repeated
+                else asyncio.gather(task, asyncio.sleep(0, task.cancel()), return_exceptions=True)
+            )
+            assert task.cancelled()
+            assert await balance(found, account) == (sum(reported), 0), turns
+    assert turns > 2
+
+
+async def test_a_reservation_that_arrives_after_its_cancellation_holds_nothing(client, server):
+    async with AsyncClient(server) as found:
+        await found.account_number("overtaken", registers=True)
+        link, kept = found._gateways.link, []
+        request, link.request = link.request, lambda *arguments, **options: kept.append((arguments, options))
+        task = asyncio.create_task(found.reserve("overtaken", "api", 100).__aenter__())
+        await asyncio.sleep(0)
+        link.request = request
+        await cancel_until_done(task)
+        await found.flush()
+        ((arguments, options),) = kept
+        request(*arguments, **options)
+        assert await found.take("overtaken", "calls")  # it follows on the same connection
+        assert await balance(found, "overtaken") == (1, 0)
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+async def test_a_cancelled_settlement_is_stored(client, server, is_full):
+    account = f"settled {is_full}"
+    async with AsyncClient(server, outbox_bytes=2**16) as found, asyncio.timeout(30):
+        await found.hold(account, "api", 100, id="job")
+        with contextlib.suppress(OutboxFullError):
+            while is_full:
+                found.track(Event(1, "bytes"))
+        task = asyncio.create_task(found.settle(account, "api", "job", {"calls": 4}))
+        await asyncio.sleep(0)
+        await cancel_until_done(task)
+        while await balance(found, account) != (4, 0):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+async def test_a_generator_that_is_dropped_settles(client, server):
+    async def tokens():
+        async with found.reserve("dropped", "api", 100) as job:
+            job.use({"calls": 2})
+            yield
+
+    async with AsyncClient(server) as found:
+        stream = tokens()
+        await anext(stream)
+        await stream.aclose()
+        assert await balance(found, "dropped") == (2, 0)
+
+
+async def test_closing_settles_the_blocks_that_still_run(client, server):
+    async with AsyncClient(server) as found:
+        job = await found.reserve("open", "api", 100).__aenter__()
+        job.use({"calls": 5})
+    with pytest.raises(InvalidRequestError, match="settled"):
+        job.use({"calls": 1})
+    await job.__aexit__(None, None, None)
+    entitlement = client.entitlement("open", "api")
+    assert (entitlement.used, entitlement.held) == (5, 0)
+
+
+def test_an_interrupt_at_the_end_of_a_blocking_block_loses_nothing(client, server, monkeypatch):
+    def interrupt(work, **_):
+        work.close()
+        raise KeyboardInterrupt
+
+    with Client(server) as found:
+        block = found.reserve("interrupted", "api", 100)
+        block.__enter__().use({"calls": 6})
+        with monkeypatch.context() as patch:
+            patch.setattr(found._thread, "run", interrupt)
+            with pytest.raises(KeyboardInterrupt):
+                block.__exit__(None, None, None)
+    entitlement = client.entitlement("interrupted", "api")
+    assert (entitlement.used, entitlement.held) == (6, 0)
+
+
+async def test_a_cancelled_take_with_otherwise_is_withdrawn(client, server):
+    """Its request isn't served."""
+    async with AsyncClient(server) as found:
+        assert await found.take("hung up", "calls")
+        task = asyncio.create_task(found.take("hung up", "calls", otherwise=True))
+        await asyncio.sleep(0)
+        await cancel_until_done(task)
+    assert client.entitlement("hung up", "api").used == 1
+
+
+# ---------------------------------------------------------------- forks, exits and event loops
+
+TAKING = """
+def work(*_):
+    while not (client._async._tracker and client._async._tracker.appended):
+        client.take(sys.argv[2], "calls", local=True)
+    client.track(Event(sys.argv[2], "bytes"))
+client = Client(sys.argv[1].replace("127.0.0.1", "localhost"))
+"""
+ENDINGS = {
+    "a forked worker": TAKING + """
+import multiprocessing
+worker = multiprocessing.get_context("fork").Process(target=work)
+worker.start(), worker.join()
+""",
+    "a fork in C": TAKING + """
+import ctypes
+client.connect().flush()
+client._async._tracker.lock.acquire()  # as another thread may hold it
+if ctypes.PyDLL(None).fork():
+    os.wait(), os._exit(0)
+work()
+client.close(), os._exit(0)
+""",
+    "asyncio.run": """
+import asyncio
+async def work():
+    while not (client._tracker and client._tracker.appended):
+        await client.take(sys.argv[2], "calls", local=True)
+    client.track(Event(sys.argv[2], "bytes"))
+client = AsyncClient(sys.argv[1].replace("127.0.0.1", "localhost"))
+asyncio.run(work())
+os._exit(0)
+""",
+}  # fmt: skip
+ENDINGS["a loop that only stops"] = ENDINGS["asyncio.run"].replace(
+    "asyncio.run(work())\nos._exit(0)", "asyncio.new_event_loop().run_until_complete(work())"
+)
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_process_that_ends_stores_its_events_and_releases_its_shares(client, server, ending):
+    ended = run(ENDINGS[ending], server, ending)
+    assert (ended.returncode, ended.stderr) == (0, "")
+    assert (len(stored(client, ending)), client.entitlement(ending, "api").held) == (1, 0)
+
+
+def test_a_loop_that_is_closed_under_a_client_loses_nothing(client, server):
+    program = """
+import asyncio
+client = AsyncClient(sys.argv[1].replace("127.0.0.1", "localhost"))
+async def work():
+    client.track(Event("closed loops", "bytes"))
+for _ in range(3):
+    loop = asyncio.new_event_loop()
+    loop.run_until_complete(work())
+    loop.close()
+"""
+    assert run(program, server).returncode == 0
+    assert len(stored(client, "closed loops")) == 3
+
+
+async def test_a_worker_thread_tracks_with_an_asynchronous_client(client, server):
+    async with AsyncClient(server) as found:
+        await asyncio.to_thread(found.track, Event("worker thread", "bytes"))
+    assert len(stored(client, "worker thread")) == 1
+
+
+def test_an_asynchronous_client_needs_a_loop(server):
+    with pytest.raises(InvalidRequestError, match="use a Client"):
+        AsyncClient(server).track(Event("acme", "bytes"))

@@ -230,8 +230,7 @@ async def test_an_allowed_event_that_was_voided_does_not_come_back(server):
         assert await client.take("failed", "tokens", 7, id="job", timeout=0.3, otherwise=True)
         _hear(client)
         await other.void("failed", "tokens", id="job")
-        await client._unanswered._attempt(None)
-        assert not client._unanswered._allowed
+        await client.flush()
         assert (await _totals(other, "failed"))[1:] == (0, 100)
 
 
@@ -243,6 +242,5 @@ async def test_an_allowed_event_counts_whatever_is_left(server):
         assert await client.take(4712, "tokens", 7, id="job", timeout=0.2, otherwise=True)
         client._gateways.link.request = request
         assert await other.take(4712, "tokens", 50)
-        while client._unanswered._allowed:
-            await client._unanswered._attempt(None)
+        await client.flush()
         assert (await _totals(other, 4712))[1] == 2

@@ -168,8 +168,8 @@ def is_promise(name: str, answer: Answer) -> bool:
 
 def _is_busy(client: AsyncClient) -> bool:
     """Return whether events of `take` calls wait to be stored, or to be taken back. Those that others need stay."""
-    unanswered = client._unanswered
-    return bool(unanswered._allowed) or not all(one.is_needed for one in unanswered._refused)
+    tracker, refused = client._tracker, client._unanswered._refused
+    return bool(tracker and tracker.finished < tracker.appended) or not all(one.is_needed for one in refused)
 
 
 def _error_of(error: TallymarkError) -> str:

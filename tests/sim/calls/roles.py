@@ -17,6 +17,7 @@ import msgspec
 from tallymark import AsyncClient
 from tallymark import client as sdk
 from tallymark.connections.gateways import Gateways
+from tallymark.tracking.tracker import TrackOptions
 from tallymark_ingest import server as ingest
 from tallymark_protocol.errors import TallymarkError
 from tallymark_query import service as query
@@ -223,13 +224,16 @@ class Caller(Role):
 
     async def _serve(self, coordinator: SimCoordinator, rng: random.Random) -> None:
         self.client = AsyncClient(self.gateways, key="", tls=False, _rng=rng)
+        self.client._track_options = TrackOptions(wall_ns=self._clock.now_ns)
         await self.client.connect()
 
     @property
     def has_promised(self) -> bool:
         """Whether the client still has to store or take back what it has told its caller without an answer."""
-        unanswered = self.client._unanswered
-        return bool(unanswered._allowed) or any(not one.is_needed for one in unanswered._refused)
+        tracker, refused = self.client._tracker, self.client._unanswered._refused
+        return bool(tracker and tracker.finished < tracker.appended) or any(
+            not one.is_needed for one in refused
+        )
 
 
 def simulated_clocks() -> Any:

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from tallymark import Event
 from tallymark.limits.shares import Shares
-from tallymark.tracking.records import Tracked
+from tallymark.tracking import tracker
+from tallymark.tracking.entries import Tracked
 from tallymark_ingest import share_calls
 from tallymark_protocol import limits
 
@@ -48,6 +49,10 @@ def _keep_idle_shares() -> list[Patch]:
     return [(Shares, "sweep", lambda *_: None)]
 
 
+def _keep_the_shares_of_the_dead() -> list[Patch]:
+    return [(tracker, "are_releasable", lambda *_: False)]
+
+
 _CALM = Options(faults=False, stores=1)
 _DEATHS = Options(faults=False, stores=1, deaths=True)
 
@@ -59,5 +64,6 @@ ALL = [
         (_take_over_from_the_living, "TRACK-1", _DEATHS),
         (_use_a_share_past_an_expiry, "SHARE-1", _CALM),
         (_keep_idle_shares, "SHARE-3", _CALM),
+        (_keep_the_shares_of_the_dead, "SHARE-3", _DEATHS),
     )
 ]

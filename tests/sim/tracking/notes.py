@@ -3,7 +3,7 @@
 TRACK-1  an event that `track` has accepted is stored once, also if its process dies
 SHARE-1  no take passes a hard limit, or is timed after its grant has expired
 SHARE-2  an allowed take is stored once, and a refused one isn't stored
-SHARE-3  unless a client dies, idle shares go back, and exactly the limit can be taken
+SHARE-3  idle shares and those of dead clients go back, and exactly the limit can be taken
 
 Each call has a label in a property. The client makes the ids. The clients may be simulated or real.
 """
@@ -44,7 +44,7 @@ class Notes:
         self.open: set[str] = set()
 
     async def check(self, client: AsyncClient, *, is_exact: bool) -> int:
-        """Check the account's stored events, and return their number. `is_exact`: no client has died, and all was taken."""
+        """Check the account's stored events, and return their number. `is_exact`: all shares have had time to go back, and all was taken."""
         events = [event async for event in client.list_events(self.account, 0, TIME_END_NS, page_size=10_000)]
         withdrawn = {voided.event.offset async for voided in client.list_voided(self.account, TAKEN)}
         taken = [event for event in events if event.metric_code == TAKEN and event.offset not in withdrawn]

@@ -31,6 +31,7 @@ from .notes import FEATURE, LABEL, TAKEN, TRACKED, Notes, define
 
 _FAILOVERS = ("power", "kill", "kill_in_write", "kill_all", "isolate", "end_lease", "checkpoint")
 _OUTBOX_BYTES = 2**18  # so that segments turn often
+_RELEASED_NS = 16 * SECOND  # in which others release a dead client's shares
 _IDLE_NS = 3 * SECOND  # in which idle shares go back, and orphans are found
 
 
@@ -106,6 +107,9 @@ class TrackingSimulation(CallSimulation):
         self.faults.heal()
         world.run(world.now_ns + SECOND)
         self._settle()
+        if self._has_deaths:
+            world.run(world.now_ns + _RELEASED_NS)
+            self._settle()
         last = self._applications[0]
         assert last.loop is not None, "all processes run again"
         taking = last.loop.create_task(self._take_the_rest(last.client))
@@ -196,7 +200,7 @@ class TrackingSimulation(CallSimulation):
 
     async def _check(self, client: AsyncClient) -> None:
         for notes in self._notes:
-            self._counts["stored"] += await notes.check(client, is_exact=not self._has_deaths)
+            self._counts["stored"] += await notes.check(client, is_exact=True)
 
 
 PROFILE = Profile("tracking", TrackingSimulation, Options)

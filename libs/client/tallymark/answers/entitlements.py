@@ -62,7 +62,8 @@ class Taken(msgspec.Struct, frozen=True, kw_only=True):
 
     allowed: bool  # True if the event is stored, by this call or by an earlier call with the same id
     left: int | None  # the amount remaining after the event; None if unlimited or unknown
-    resets_at: dt.datetime | None  # when the next recurring grant resets; None if none does
+    # When the next recurring grant resets, or else for a refusal when another allowance starts; None if neither happens.
+    resets_at: dt.datetime | None
     reason: Reason | None  # why the event was refused; None if it was not
     message: str = ""  # the reason as readable text
     is_certain: bool = True  # False if the server didn't respond, and `allowed` is the caller's `otherwise`

@@ -316,6 +316,11 @@ class Receipt:
         details.not_stored.sort()
         return details
 
+    def leave_open(self) -> None:
+        """Count the events that aren't stored as unknown, because the client's queue still sends them. For internal use."""
+        details = self._details
+        details.unknown[:], details.not_stored[:] = sorted(details.unknown + details.not_stored), []
+
     def rooms(self) -> dict[int, Room]:
         """Return, by event index, the balance that remained after each take. For internal use: see `Taken`."""
         return {

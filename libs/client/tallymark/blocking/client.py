@@ -2,20 +2,21 @@
 
 The client owns a background thread with an event loop, and submits each call to it. Any number of threads may share a client;
 each thread blocks on its own call. After a fork, the client in the child process starts a new thread on its first call.
+In the uWSGI process that forks the workers, the thread ends with each call.
 """
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import datetime as dt
 import os
-import threading
 import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from os import getpid
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
+from tallymark import hosts
 from tallymark.answers.entitlements import Entitlement, Taken
 from tallymark.answers.failures import IngestError
 from tallymark.answers.feature_usage import FeatureUsage
@@ -30,8 +31,10 @@ from tallymark.connections.account_numbers import Account
 from tallymark.connections.calls import closed
 from tallymark.connections.credentials import Tls
 from tallymark.history.corrections import Voided
-from tallymark.limits.reservations import AsyncReservation
-from tallymark.tracking.batches import RefusedEvent
+from tallymark.limits.local_takes import LocalTakes
+from tallymark.limits.reservations import AsyncReservation, usage_of
+from tallymark.limits.take_calls import TakeRequest
+from tallymark.tracking.refusals import RefusedEvent
 from tallymark.tracking.tracker import OUTBOX_BYTES
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import Event, EventId
@@ -39,7 +42,6 @@ from tallymark_protocol.model import Event, EventId
 T = TypeVar("T")
 _HOW_TO_CONNECT = "use `with`, or call connect()"
 _clients: weakref.WeakSet[Client] = weakref.WeakSet()
-_tracking: set[Client] = set()  # the open clients that may have tracked events; they are closed at exit
 
 
 class Client(BlockingCalls):
@@ -81,10 +83,13 @@ class Client(BlockingCalls):
             on_refused=on_refused,
             _how_to_connect=_HOW_TO_CONNECT,
         )
-        self._lock = threading.Lock()  # guards the two fields below
+        self._async._at_exit = self._disconnect_at_exit
+        self._lock = hosts.new_lock()  # guards the fields below
         self._thread: LoopThread | None = None  # None before connect, after close, and after a fork
         self._closed = False
-        self._forked = False
+        self._restarts = False  # whether a call starts a new thread: after a fork, or a rest
+        self._rests = hosts.may_fork_in_c()  # whether the thread ends when no call is running
+        self._calls = 0  # that are running, while the client rests between them
         self._inherited: list[
             LoopThread
         ] = []  # the parent's threads, referred to so that the child doesn't finalise them
@@ -107,14 +112,12 @@ class Client(BlockingCalls):
 
     @like(AsyncClient.connect)
     def connect(self, *, timeout: float | None = None) -> Self:
-        self._started(start=True).run(self._async.connect(timeout=timeout))
-        if self._async._tracker is not None:
-            _tracking.add(self)
+        self._wait(self._async.connect(timeout=timeout), start=True)
         return self
 
     @like(AsyncClient.close)
     def close(self, *, timeout: float = CLOSE_SECONDS) -> int:
-        _tracking.discard(self)
+        hosts.notice_fork()
         with self._lock:
             thread, self._thread = self._thread, None
             self._closed = True
@@ -141,22 +144,37 @@ class Client(BlockingCalls):
             if self._closed:
                 raise closed()
             if self._thread is None:
-                if not start and not self._forked:
+                if not start and not self._restarts:
                     raise InvalidRequestError(f"the client isn't connected: {_HOW_TO_CONNECT}")
                 self._thread = LoopThread()
             return self._thread
 
     def _after_fork(self) -> None:
         """Replace the thread and the lock in the child of a fork, because both belong to the parent."""
-        self._lock = threading.Lock()
+        self._lock = hosts.new_lock()
+        self._rests, self._calls = False, 0
         if self._thread is not None:
             self._inherited.append(self._thread)
             self._thread = None
-            self._forked = True
+            self._restarts = True
 
-    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+    def _disconnect_at_exit(self) -> None:
+        """Store what the program has left in the queue. Later exit handlers can still use the client."""
+        if (thread := self._thread) is not None:
+            thread.run(self._async._disconnect(is_last=True))
+        else:
+            self._async._finish_at_exit()
+
+    def _wait(self, work: Coroutine[Any, Any, T], *, start: bool = False) -> T:
+        hosts.notice_fork()
+        if self._rests:
+            with self._awake():
+                return self._run(work, start=start)
+        return self._run(work, start=start)
+
+    def _run(self, work: Coroutine[Any, Any, T], *, start: bool) -> T:
         try:
-            thread = self._started()
+            thread = self._started(start=start)
         except BaseException:
             work.close()
             raise
@@ -167,13 +185,40 @@ class Client(BlockingCalls):
             error._retry = lambda timeout: self._wait(resume(timeout))
             raise
 
+    @contextlib.contextmanager
+    def _awake(self) -> Iterator[None]:
+        """Keep the thread for the duration of a block. A resting client ends it afterwards, unless a subscription needs it."""
+        if not self._rests:
+            yield
+            return
+        with self._lock:
+            self._calls += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._calls -= 1
+                if not self._calls and not self._async._readers and (thread := self._thread) is not None:
+                    self._thread, self._restarts = None, True
+                    thread.run(self._async._disconnect())
+                    thread.stop()
+            if self._async._track_options.outbox is not None:
+                hosts.in_uwsgi_workers(self._watch_outbox)
+
+    def _watch_outbox(self) -> None:
+        """Begin to send what dead processes leave in the outbox, if the client has one."""
+        if self._async._track_options.outbox is not None and not self._closed:
+            self._on_thread(self._async._start_tracker)
+
     def _is_running(self) -> bool:
         return self._thread is not None
 
     def _keep(self, answer: object) -> None:
-        """Remember the events of a call whose caller was interrupted before it got the receipt."""
+        """Deal with the result of a call whose caller was interrupted before it got that result."""
         if isinstance(answer, Receipt):
             self._async.keep(answer)
+        elif isinstance(answer, AsyncReservation):  # its block has never begun
+            answer._end(GeneratorExit)
 
     # ------------------------------------------------------------ calls
 
@@ -181,7 +226,16 @@ class Client(BlockingCalls):
 
     @like(AsyncClient.track)
     def track(self, event: Event) -> None:
-        (self._async._tracker or self._start_tracking(self._async._start_tracker)).track(event)
+        tracker = self._async._tracker
+        if tracker is None or tracker.pid != getpid() or self._rests:
+            self._on_thread(lambda: self._async.track(event))
+        else:
+            tracker.track(event)
+
+    @property
+    def unchecked_takes(self) -> int:
+        """How many takes this client has allowed by `otherwise=True`, without the server's answer."""
+        return self._async.unchecked_takes
 
     @like(AsyncClient.take)
     def take(
@@ -199,7 +253,9 @@ class Client(BlockingCalls):
     ) -> Taken:
         client = self._async
         if local:
-            takes = client._local_takes or self._start_tracking(client._start_local_takes)
+            takes = client._local_takes
+            if takes is None or takes.tracker.pid != getpid():
+                takes = self._start_local_takes()
             if (
                 id is None
                 and timestamp is None
@@ -207,22 +263,39 @@ class Client(BlockingCalls):
             ):
                 return taken
         ask = client._take_beside_shares if local else client._take_one
-        return self._wait(ask(account, metric_code, value, id, timestamp, properties, otherwise, timeout))
+        return self._wait(
+            ask(TakeRequest(account, metric_code, value, id, timestamp, properties), otherwise, timeout)
+        )
+
+    def _start_local_takes(self) -> LocalTakes:
+        takes = self._async._local_takes
+        return (
+            takes
+            if takes is not None and takes.tracker.pid == getpid()
+            else self._on_thread(self._async._start_local_takes)
+        )
 
     @like(AsyncClient.flush)
     def flush(self, *, timeout: float | None = None) -> None:
-        self._start_tracking(self._async._start_tracker)
-        self._wait(self._async.flush(timeout=timeout))
+        self._wait(self._async.flush(timeout=timeout), start=True)
 
-    def _start_tracking(self, start: Callable[[], T]) -> T:
+    def _on_thread(self, call: Callable[[], T]) -> T:
         """Call a function on the client's own thread, which needs no `connect` before."""
 
         async def run() -> T:
-            return start()
+            return call()
 
-        found = self._started(start=True).run(run())
-        _tracking.add(self)
-        return found
+        return self._wait(run(), start=True)
+
+    def _queue(self, queue: Callable[[], Coroutine[Any, Any, None] | None]) -> None:
+        """Queue an errand on the caller's thread, where no interrupt can come before it, and wait for the attempt that `queue` returns."""
+        hosts.notice_fork()
+        with self._awake():
+            if self._async._loop is None:
+                self._started()
+                self._on_thread(self._async._ready)
+            if (attempt := queue()) is not None:
+                self._wait(attempt)
 
     # An iterable of events may refer to objects that belong to the caller's thread, so that thread reads it.
 
@@ -280,18 +353,39 @@ class Client(BlockingCalls):
     close_bills = blocking(AsyncClient.close_bills)
     list_billed = iterating(AsyncClient.list_billed)
     hold = blocking(AsyncClient.hold)
-    settle = blocking(AsyncClient.settle)
-    release = blocking(AsyncClient.release)
+
+    @like(AsyncClient.settle)
+    def settle(
+        self,
+        account: Account,
+        feature: str,
+        id: EventId,  # noqa: A002 - of the reservation
+        used: Mapping[str, int],
+        *,
+        properties: Mapping[str, str] | None = None,
+        timestamp: dt.datetime | int | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        settlement = self._async._settlement_of(account, feature, id, usage_of(used, properties), timestamp)
+        self._queue(lambda: self._async._queue(settlement, timeout))
+
+    @like(AsyncClient.release)
+    def release(self, account: Account, feature: str, id: EventId, *, timeout: float | None = None) -> None:  # noqa: A002
+        self._queue(lambda: self._async._queue(self._async._release_of(account, feature, id), timeout))
 
     @like(AsyncClient.reserve)
     @contextlib.contextmanager
     def reserve(self, *args: Any, **options: Any) -> Iterator[AsyncReservation]:
         reservation = self._begin(AsyncClient.reserve, *args, **options)
         self._wait(reservation.__aenter__())
+        kind = None
         try:
             yield reservation
+        except BaseException as error:
+            kind = type(error)
+            raise
         finally:
-            self._wait(reservation.__aexit__(None, None, None))
+            self._queue(lambda: reservation._end(kind))
 
     latest_events = blocking(AsyncClient.latest_events)
     latest_alerts = blocking(AsyncClient.latest_alerts)
@@ -313,12 +407,4 @@ def _after_fork() -> None:
         client._after_fork()
 
 
-@atexit.register
-def _close_tracking() -> None:
-    """Store the events of clients that the program hasn't closed. Their threads still run."""
-    for client in list(_tracking):
-        client.close()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork)
+hosts.after_fork(_after_fork)

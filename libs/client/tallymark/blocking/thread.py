@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, Generic, TypeVar, cast
 
+from tallymark import hosts
 from tallymark.connections.calls import closed
 from tallymark_protocol.errors import InvalidRequestError
 
@@ -21,7 +22,7 @@ class _Call(Generic[T]):
     loop waiting for that lock.
 
     Attributes:
-        ended: a lock that is released once, at the end.
+        ended: is released once, at the end.
         answer: the coroutine's result.
         error: the coroutine's exception.
     """
@@ -34,8 +35,7 @@ class _Call(Generic[T]):
     ) -> None:
         self.answer: T | None = None
         self.error: BaseException | None = None
-        self.ended = threading.Lock()
-        self.ended.acquire()
+        self.ended = hosts.new_latch()
         self._loop = loop
         self._work = work
         self._unheard = unheard
@@ -79,15 +79,33 @@ class LoopThread:
     """A daemon thread that runs an event loop until it is stopped."""
 
     def __init__(self) -> None:
-        self.loop = asyncio.new_event_loop()
         # Guards the field below. Reentrant, because a signal handler may close the client in the middle of a call. A
         # forked child doesn't use its copy, which a thread of the parent may have held.
         self._lock = threading.RLock()
         self._stopped = False  # whether the loop was told to stop, and would never run a new coroutine
-        self._thread = threading.Thread(target=self._run, name="tallymark-client", daemon=True)
-        self._thread.start()
+        started, self._ended = hosts.new_lock(), hosts.new_lock()
+        started.acquire()
+        self._ended.acquire()
+        self._error: OSError | None = None
+        hosts.start_thread(lambda: self._run(started))
+        started.acquire()
+        if self._error is not None:
+            raise self._error
 
-    def _run(self) -> None:
+    def _run(self, started: threading.Lock) -> None:
+        try:
+            self.loop = hosts.new_loop()  # here, because gevent binds the loop's selector to its thread
+        except OSError as error:
+            self._error = error
+            return
+        finally:
+            started.release()
+        try:
+            self._serve()
+        finally:
+            self._ended.release()
+
+    def _serve(self) -> None:
         asyncio.set_event_loop(self.loop)
         self.loop.run_forever()
         # A thread that still waits for one of these tasks would wait for ever.
@@ -102,7 +120,7 @@ class LoopThread:
 
         If the coroutine has already returned, `unheard` is called on the loop with its result.
         """
-        if threading.current_thread() is self._thread:
+        if asyncio._get_running_loop() is self.loop:
             work.close()
             raise InvalidRequestError("a blocking call on the client's own thread would wait for itself")
         call = _Call(self.loop, work, unheard)
@@ -134,4 +152,4 @@ class LoopThread:
         with self._lock:
             self._stopped = True
             self.loop.call_soon_threadsafe(self.loop.stop)
-        self._thread.join()
+        self._ended.acquire()

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Collection, Iterable, Sequence
 from numbers import Real
 from typing import Any, Final, Protocol, TypeVar
 
+from tallymark import hosts
 from tallymark.connections.account_numbers import Account, NameCache
 from tallymark.connections.gateways import Gateways, Role, backoff_seconds
 from tallymark_protocol.errors import (
@@ -21,7 +22,7 @@ from tallymark_protocol.errors import (
     TallymarkError,
     UnavailableError,
 )
-from tallymark_protocol.messages import AccountNumbers, AccountNumbersResult, CallOrder, Message
+from tallymark_protocol.messages import AccountNumbers, AccountNumbersResult, CallOrder, Message, Topology
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
 
 T = TypeVar("T")
@@ -45,7 +46,7 @@ class AsyncCalls:
     _gateways: Gateways
     _names: NameCache
     _rng: random.Random
-    _loop: asyncio.AbstractEventLoop | None  # None before connect, and after a fork
+    _loop: asyncio.AbstractEventLoop | None  # None before connect, after a fork, and between two loops
     _timeout: float  # the default of all calls, in seconds
     _how_to_connect: str
     _closed: bool
@@ -59,11 +60,18 @@ class AsyncCalls:
         """Start connecting, on the running loop."""
         raise NotImplementedError
 
+    def _drop_loop(self) -> None:
+        """Forget the tasks and connections of the client's loop, which is closed."""
+        raise NotImplementedError
+
     def _ready(self) -> asyncio.AbstractEventLoop:
         """Check that the client can be used, and return its loop."""
         loop = asyncio.get_running_loop()
         if self._closed:
             raise closed()
+        hosts.notice_fork()
+        if self._loop is not None and self._loop.is_closed():
+            self._drop_loop()
         if self._loop is None:
             if not self._connects_itself:
                 raise InvalidRequestError(f"the client isn't connected: {self._how_to_connect}")
@@ -132,20 +140,18 @@ class AsyncCalls:
             raise NotFoundError(f"no account has the name {account!r:.80}")
         return number
 
+    async def _topology(self, timeout: float | None) -> Topology:
+        """Wait for a gateway, and return what it has told about the cluster."""
+        deadline = self._deadline(timeout)  # it may open the connections
+        await self._gateways.wait_up(deadline)
+        topology = self._gateways.topology
+        assert topology is not None, "a gateway has answered"
+        return topology
+
     async def _partitions(self, account: int | None, timeout: float | None) -> Sequence[int]:
         """Return the partition of an account; for None, all partitions."""
-        await self._gateways.wait_up(self._deadline(timeout))
-        topology = self._gateways.topology
-        assert topology is not None, "a gateway has answered"
-        count = topology.partition_count
+        count = (await self._topology(timeout)).partition_count
         return range(count) if account is None else [partition_of(account, count)]
-
-    async def _dedup_window_ns(self, timeout: float | None) -> int:
-        """Return for how long the cluster remembers event ids."""
-        await self._gateways.wait_up(self._deadline(timeout))
-        topology = self._gateways.topology
-        assert topology is not None, "a gateway has answered"
-        return topology.dedup_window_ns
 
     async def _check_unmoved(
         self, partitions: Sequence[int], account: int | None, timeout: float | None

@@ -170,7 +170,7 @@ class Gateways(LinkOwner):
 
     def connect(self) -> None:
         """Find a gateway for the chunks, and call `on_up` then."""
-        if self._connector is None and not self._closed:
+        if (self._connector is None or self._connector.done()) and not self._closed:
             self._connector = self._loop.create_task(self._run_connector())
 
     async def _run_connector(self) -> None:

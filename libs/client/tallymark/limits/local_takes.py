@@ -14,13 +14,16 @@ from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import Any, Final, Protocol
 
+from msgspec.structs import replace
+
 from tallymark.answers.entitlements import Taken
 from tallymark.connections.account_numbers import Account
 from tallymark.connections.gateways import backoff_seconds
 from tallymark.events.calls import AsyncIngestCalls
 from tallymark.limits.shares import HeldShare, Request, Shares
+from tallymark.tracking.entries import plain_account, plain_text
 from tallymark.tracking.queues import BATCH_EVENTS_MAX, OutboxFullError, held_briefly
-from tallymark.tracking.tracker import Signal, Tracker, start_task
+from tallymark.tracking.tracker import Signal, Tracker, cancel_all, start_task
 from tallymark_protocol.definitions.features import end_event
 from tallymark_protocol.errors import (
     InvalidRequestError,
@@ -46,38 +49,47 @@ class _Ask(Protocol):
 
 
 class LocalTakes:
-    """The local takes of one client in one process. Make it on the client's loop."""
+    """The local takes of one client, as long as its tracker lives. Make it on the client's loop."""
 
     def __init__(
         self, client: AsyncIngestCalls, ask: _Ask, tracker: Tracker, monotonic_ns: Callable[[], int]
     ) -> None:
         self._client = client
         self._ask = ask
-        self._tracker = tracker
+        self.tracker = tracker
         self._monotonic_ns = monotonic_ns
         self._loop = asyncio.get_running_loop()
         self._shares = Shares()
         self._is_woken = False  # whether a caller has asked for a step since the last one
-        self._is_closing = False
+        self._releases_all = 0  # the callers that wait for all shares to be released
+        self._requests: dict[str, Request] = {}  # without an answer, by the share's name
         self._results: list[Callable[[], None]] = []  # of tasks, for the next step
         self._open = Counter[Account]()  # the shares that are requested or not yet released
         self._recalls = Counter[Account]()  # the takes that wait for an account's shares to be released
-        self._is_releasing = False
+        self._releasing: list[HeldShare] = []  # until `_shares` has forgotten them
+        self._is_released = False  # whether the server has ended these
         self._last_refusal = ""  # of a request; each text is logged once in a row
         self._due, self._progress = Signal(), Signal()
         self._tasks: dict[asyncio.Task[None], None] = {}
-        self._start(self._run())
+        self.resume()
 
     def take(
-        self, account: Account, metric_code: str, value: int, properties: Mapping[str, str] | None
+        self,
+        account: Account,
+        metric_code: str,
+        value: int,
+        properties: Mapping[str, str] | None,
+        event_id: str | None = None,
     ) -> Taken | None:
         """Answer a take from a share, on any thread; return None if the server has to decide. Raises as `Tracker.track`."""
         if type(value) is not int or value < 0:
             return None
         if not isinstance(account, _ACCOUNTS) or not isinstance(metric_code, str):
             return None
-        subject, shares, tracker, taken = (account, metric_code), self._shares, self._tracker, None
+        subject, shares, tracker, taken = (account, metric_code), self._shares, self.tracker, None
         event = Event(account, metric_code, value, None, dict(properties) if properties else {})
+        if event_id is not None:
+            event = replace(event, id=event_id)
         with tracker.lock:
             now_ns = self._monotonic_ns()
             if (share := shares.find(subject, value, now_ns)) is not None:
@@ -106,17 +118,38 @@ class LocalTakes:
         finally:
             _count_down(self._recalls, account)
 
-    async def close(self, deadline: float) -> None:
-        """Release all shares whose events are stored by the deadline, and stop."""
-        self._is_closing = True
-        if not await self._wait_released(lambda: not self._open, deadline):
-            _log.warning(
-                "%d shares weren't released, and stay reserved until they expire", self._open.total()
+    @property
+    def has_any_share(self) -> bool:
+        """Whether this client may have reserved anything."""
+        return bool(self._open)
+
+    async def release_all(self, deadline: float) -> bool:
+        """Store the events taken from all shares, and release the shares. Return False at the deadline."""
+        self._releases_all += 1
+        try:
+            return await self._wait_released(lambda: not self._open, deadline)
+        finally:
+            self._releases_all -= 1
+
+    def resume(self) -> None:
+        """Start the tasks, or start them again after the loop's owner has cancelled them."""
+        cancel_all([*self._tasks])
+        self._start(self._run())
+        for name, request in self._requests.items():
+            self._start(self._request(name, request))
+        if self._releasing and not self._is_released:
+            self._start(self._release(self._releasing))
+
+    def end(self) -> list[asyncio.Task[None]]:
+        """Stop, and return the cancelled tasks."""
+        if self._open:
+            until = (
+                "they expire" if self.tracker.notes is None else "another client of the outbox releases them"
             )
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+            _log.warning("%d shares weren't released, and stay reserved until %s", self._open.total(), until)
+        tasks = [*self._tasks]
+        cancel_all(tasks)
+        return tasks
 
     async def _wait_released(self, is_done: Callable[[], bool], deadline: float) -> bool:
         self._due.notify()
@@ -134,13 +167,13 @@ class LocalTakes:
     async def _run(self) -> None:
         swept = self._loop.time()
         while True:
-            is_hurried = bool(self._recalls) or self._is_closing
+            is_hurried = bool(self._recalls or self._releases_all)
             if is_hurried:
-                self._tracker.hurry()
+                self.tracker.hurry()
             await self._due.wait(_HURRY_S if is_hurried else _SWEEP_S)
             sweeps = self._loop.time() - swept >= _SWEEP_S / 2
             swept = self._loop.time() if sweeps else swept
-            with contextlib.suppress(UnavailableError), held_briefly(self._tracker.lock):
+            with contextlib.suppress(UnavailableError), held_briefly(self.tracker.lock):
                 self._step(sweeps=sweeps)
 
     def _step(self, *, sweeps: bool) -> None:
@@ -149,21 +182,25 @@ class LocalTakes:
         results, self._results = self._results, []
         for result in results:
             result()
-        if self._recalls or self._is_closing:
-            shares.recall(None if self._is_closing else self._recalls, now_ns)
+        if self._recalls or self._releases_all:
+            shares.recall(None if self._releases_all else self._recalls, now_ns)
         if sweeps:
             shares.sweep(now_ns)
-        for request in () if self._is_closing else shares.requests(now_ns):
+        for request in () if self._releases_all else shares.requests(now_ns):
+            name = f"share-{self._client._rng.getrandbits(96):024x}"
             self._open[request.holding.subject[0]] += 1
-            self._start(self._request(request))
-        if not self._is_releasing and (released := shares.releasable(self._tracker.finished)):
-            self._is_releasing = True
-            self._start(self._release(released[:BATCH_EVENTS_MAX]))
+            self._requests[name] = request
+            self._start(self._request(name, request))
+        if not self._releasing and (released := shares.releasable(self.tracker.finished)):
+            self._releasing, self._is_released = released[:BATCH_EVENTS_MAX], False
+            self._start(self._release(self._releasing))
 
-    async def _request(self, request: Request) -> None:
+    async def _request(self, name: str, request: Request) -> None:
         """Ask until the server answers: a request without an answer may have reserved a share, which has to be released."""
-        (account, metric_code), rng = request.holding.subject, self._client._rng
-        name, answer = f"share-{rng.getrandbits(96):024x}", None
+        (account, metric_code), rng, answer = request.holding.subject, self._client._rng, None
+        if self.tracker.notes is not None:
+            with contextlib.suppress(InvalidRequestError, UnicodeError):  # the server refuses the request too
+                self.tracker.notes.add(plain_account(account), plain_text(metric_code), name)
         for attempt in itertools.count(1):
             sent_ns = self._monotonic_ns()
             try:
@@ -176,8 +213,9 @@ class LocalTakes:
                     self._last_refusal = error.message
                     break
             await asyncio.sleep(backoff_seconds(attempt, rng))
+        del self._requests[name]
         if answer is None or not answer.granted:
-            self._count_released(account)
+            self._count_released(account, name)
         now_ns = self._monotonic_ns()
         self._results.append(
             partial(self._shares.receive, request, name, answer, sent_ns=sent_ns, now_ns=now_ns)
@@ -200,17 +238,20 @@ class LocalTakes:
                 break
             except TallymarkError:
                 await asyncio.sleep(backoff_seconds(attempt, self._client._rng))
+        self._is_released = True
         for share in shares:
-            self._count_released(share.account)
+            self._count_released(share.account, share.id)
         self._results.append(partial(self._forget, shares))
         self._due.notify()
 
     def _forget(self, shares: list[HeldShare]) -> None:
         self._shares.forget(shares)
-        self._is_releasing = False
+        self._releasing = []
 
-    def _count_released(self, account: Account) -> None:
+    def _count_released(self, account: Account, name: str) -> None:
         _count_down(self._open, account)
+        if self.tracker.notes is not None:
+            self.tracker.notes.discard(name)
         self._progress.notify()
 
 

@@ -6,9 +6,9 @@ import asyncio
 import datetime as dt
 import hashlib
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from types import TracebackType
-from typing import Final, Self
+from typing import Any, Final, Self
 
 from tallymark.answers.entitlements import NO_ROOM, Taken, without_index
 from tallymark.answers.failures import unknown_feature, unknown_metric
@@ -23,7 +23,7 @@ from tallymark_protocol.errors import (
     LimitReachedError,
     Reason,
 )
-from tallymark_protocol.limits import REQUEST_EVENTS_MAX
+from tallymark_protocol.limits import REQUEST_EVENTS_MAX, VALUE_MAX
 from tallymark_protocol.model import Event, EventId, MetricSchema
 from tallymark_protocol.values.identifiers import encode_event_id
 
@@ -40,8 +40,9 @@ Usage = Mapping[str | tuple[str, Properties], int]
 class AsyncReservation:
     """An amount held for the duration of a block: `async with client.reserve(…) as reservation`, or `with` for a `Client`.
 
-    Report the actual usage with `use`. When the block exits, even by an exception or a cancellation, the reported usage is
-    stored and the reservation ends. If the process dies inside the block, the reservation expires.
+    Report the actual usage with `use`. When the block exits, even by an exception or a cancellation, the reported usage goes into
+    the client's queue. It is stored, and the reservation ends, also after an outage. If the process dies inside the block, the
+    reservation expires.
 
     Attributes:
         id: the reservation's id, with which any process can settle or release it.
@@ -53,7 +54,8 @@ class AsyncReservation:
         self,
         reservation: EventId,
         hold: Callable[[], Awaitable[Taken]],
-        settle: Callable[[Usage], Awaitable[None]],
+        settle: Callable[[Usage, bool], Coroutine[Any, Any, None]],
+        blocks: dict[AsyncReservation, None],
         properties: Mapping[str, str] | None = None,
     ) -> None:
         self._properties = properties or {}
@@ -61,7 +63,11 @@ class AsyncReservation:
         self.left: int | None = None
         self.expires_at: dt.datetime | None = None
         self._hold = hold
-        self._settle = settle
+        self._settle = (
+            settle  # queues the usage at once. Its second argument says whether the caller was interrupted
+        )
+        self._is_settled = False
+        self._blocks = blocks
         self._used: Counter[str | tuple[str, Properties]] = Counter()
 
     def use(self, used: Mapping[str, int], properties: Mapping[str, str] | None = None) -> None:
@@ -72,8 +78,10 @@ class AsyncReservation:
             properties: the properties of the usage events, besides those of the reservation.
 
         Raises:
-            InvalidRequestError: an amount isn't a non-negative integer, or the properties are invalid.
+            InvalidRequestError: an amount isn't a non-negative integer, the properties are invalid, or the block has exited.
         """
+        if self._is_settled:
+            raise InvalidRequestError("the reservation is settled: store later usage with track or ingest")
         self._used.update(
             usage_of(used, {**self._properties, **(properties or {})} if self._properties else properties)
         )
@@ -81,17 +89,26 @@ class AsyncReservation:
     async def __aenter__(self) -> Self:
         answer = await self._hold()
         self.left, self.expires_at = answer.left, answer.resets_at
+        self._blocks[self] = None
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        settling = asyncio.ensure_future(self._settle(self._used))
-        try:
-            await asyncio.shield(settling)
-        except asyncio.CancelledError:
-            await settling  # what was used is stored all the same
-            raise
+        if (settling := self._end(kind)) is not None:
+            await settling
+
+    def _end(self, kind: type[BaseException] | None) -> Coroutine[Any, Any, None] | None:
+        """Queue the settlement, on any thread. Return the wait for it; None if the caller can't wait."""
+        if self._is_settled:
+            return None
+        self._is_settled = True
+        self._blocks.pop(self, None)
+        settling = self._settle(self._used, kind is not None and not issubclass(kind, Exception))
+        if kind is GeneratorExit:  # the garbage collector may be closing a generator or a coroutine
+            settling.close()
+            return None
+        return settling
 
 
 def name_of(reservation: EventId) -> str:
@@ -111,9 +128,9 @@ def check_used(used: Mapping[str, int]) -> dict[str, int]:
     if not isinstance(used, Mapping):
         raise InvalidRequestError(f"usage is a mapping of numbers by metric, not {used!r:.40}")
     for metric, value in used.items():
-        if type(value) is not int or value < 0:
+        if type(value) is not int or not 0 <= value <= VALUE_MAX:
             raise InvalidRequestError(
-                f"what was used of {metric!r:.80} must be a whole number from 0, not {value!r:.40}"
+                f"what was used of {metric!r:.80} must be a whole number from 0 to 2^63-1, not {value!r:.40}"
             )
     return {metric: value for metric, value in used.items() if value}
 
@@ -150,7 +167,11 @@ def _mark(properties: Properties) -> str:
 
 
 def usage_events(
-    account: Account, used: Usage, aggregations: Mapping[str, Aggregation], prefix: str
+    account: Account,
+    used: Usage,
+    aggregations: Mapping[str, Aggregation],
+    prefix: str,
+    time_ns: int | None = None,
 ) -> list[Event]:
     """Return the events that store what was used. `prefix` begins their ids.
 
@@ -166,12 +187,13 @@ def usage_events(
         if aggregations[metric].counts_distinct:
             raise InvalidRequestError(f"{metric!r:.80} counts distinct values, not amounts")
         if aggregations[metric].has_values:
-            events.append(Event(account, metric, value, properties=properties, id=name))
+            events.append(Event(account, metric, value, time_ns, properties, id=name))
             continue
         if value > REQUEST_EVENTS_MAX:
             raise InvalidRequestError(f"{value} events of {metric!r:.80} are more than {REQUEST_EVENTS_MAX}")
         events += [
-            Event(account, metric, properties=properties, id=f"{name}/{number}") for number in range(value)
+            Event(account, metric, timestamp=time_ns, properties=properties, id=f"{name}/{number}")
+            for number in range(value)
         ]
     return events
 
@@ -184,14 +206,16 @@ def check_settled(receipt: Receipt, feature: str) -> None:
         NotFoundError: there is no such feature.
         InvalidRequestError: a metric refuses the usage.
     """
-    if receipt.ok:
+    if receipt.ok or any(
+        one.index == 0 for one in receipt.duplicates
+    ):  # a repeat's usage may have another time
         return
     if receipt.conflicts:
         raise AlreadyExistsError("the reservation was settled with other usage", code=ErrorCode.ID_USED)
     refused = next(one for one in receipt.rejected if one.reason is not Reason.REFUSED_TOGETHER)
     if refused.reason is Reason.UNKNOWN_METRIC and refused.index in {0, receipt.n_events - 1}:
         raise unknown_feature(feature)
-    raise InvalidRequestError(without_index(refused.message))
+    raise InvalidRequestError(without_index(refused.message), details={"reason": refused.reason})
 
 
 class Aggregations:

@@ -1,12 +1,13 @@
 """Reconciles `take` calls that got no response with the result that the SDK reported to the caller.
 
-**Reported as allowed**: the event is stored later. The client resends the call's original chunk to learn whether the event is
-already stored, which works even if the event was voided in the meantime. If it is not stored, the client ingests it as ordinary
-usage, regardless of what is left.
+**Reported as allowed**: the event goes into the client's queue, and is stored regardless of what is left. With an id of the
+caller, the client first resends the call's original chunk to learn whether the event is already stored, which works even if the
+event was voided in the meantime.
 
 **Reported as refused**: the event must not count. No leader stores the chunk after `LATE_S`, because the chunk carries its own
 expiry. From then on, the client asks the leader to withdraw whatever the chunk stored, until it gets a response. Meanwhile the
-client keeps the chunk's sequence inside the producer window, so that the partition can still identify the chunk.
+client keeps the chunk's sequence inside the producer window, so that the partition can still identify the chunk. An outbox
+also gets the chunk, for the case that the process dies.
 
 Another process may have made an allowed take with the same id, and then the event counts for that caller. The client retries
 the withdrawal a few more times, because the other caller may end up refused as well.
@@ -21,6 +22,7 @@ import asyncio
 import contextlib
 import contextvars
 import logging
+from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -37,11 +39,10 @@ from tallymark_protocol.errors import (
     TallymarkError,
 )
 from tallymark_protocol.messages import TakeWithdraw, Withdrawn
-from tallymark_protocol.model import Event
 
 _log = logging.getLogger("tallymark")
 
-TAKES_MAX: Final = 100_000  # of either kind, that wait
+TAKES_MAX: Final = 100_000  # that wait to be withdrawn
 DOUBTS_MAX: Final = 10_000  # calls whose callers may ask again
 _PAUSE_S: Final = 1.0  # between two attempts
 _TOGETHER: Final = 64  # chunks that are taken back at the same time
@@ -56,19 +57,24 @@ class _Refused(msgspec.Struct, eq=False):
     is_needed: bool = False  # whether the event counted for another caller when the leader was asked last
 
 
-class _Allowed(msgspec.Struct, eq=False):
-    """An event whose take was reported as allowed."""
-
-    event: Event
-    call: IngestError | None  # goes on with the call that had no answer; None: that call has stored nothing
+async def is_stored(call: IngestError) -> bool:
+    """Return whether an unanswered take has stored its event. Raises IngestError while the server is away."""
+    try:
+        receipt = await call.retry(None)
+    except IngestError as error:
+        if error.retriable and not isinstance(error, OutcomeUnknownError):
+            raise
+        return False  # no leader has the call's chunk, or will take it any more
+    return not receipt.rejected
 
 
 class UnansweredTakes:
-    """Stores or withdraws the events of unanswered takes as soon as the service responds again. Each client has one."""
+    """Withdraws the events of refused takes as soon as the service responds again, and logs allowed takes. Each client has one."""
 
     def __init__(self, client: AsyncIngestCalls) -> None:
         self._client = client
-        self._allowed: dict[_Allowed, None] = {}
+        self._unlogged = Counter[str]()  # the allowed takes since the last warning, by metric
+        self._logging: asyncio.TimerHandle | None = None  # holds the next warning back
         self._refused: dict[_Refused, None] = {}
         self._doubts: dict[Any, list[HeldChunk]] = {}  # by the caller's name for the call, the oldest first
         self._task: asyncio.Task[None] | None = None
@@ -91,38 +97,41 @@ class UnansweredTakes:
         for chunk in self._doubts.pop(name, ()):
             chunk.release()
 
-    def allow(self, event: Event, call: IngestError) -> None:
-        """Store an event whose caller was told yes.
+    def note_allowed(self, metric_code: str) -> None:
+        """Log a take that was allowed without the server's answer. Later ones are summed up each second."""
+        self._unlogged[metric_code] += 1
+        if self._logging is None:
+            self._log_allowed()
 
-        Args:
-            event: has an id.
-            call: the error of the call that had no answer.
+    def _log_allowed(self) -> None:
+        counts, self._unlogged, self._logging = self._unlogged, Counter(), None
+        for metric_code, count in counts.items():
+            _log.warning(
+                "%d takes of %s were allowed unchecked, because the server didn't answer in time",
+                count,
+                metric_code,
+            )
+        if counts:
+            self._logging = asyncio.get_running_loop().call_later(_PAUSE_S, self._log_allowed)
 
-        Raises:
-            BackpressureError: too many wait.
-        """
-        self._check_room(len(self._allowed))
-        self._allowed[_Allowed(event, call)] = None
-        self._begin()
-
-    def refuse(self, name: Any, chunks: Sequence[HeldChunk] = ()) -> None:
-        """Have the events of a call not count, as its caller was told no. Raises BackpressureError as `allow`.
+    def refuse(self, name: Any, chunks: Sequence[HeldChunk] = ()) -> list[HeldChunk]:
+        """Have the events of a call not count, as its caller was told no. Return the chunks that are withdrawn.
 
         Args:
             name: of the call. Chunks that were doubted by this name are refused as well.
             chunks: that got no answer.
+
+        Raises:
+            BackpressureError: too many wait.
         """
         chunks = [*chunks, *self._doubts.pop(name, ())]
-        if not chunks:
-            return
-        self._check_room(len(self._refused) + len(chunks) - 1)
-        due = asyncio.get_running_loop().time() + LATE_S
-        self._refused.update(dict.fromkeys(_Refused(chunk, due) for chunk in chunks))
-        self._begin()
-
-    def _check_room(self, waiting: int) -> None:
-        if waiting >= TAKES_MAX:
-            raise BackpressureError(f"{TAKES_MAX} unanswered `take` calls wait for the service already")
+        if chunks:
+            if len(self._refused) + len(chunks) > TAKES_MAX:
+                raise BackpressureError(f"{TAKES_MAX} unanswered `take` calls wait for the service already")
+            due = asyncio.get_running_loop().time() + LATE_S
+            self._refused.update(dict.fromkeys(_Refused(chunk, due) for chunk in chunks))
+            self._begin()
+        return chunks
 
     def _begin(self) -> None:
         if self._task is None:
@@ -130,13 +139,12 @@ class UnansweredTakes:
             self._task = asyncio.get_running_loop().create_task(self._run(), context=contextvars.Context())
 
     async def _run(self) -> None:
-        while self._allowed or self._refused:
+        while self._refused:
             await asyncio.sleep(_PAUSE_S)
             await self._attempt(None)
         self._task = None
 
     async def _attempt(self, timeout: float | None) -> None:
-        await self._store_allowed(timeout)
         now = asyncio.get_running_loop().time()
         due = [one for one in self._refused if one.due <= now]
         for first in range(0, len(due), _TOGETHER):
@@ -144,37 +152,6 @@ class UnansweredTakes:
             answers = await asyncio.gather(*(self._take_back(one, timeout) for one in some))
             if not any(answers):
                 return  # the service is away
-
-    async def _store_allowed(self, timeout: float | None) -> None:
-        unknown = [one for one in self._allowed if one.call is not None]
-        for first in range(0, len(unknown), _TOGETHER):
-            some = unknown[first : first + _TOGETHER]
-            if not any(await asyncio.gather(*(self._go_on(one, timeout) for one in some))):
-                return  # the service is away
-        events = {one: one.event for one in self._allowed if one.call is None}
-        if events:
-            with contextlib.suppress(
-                IngestError
-            ):  # the next attempt passes the same events, which count once
-                await self._client.ingest(list(events.values()), timeout=timeout)
-                for one in events:
-                    del self._allowed[one]
-
-    async def _go_on(self, allowed: _Allowed, timeout: float | None) -> bool:
-        """Learn what an unanswered call has stored; return whether an answer came."""
-        assert allowed.call is not None, "the call's outcome is open"
-        try:
-            receipt = await allowed.call.retry(timeout)
-        except IngestError as error:
-            if error.retriable and not isinstance(error, OutcomeUnknownError):
-                return False
-            allowed.call = None  # no leader has the call's chunk, or will take it any more
-            return True
-        if receipt.rejected:
-            allowed.call = None  # there was no room, but the caller was told yes
-        else:
-            self._allowed.pop(allowed, None)
-        return True
 
     async def _take_back(self, refused: _Refused, timeout: float | None) -> bool:
         """Take the events of a chunk back; return whether an answer came."""
@@ -199,6 +176,9 @@ class UnansweredTakes:
 
     async def close(self, timeout: float) -> None:
         """Make a last attempt."""
+        if self._logging is not None:
+            self._logging.cancel()
+            self._log_allowed()
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -208,11 +188,9 @@ class UnansweredTakes:
         if waiting:
             latest = max(waiting)
             await asyncio.sleep(max(min(latest, deadline) - loop.time(), 0.0))
-        if self._allowed or self._refused:
+        if self._refused:
             with contextlib.suppress(TallymarkError):
                 await self._attempt(max(deadline - loop.time(), 0.1))
-        if self._allowed:
-            _log.warning("%d events of unanswered `take` calls were not stored", len(self._allowed))
         doubtful = sum(not one.is_needed for one in self._refused)
         if doubtful:
             _log.warning("%d events may count though their `take` calls were reported as refused", doubtful)

@@ -1,78 +1,98 @@
-"""Stores a batch of tracked events, however long that takes, and finds those that the server refuses."""
+"""Stores a batch of a queue's entries, however long that takes, and finds those that the server refuses."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
-from typing import Final
-
-import msgspec
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final, TypeVar
 
 from tallymark.answers.entitlements import without_index
+from tallymark.connections.calls import some_at_once
 from tallymark.connections.gateways import backoff_seconds
 from tallymark.events.calls import AsyncIngestCalls
-from tallymark.tracking.records import Tracked, tracked_of
+from tallymark.tracking.entries import Entry, Errand, Tracked
+from tallymark.tracking.refusals import NOT_ALLOWED, Refusal, is_refusal, refusal_of
 from tallymark_protocol.errors import (
+    CURABLE_REASONS,
     ErrorCode,
     InvalidRequestError,
+    NotAllowedError,
     Reason,
     TallymarkError,
     UnavailableError,
     outcome_text,
 )
-from tallymark_protocol.messages import AccountNumbers, AccountNumbersResult
-from tallymark_protocol.model import Event
+from tallymark_protocol.messages import IngestCheck, IngestChecked
 from tallymark_protocol.periods.instants import SECOND_NS
+from tallymark_protocol.rules.refunds import TAKE_ID_PREFIX
 
 _log = logging.getLogger("tallymark")
 
+T = TypeVar("T")
+E = TypeVar("E", bound=Entry)
+
 _ATTEMPT_S: Final = 10.0
+_ERRANDS_AT_ONCE: Final = 16
 # Parts of the time for which the cluster remembers ids, from when an event was tracked. The rest is for requests on their way.
 _BEGUN_BY: Final = 6 / 7  # no attempt begins later: 30 of the default 35 days
 _ENDED_BY: Final = 13 / 14  # no attempt goes on for longer
 
 
-class RefusedEvent(msgspec.Struct, frozen=True):
-    """A tracked event that the client has stopped sending, because the server doesn't accept it."""
+class AsyncErrandCalls(AsyncIngestCalls):
+    """A client that can carry out the errands of its queue."""
 
-    event: Event  # with its id, and its time in nanoseconds
-    reason: (
-        Reason | int | None
-    )  # as in `Rejection`; None if the key doesn't cover the event, or it is too old
-    message: str  # the reason as readable text
+    async def _run_errand(self, errand: Errand, timeout: float | None) -> None:
+        """Make the call that an errand stands for. Raises as that call."""
+        raise NotImplementedError
 
 
 class Batches:
     """Stores the batches of one client.
 
+    Args:
+        client: makes the calls.
+        wall_ns: returns the machine's time.
+        gives_up: whether the first failure is raised, for a caller who waits.
+
     Attributes:
         error: why the last attempt failed; None if it didn't.
     """
 
-    def __init__(self, client: AsyncIngestCalls, wall_ns: Callable[[], int]) -> None:
+    def __init__(
+        self, client: AsyncErrandCalls, wall_ns: Callable[[], int], *, gives_up: bool = False
+    ) -> None:
+        self._gives_up = gives_up
         self._client = client
         self._wall_ns = wall_ns
         self.error: Exception | None = None
 
-    async def store(self, payloads: list[bytes]) -> list[RefusedEvent]:
-        """Return once each event is stored or refused."""
-        waiting, refused, attempt = list(map(tracked_of, payloads)), [], 0
+    async def store(self, entries: list[Entry]) -> list[Refusal]:
+        """Return once each entry is stored or refused. The events go first, because a refund follows its take."""
+        refused: list[Refusal] = []
+        if events := [one for one in entries if isinstance(one, Tracked)]:
+            refused += await self.persist(lambda: self._store_events(events))
+        if len(events) < len(entries):
+            errands = (one for one in entries if not isinstance(one, Tracked))
+            for some in await some_at_once(map(self._persist_errand, errands), _ERRANDS_AT_ONCE):
+                refused += some
+        return refused
+
+    async def persist(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Make attempts until one raises no TallymarkError."""
+        failures = 0
         while True:
             try:
-                window_ns = await self._client._dedup_window_ns(_ATTEMPT_S)
-                oldest_ns = self._wall_ns() - int(window_ns * _BEGUN_BY)
-                refused += [_too_old(one, window_ns) for one in waiting if one.tracked_ns <= oldest_ns]
-                if waiting := [one for one in waiting if one.tracked_ns > oldest_ns]:
-                    end_ns = min(one.tracked_ns for one in waiting) + int(window_ns * _ENDED_BY)
-                    refused += await self._attempt([one.event() for one in waiting], end_ns)
+                found = await attempt()
             except TallymarkError as error:
+                if self._gives_up:
+                    raise
                 self.note_failure(error)
-                attempt += 1
-                await asyncio.sleep(backoff_seconds(attempt, self._client._rng))
+                failures += 1
+                await asyncio.sleep(backoff_seconds(failures, self._client._rng))
             else:
                 self.error = None
-                return refused
+                return found
 
     def note_failure(self, error: Exception) -> None:
         """Log the first failure in a row."""
@@ -80,48 +100,87 @@ class Batches:
             _log.warning("tracked events wait, and the client keeps trying: %s", error)
         self.error = error
 
-    async def _attempt(self, events: list[Event], end_ns: int) -> list[RefusedEvent]:
+    async def _in_time(self, entries: list[E]) -> tuple[list[E], list[Refusal], int]:
+        """Return the entries that may still be sent, the refusals of the others, and when an attempt has to end."""
+        window_ns = (await self._client._topology(_ATTEMPT_S)).dedup_window_ns
+        oldest_ns = self._wall_ns() - int(window_ns * _BEGUN_BY)
+        fresh = [one for one in entries if one.tracked_ns > oldest_ns]
+        end_ns = min((one.tracked_ns for one in fresh), default=0) + int(window_ns * _ENDED_BY)
+        return fresh, [_too_old(one, window_ns) for one in entries if one.tracked_ns <= oldest_ns], end_ns
+
+    def _timeout(self, end_ns: int) -> float:
         if (left_s := (end_ns - self._wall_ns()) / SECOND_NS) <= 0:
             raise UnavailableError(
                 "the server is too slow for its dedup_window_seconds", code=ErrorCode.TIMEOUT
             )
+        return min(left_s, _ATTEMPT_S)
+
+    async def _check_key(self, events: Iterable[Tracked]) -> list[str]:
+        """Return for each event why the key doesn't cover it, or "". A key that may store nothing raises, so its entries wait."""
+        asked = IngestCheck([(one.account, one.metric) for one in events])
+        checked: IngestChecked = await self._client._call_new(asked, IngestChecked, _ATTEMPT_S)
+        return checked.refusals
+
+    async def _store_events(self, events: list[Tracked]) -> list[Refusal]:
+        fresh, refused, end_ns = await self._in_time(events)
+        return refused + await self._attempt(fresh, end_ns)
+
+    async def _attempt(self, events: list[Tracked], end_ns: int) -> list[Refusal]:
+        if not events:
+            return []
         try:
-            receipt = await self._client._store_by_ids(events, min(left_s, _ATTEMPT_S))
+            receipt = await self._client._store_by_ids([one.event() for one in events], self._timeout(end_ns))
         except InvalidRequestError as error:
-            # A key that is wrong or revoked fails here too, and is no fault of the events: they wait.
-            await self._client._call(AccountNumbers([], registers=True), AccountNumbersResult, _ATTEMPT_S)
             return await self._attempt_in_parts(events, end_ns, error)
         if receipt.ok:
             return []
-        conflict = outcome_text(Reason.CONFLICT)
-        return [
-            *(
-                RefusedEvent(events[one.index], one.reason, without_index(one.message))
-                for one in receipt.rejected
-            ),
-            *(RefusedEvent(events[one.index], Reason.CONFLICT, conflict) for one in receipt.conflicts),
+        refused = [
+            Refusal(
+                events[one.index],
+                one.reason,
+                without_index(one.message),
+                is_curable=one.reason in CURABLE_REASONS,
+            )
+            for one in receipt.rejected
         ]
+        for conflict in receipt.conflicts:
+            event = events[conflict.index]
+            if not (isinstance(event.id, str) and event.id.startswith(TAKE_ID_PREFIX)):
+                refused.append(Refusal(event, Reason.CONFLICT, outcome_text(Reason.CONFLICT)))
+        return refused
 
     async def _attempt_in_parts(
-        self, events: list[Event], end_ns: int, error: InvalidRequestError
-    ) -> list[RefusedEvent]:
-        """Find the events for which the server has refused a whole request. A key covers accounts and metrics."""
-        subjects = list(dict.fromkeys((event.account_id, event.metric_code) for event in events))
-        if len(subjects) == 1:
-            return [RefusedEvent(event, None, error.message) for event in events]
-        first = set(subjects[: len(subjects) // 2])
-        refused = []
-        for is_first in (True, False):
-            refused += await self._attempt(
-                [event for event in events if ((event.account_id, event.metric_code) in first) is is_first],
-                end_ns,
-            )
+        self, events: list[Tracked], end_ns: int, error: InvalidRequestError
+    ) -> list[Refusal]:
+        """Find the events for which the server has refused a whole request."""
+        checked = list(zip(events, await self._check_key(events), strict=True))
+        if uncovered := [Refusal(one, NOT_ALLOWED, why, is_curable=True) for one, why in checked if why]:
+            return uncovered + await self._attempt([one for one, why in checked if not why], end_ns)
+        if len(events) == 1:
+            return [refusal_of(events[0], error)]
+        half = len(events) // 2
+        return await self._attempt(events[:half], end_ns) + await self._attempt(events[half:], end_ns)
+
+    async def _persist_errand(self, errand: Errand) -> list[Refusal]:
+        return await self.persist(lambda: self._attempt_errand(errand))
+
+    async def _attempt_errand(self, errand: Errand) -> list[Refusal]:
+        fresh, refused, end_ns = await self._in_time([errand])
+        try:
+            if fresh:
+                await self._client._run_errand(errand, self._timeout(end_ns))
+        except TallymarkError as error:
+            if not is_refusal(error):
+                raise
+            if isinstance(error, NotAllowedError):
+                await self._check_key([])
+            return [refusal_of(errand, error)]
         return refused
 
 
-def _too_old(one: Tracked, window_ns: int) -> RefusedEvent:
+def _too_old(entry: Entry, window_ns: int) -> Refusal:
     message = (
         f"the event has waited too long for a server that remembers ids for {window_ns // SECOND_NS} seconds "
         "(dedup_window_seconds), and may be stored already: look for it before you send it again"
     )
-    return RefusedEvent(one.event(), None, message)
+    return Refusal(entry, "too_old", message)

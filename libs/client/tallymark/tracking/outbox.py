@@ -3,112 +3,31 @@
 Each client appends to **segments** of its own, and holds a lock (`flock`) on each until it deletes it. The system frees the
 locks of a dead process, so a segment that anybody can lock is an **orphan**: whoever locks it sends and deletes it. Nothing
 records how much of a segment is stored. An orphan is sent from its start, and event ids make that harmless.
+
+Files of kept entries and damaged files are **spare**: they count towards the folder's limit, and give way to new events.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
-import logging
+import itertools
 import os
 import threading
 from collections import deque
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from tallymark.tracking import records
-from tallymark.tracking.queues import BATCH_EVENTS_MAX, OutboxFullError, held_briefly
+from tallymark.tracking import file_names, kept_files, records
+from tallymark.tracking.queues import OutboxFullError, held_briefly
+from tallymark.tracking.segments import Segment
 from tallymark_protocol.errors import InvalidRequestError
 
-_log = logging.getLogger("tallymark")
-
-SUFFIX: Final = ".python-outbox"  # the clients of other languages have other formats
 REFUSED_FILE: Final = "refused.jsonl"
 _OLD_REFUSED_FILE: Final = "refused.old.jsonl"
 REFUSED_BYTES_MAX: Final = 8 * 2**20  # of either file
-_DAMAGED: Final = ".damaged"
 _SEGMENTS: Final = 64  # that fill an outbox; each one of a client's takes a file descriptor
-_BLOCK_BYTES: Final = 2 * records.RECORD_BYTES_MAX
-
-
-class Segment:
-    """A locked file of records.
-
-    Attributes:
-        size: the bytes that readers may read. A writer raises it after each record.
-    """
-
-    def __init__(self, path: Path, descriptor: int, size: int) -> None:
-        self.path = path
-        self.descriptor = descriptor
-        self.size = size
-        self.seed = records.seed_of(path.name)
-        self._finished = 0  # the bytes whose events are stored or refused
-        self._read = 0  # where the last batch ends
-        self._damaged = 0  # bytes
-
-    @classmethod
-    def lock(cls, path: Path, *, is_new: bool) -> Segment | None:
-        """Open and lock a segment; return None if another client has it, or has deleted it. Raises OSError."""
-        import fcntl
-
-        try:
-            descriptor = os.open(path, os.O_RDWR | (os.O_CREAT | os.O_EXCL if is_new else 0), 0o600)
-        except FileNotFoundError:
-            if is_new:
-                raise
-            return None
-        with contextlib.ExitStack() as undo:
-            undo.callback(os.close, descriptor)
-            try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                return None
-            # Between the two steps another client may have taken the file for an orphan, even a new one.
-            if not path.exists():
-                return None
-            segment = cls(path, descriptor, os.fstat(descriptor).st_size)
-            undo.pop_all()
-        return segment
-
-    def read(self) -> list[bytes] | None:
-        """See `Queue`. Raises OSError."""
-        start = self._finished
-        unread = self.size - start
-        if not unread:
-            return None
-        data = os.pread(self.descriptor, min(unread, _BLOCK_BYTES), start)
-        is_cut = len(data) < min(unread, _BLOCK_BYTES)  # by somebody else
-        parsed = records.parse(data, self.seed, is_end=is_cut or len(data) == unread, most=BATCH_EVENTS_MAX)
-        lost = unread - len(data) if is_cut and parsed.size == len(data) else 0
-        self._read = start + parsed.size + lost
-        self._damaged += parsed.damaged + lost
-        return parsed.payloads
-
-    def finish(self) -> None:
-        """See `Queue`."""
-        self._finished = self._read
-
-    @property
-    def is_finished(self) -> bool:
-        """Whether all its events are stored or refused."""
-        return self._finished == self.size
-
-    def remove(self) -> None:
-        """Delete the file, or set it aside if it has damage; then `close`. Raises OSError."""
-        with contextlib.suppress(FileNotFoundError):
-            if self._damaged:
-                kept = self.path.rename(self.path.with_name(self.path.name + _DAMAGED))
-                _log.error("tracked events are lost: %d bytes of %s are damaged", self._damaged, kept)
-            else:
-                self.path.unlink()
-        self.close()
-
-    def close(self) -> None:
-        """Close the file. Its lock ends once no process has it open."""
-        descriptor, self.descriptor = self.descriptor, -1
-        if descriptor >= 0:
-            os.close(descriptor)
 
 
 class Outbox:
@@ -116,81 +35,113 @@ class Outbox:
 
     Args:
         folder: is made if it is missing.
-        bytes_max: of all clients' segments.
-        writer: begins the names of this client's segments, and is unique.
+        bytes_max: of all clients' segments and spare files.
+        writer: begins the names of this client's files, and is unique.
+        label: of this client's files, as in `file_names`.
         lock: is held during `append`.
+
+    Attributes:
+        drops: a sentence for each spare file that has given way. The client's loop logs them, because a log handler may call `track`.
 
     Raises:
         InvalidRequestError: the folder can't be used.
     """
 
-    def __init__(self, folder: Path, bytes_max: int, writer: str, lock: threading.Lock) -> None:
-        self._folder = folder
+    def __init__(self, folder: Path, bytes_max: int, writer: str, label: str, lock: threading.Lock) -> None:
+        self.folder = folder
+        self.label = label
+        self.drops: deque[str] = deque()
         self._bytes_max = bytes_max
         self._segment_bytes = bytes_max // _SEGMENTS
         self._writer = writer
         self._lock = lock
-        self._made = 0  # segments
+        self._numbers = itertools.count(1)
         self._segments: deque[Segment] = deque()  # this client's, the oldest first; it appends to the last
         self._orphan: Segment | None = None  # that this client is sending
         self._others_bytes = 0  # in the folder besides the last segment, when it was last measured
+        self._has_shrunk = False  # whether this client has deleted a file since
+        self._spare: list[
+            tuple[int, str, int]
+        ] = []  # when each file was last written, its name and its size; the oldest last
         try:
-            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._begin_segment()
         except (OSError, ImportError) as error:
-            raise InvalidRequestError(f"the folder {folder} can't be an outbox: {error}") from error
+            if getattr(error, "errno", 0) not in {errno.ENOSPC, errno.EDQUOT}:
+                raise InvalidRequestError(f"the folder {folder} can't be an outbox: {error}") from error
+
+    def create(self, suffix: str) -> Segment:
+        """Make and lock a new file of this client. Raises OSError."""
+        names = (f"{self._writer}-{number:08}.{self.label}{suffix}" for number in self._numbers)
+        return Segment.create(self.folder, names)
+
+    # ------------------------------------------------------------ the client's own events
 
     def append(self, payload: bytes) -> None:
         """See `Queue`."""
         try:
-            if self._segments[-1].size >= self._segment_bytes:
+            if not self._segments or self._segments[-1].size >= self._segment_bytes:
                 self._begin_segment()
             segment = self._segments[-1]
             record = records.record_of(payload, segment.seed)
             size = segment.size + len(record)
-            if size + self._others_bytes > self._bytes_max:
+            if size + self._others_bytes > self._bytes_max and not self._make_room(size):
                 raise OutboxFullError(
-                    f"tracked events fill the {self._bytes_max} bytes of outbox_bytes in {self._folder}: the server is away or too slow; call track again later, or raise outbox_bytes"
+                    f"tracked events fill the {self._bytes_max} bytes of outbox_bytes in {self.folder}: the server is away or too slow; call track again later, or raise outbox_bytes"
                 )
-            # The next record overwrites one that has failed or was interrupted.
-            if os.pwrite(segment.descriptor, record, segment.size) < len(record):
-                os.ftruncate(segment.descriptor, segment.size)
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            segment.size = size
+            segment.write(record)
         except OSError as error:
-            raise OutboxFullError(f"the outbox {self._folder} can't be written: {error}") from error
+            raise OutboxFullError(f"the outbox {self.folder} can't be written: {error}") from error
 
     def _begin_segment(self) -> None:
-        segment = None
-        while segment is None:
-            self._made += 1
-            segment = Segment.lock(self._folder / f"{self._writer}-{self._made:08}{SUFFIX}", is_new=True)
-        self._segments.append(segment)
+        self._segments.append(self.create(file_names.SEGMENT))
         self._measure()
 
     def _measure(self) -> None:
-        last, total = self._segments[-1].path.name, 0
-        with os.scandir(self._folder) as entries:
-            for entry in entries:
-                if entry.name.endswith((SUFFIX, SUFFIX + _DAMAGED)) and entry.name != last:
-                    with contextlib.suppress(FileNotFoundError):
-                        total += entry.stat().st_size
-        self._others_bytes = total
+        self._has_shrunk = False
+        last = self._segments[-1].path.name if self._segments else ""
+        total, spare = 0, []
+        for name in self.names():
+            is_spare = _is_spare(name)
+            if is_spare or (name.endswith(file_names.SEGMENTS) and name != last):
+                with contextlib.suppress(FileNotFoundError):
+                    found = (self.folder / name).stat()
+                    total += found.st_size
+                    spare += [(found.st_mtime_ns, name, found.st_size)] if is_spare else []
+        self._others_bytes, self._spare = total, sorted(spare, reverse=True)
+
+    def _make_room(self, size: int) -> bool:
+        """Delete spare files, the oldest first, until the last segment can have a size. Return whether it can."""
+        if self._spare or self._has_shrunk:
+            self._measure()
+        while self._spare and size + self._others_bytes > self._bytes_max:
+            _, name, freed = self._spare.pop()
+            self._others_bytes -= freed
+            with contextlib.suppress(FileNotFoundError):
+                path, kept = self.folder / name, file_names.KEPT.fullmatch(name)
+                lines = path.read_bytes().count(b"\n") if kept else 0
+                path.unlink()
+                what = (
+                    f"{lines} refused events ({kept['cause']}) are" if kept else f"the damaged file {name} is"
+                )
+                self.drops.append(f"{what} dropped from {self.folder}, to stay within outbox_bytes")
+        return size + self._others_bytes <= self._bytes_max
 
     def read(self) -> list[bytes] | None:
         """See `Queue`. Raises OSError."""
         self._remove_finished()
-        return self._segments[0].read()
+        return self._segments[0].read() if self._segments else None
 
     def finish(self) -> None:
         """See `Queue`."""
         self._segments[0].finish()
+        self._remove_finished()
 
     def _remove_finished(self) -> None:
         # In this order: a segment doesn't grow once it has a successor.
         while len(self._segments) > 1 and self._segments[0].is_finished:
             self._segments[0].remove()
             self._segments.popleft()
+            self._has_shrunk = True
 
     def tidy(self) -> None:
         """Delete what is stored, and learn how full the folder is. Raises OSError, UnavailableError.
@@ -199,31 +150,20 @@ class Outbox:
         """
         with held_briefly(self._lock):
             if len(self._segments) == 1 and self._segments[0].size:
+                if self._segments[0].is_finished:  # first, because a full disk has no room for another file
+                    self._segments.pop().remove()
                 self._begin_segment()
             self._remove_finished()
             self._measure()
 
-    def orphan_names(self) -> list[str]:
-        """Return the names of other clients' segments, of which any may be an orphan. Raises OSError."""
-        names = (path.name for path in self._folder.iterdir())
-        return sorted(name for name in names if name.endswith(SUFFIX) and not name.startswith(self._writer))
-
-    def adopt(self, name: str) -> Segment | None:
-        """Lock a segment if it is an orphan. The caller removes or closes it before it adopts another. Raises OSError."""
-        self._orphan = Segment.lock(self._folder / name, is_new=False)
-        return self._orphan
-
-    def add_refused(self, lines: bytes) -> None:
-        """Append to the file of refused events, which replaces the older one when it is full. Raises OSError."""
-        path = self._folder / REFUSED_FILE
-        with contextlib.suppress(FileNotFoundError):
-            if path.stat().st_size + len(lines) > REFUSED_BYTES_MAX:
-                path.replace(self._folder / _OLD_REFUSED_FILE)
-        with open(path, "ab", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-            file.write(lines)
+    def relabel(self, label: str) -> None:
+        """Give this client's segments another label. The caller holds the lock. Raises OSError."""
+        for segment in self._segments:
+            segment.relabel(label)
+        self.label = label
 
     def close(self) -> None:
-        """Delete what is stored, and leave the rest to other clients, on the disk. Nobody appends any more."""
+        """Delete what is stored, and leave the rest to other clients, on the disk. The caller holds the lock."""
         for segment in self._segments:
             with contextlib.suppress(OSError):  # the next client sends what stays
                 if segment.is_finished:
@@ -237,3 +177,67 @@ class Outbox:
         for segment in (*self._segments, self._orphan):
             if segment is not None:
                 segment.close()
+        self._segments = deque()
+
+    # ------------------------------------------------------------ the files of other clients
+
+    def names(self) -> list[str]:
+        """Return the names in the folder, sorted. So each client's segments are in the order of their events. Raises OSError."""
+        try:
+            return sorted(os.listdir(self.folder))  # noqa: PTH208 - a path for each name takes ten times as long
+        except FileNotFoundError:
+            return []
+
+    def others(self, suffixes: str | tuple[str, ...]) -> list[str]:
+        """Return the names of other clients' files of a kind, of which any may be an orphan. Raises OSError."""
+        return [
+            name for name in self.names() if name.endswith(suffixes) and not name.startswith(self._writer)
+        ]
+
+    @contextlib.contextmanager
+    def adopted(self, name: str) -> Iterator[Segment | None]:
+        """Lock a file for the duration of a block; None if it is no orphan. Raises OSError."""
+        self._orphan = orphan = Segment.lock(self.folder / name, is_new=False)
+        try:
+            yield orphan
+        finally:
+            if orphan is not None:
+                orphan.close()
+                self._has_shrunk = True
+
+    # ------------------------------------------------------------ refusals
+
+    def keep(self, cause: str, lines: bytes) -> None:
+        """Keep refused entries for `tallymark outbox resend`. Raises OSError, UnavailableError."""
+        stem = f"{self._writer}-{next(self._numbers)}"
+        kept_files.append(
+            self.folder, f".{cause}.python.{self.label}.jsonl", lines, self._segment_bytes, stem
+        )
+        with held_briefly(self._lock):
+            self._measure()
+            # The entries are still in the segment that is being sent, which is about to be deleted.
+            sending = max(
+                (
+                    one.size
+                    for one in (self._orphan, *itertools.islice(self._segments, 1))
+                    if one and one.descriptor >= 0
+                ),
+                default=0,
+            )
+            self._make_room((self._segments[-1].size if self._segments else 0) - sending)
+
+    def add_refused(self, lines: bytes) -> None:
+        """Append to the file of refused events, which replaces the older one when it is full. Raises OSError."""
+        path = self.folder / REFUSED_FILE
+        with contextlib.suppress(FileNotFoundError):
+            if path.stat().st_size + len(lines) > REFUSED_BYTES_MAX:
+                path.replace(self.folder / _OLD_REFUSED_FILE)
+        with open(path, "ab", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+            file.write(lines)
+
+
+def _is_spare(name: str) -> bool:
+    if name.endswith(file_names.DAMAGED):
+        return ".python-" in name
+    kept = file_names.KEPT.fullmatch(name)
+    return kept is not None and kept["language"] == "python"

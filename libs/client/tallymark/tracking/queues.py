@@ -30,7 +30,7 @@ class Queue(Protocol):
         """Add a payload. Raises OutboxFullError."""
 
     def read(self) -> list[bytes] | None:
-        """Return the next batch; None if the queue has nothing. Call `finish` before reading again."""
+        """Return the oldest batch that isn't finished; None if the queue has nothing."""
 
     def finish(self) -> None:
         """Drop the last batch: the server has stored or refused its events."""
@@ -60,7 +60,13 @@ class MemoryQueue:
         # Each count has one writer: the holder of the lock, and the loop.
         self._added_bytes = 0
         self._finished_bytes = 0
-        self._read_bytes = 0  # of the last batch
+        self._batch: list[bytes] = []  # that is read, and not finished
+        self._read_bytes = 0  # of that batch
+
+    @property
+    def count(self) -> int:
+        """How many payloads wait."""
+        return len(self._batch) + len(self._payloads)
 
     def append(self, payload: bytes) -> None:
         """See `Queue`."""
@@ -74,8 +80,7 @@ class MemoryQueue:
 
     def read(self) -> list[bytes] | None:
         """See `Queue`."""
-        batch: list[bytes] = []
-        self._read_bytes = 0
+        batch = self._batch
         while self._payloads and len(batch) < BATCH_EVENTS_MAX and self._read_bytes < _BATCH_BYTES_MAX:
             batch.append(self._payloads.popleft())
             self._read_bytes += len(batch[-1]) + _ENTRY_BYTES
@@ -84,3 +89,4 @@ class MemoryQueue:
     def finish(self) -> None:
         """See `Queue`."""
         self._finished_bytes += self._read_bytes
+        self._batch, self._read_bytes = [], 0

@@ -1,6 +1,9 @@
-"""`Tracker`: queues events on the callers' threads, and stores them from the client's loop.
+"""`Tracker`: queues entries on the callers' threads, and stores them from the client's loop.
 
 A caller never wakes the loop, which would cost more than the rest of its call. The loop polls the queue instead.
+
+A call that waits for its outcome, such as `settle`, queues its entry first, and then makes its own attempt. Its **claim** tells
+the sender whether the entry still has to be sent. So the call waits behind no other entry, and nothing is lost if it is cancelled.
 """
 
 from __future__ import annotations
@@ -10,33 +13,38 @@ import contextlib
 import contextvars
 import itertools
 import logging
-import threading
+import os
 import time
-from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
+from tallymark import hosts
 from tallymark.connections.calls import closed
 from tallymark.connections.gateways import boot_ns
-from tallymark.events.calls import AsyncIngestCalls
-from tallymark.tracking.batches import Batches, RefusedEvent
+from tallymark.tracking import file_names, refusals
+from tallymark.tracking.batches import AsyncErrandCalls, Batches
+from tallymark.tracking.entries import Errand, entry_of, payload_of, payload_of_errand
 from tallymark.tracking.outbox import Outbox
 from tallymark.tracking.queues import BATCH_EVENTS_MAX, MemoryQueue, OutboxFullError, Queue, held_briefly
-from tallymark.tracking.records import payload_of
-from tallymark_protocol.errors import ErrorCode, Reason, TallymarkError, UnavailableError
+from tallymark.tracking.records import PAYLOAD_BYTES_MAX
+from tallymark.tracking.refusals import RefusedEvent
+from tallymark.tracking.segments import Segment
+from tallymark.tracking.share_notes import ShareNotes, are_releasable
+from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableError
 from tallymark_protocol.model import Event
-from tallymark_protocol.periods.instants import rfc3339, to_ns
-from tallymark_protocol.values.identifiers import text_of_event_id
 
 _log = logging.getLogger("tallymark")
+
+Claim = Callable[[], Awaitable[bool]]
+"""Returns whether a call's own attempt has dealt with its entry. Raises TallymarkError while that isn't known."""
 
 OUTBOX_BYTES: Final = 128 * 2**20
 _BUSY_S: Final = 0.05  # between two polls of the queue, if the first one found events
 _IDLE_S: Final = 0.25
-_TIDY_S: Final = 1.0  # between two looks at the outbox's folder
+_TIDY_S: Final = 1.0  # between two polls of the outbox's folder
 
 
 class TrackOptions(msgspec.Struct, frozen=True):
@@ -72,34 +80,65 @@ def start_task(work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
     return asyncio.get_running_loop().create_task(work, context=contextvars.Context())
 
 
+def cancel_all(tasks: list[asyncio.Task[None]]) -> None:
+    """Cancel tasks, unless their loop was closed under them."""
+    for task in tasks:
+        if not task.get_loop().is_closed():
+            task.cancel()
+
+
 class Tracker:
-    """The tracked events of one client in one process. Make it on the client's loop.
+    """The queue of one client, in one process and on one event loop. Call `resume` on the loop to start sending.
+
+    Args:
+        client: stores the entries.
+        options: of the client.
+        loop: the client's.
+        addresses: of the client's gateways.
+        memory: the queue of a client without an outbox, with what an earlier loop has left.
 
     Attributes:
         lock: guards `append`, and the client's shares.
-        appended: how many events were queued.
+        appended: how many entries were queued.
         finished: how many of them, from the first on, are stored or refused.
+        claims: by payload.
+        notes: of the client's shares; None without an outbox.
     """
 
-    def __init__(self, client: AsyncIngestCalls, options: TrackOptions) -> None:
-        self.lock = threading.Lock()
-        self.appended = 0
+    def __init__(
+        self,
+        client: AsyncErrandCalls,
+        options: TrackOptions,
+        loop: asyncio.AbstractEventLoop,
+        addresses: list[str],
+        memory: MemoryQueue,
+    ) -> None:
+        self.lock = hosts.new_lock()
+        self.pid = os.getpid()
+        self.loop = loop
+        self.appended = memory.count
         self.finished = 0
+        self.claims: dict[bytes, Claim] = {}
+        self.notes: ShareNotes | None = None
+        self._client = client
         self._options = options
         self._wall_ns = options.wall_ns
         self._prefix = f"{client._rng.getrandbits(96):024x}"  # of ids and of files
         self._numbers = itertools.count()
         self._is_closed = False
+        self._is_ended = False
         self._batches = Batches(client, options.wall_ns)
+        self._addresses = [*map(file_names.address_label, addresses)]
+        self._label = self._addresses[0]  # of the cluster that the client is connected to
+        self._strangers: set[str] = set()  # the labels of other clusters' files that are reported
         self._outbox: Outbox | None = None
         if options.outbox is not None:
-            self._outbox = Outbox(options.outbox, options.outbox_bytes, self._prefix, self.lock)
-        self._queue: Queue = self._outbox or MemoryQueue(options.outbox_bytes)
-        self._due, self._progress = Signal(), Signal()
-        self._adopting = asyncio.Lock()  # held while orphans are sent
-        self._tasks = [start_task(self._send())]
-        if self._outbox is not None:
-            self._tasks += [start_task(self._tidy(self._outbox)), start_task(self._watch(self._outbox))]
+            self._outbox = Outbox(options.outbox, options.outbox_bytes, self._prefix, self._label, self.lock)
+            self.notes = ShareNotes(self._outbox, options.wall_ns)
+        self._queue: Queue = self._outbox or memory
+        self._due, self._progress, self._orphans_due = Signal(), Signal(), Signal()
+        self._polls_begun = self._polls_done = 0  # for orphans; done: all that a poll has found are sent
+        self._tasks: list[asyncio.Task[None]] = []
 
     # ------------------------------------------------------------ on any thread
 
@@ -110,9 +149,23 @@ class Tracker:
         with self.lock:
             self._append(payload)
 
-    def append(self, event: Event, time_ns: int) -> None:
-        """Queue an event with a time. The caller holds the lock. Raises as `track`."""
-        self._append(payload_of(event, self._wall_ns(), time_ns, f"{self._prefix}-{next(self._numbers)}"))
+    def append(self, event: Event, time_ns: int | None) -> bytes:
+        """Queue an event with a time, and return its payload. The caller holds the lock. Raises as `track`."""
+        payload = payload_of(event, self._wall_ns(), time_ns, f"{self._prefix}-{next(self._numbers)}")
+        self._append(payload)
+        return payload
+
+    def add(self, errand: Errand) -> bytes:
+        """Queue an errand, and return its payload. Raises as `track`.
+
+        The garbage collector may end a reservation's block in the middle of `track`, so the wait for the lock is bounded.
+        """
+        payload = payload_of_errand(errand)
+        if len(payload) > PAYLOAD_BYTES_MAX:
+            raise OutboxFullError(f"an entry of {len(payload)} bytes is too large for the client's queue")
+        with held_briefly(self.lock):
+            self._append(payload)
+        return payload
 
     def _append(self, payload: bytes) -> None:
         if self._is_closed:
@@ -127,22 +180,56 @@ class Tracker:
 
     # ------------------------------------------------------------ on the loop
 
+    def resume(self) -> None:
+        """Start sending. Tasks that run already begin again, which ends their attempts."""
+        cancel_all(self._tasks)
+        if self._is_ended:
+            return
+        self._tasks = [start_task(self._send())]
+        if self._outbox is not None:
+            self._tasks += [start_task(self._tidy(self._outbox)), start_task(self._watch(self._outbox))]
+
+    def connected(self, cluster: str) -> None:
+        """Learn which cluster answers, before anything is sent to it. An attempt for another cluster's files must not go on."""
+        if cluster and self._outbox is not None and file_names.cluster_label(cluster) != self._label:
+            self._label = file_names.cluster_label(cluster)
+            self.resume()
+            with contextlib.suppress(OSError, UnavailableError):  # the sender tries again
+                self._follow_cluster(self._outbox)
+
+    def _follow_cluster(self, outbox: Outbox) -> None:
+        """Name the connected cluster in the client's segments. Segments that name another cluster stay for that one."""
+        with held_briefly(self.lock):
+            left = 0
+            if outbox.label not in self._addresses:
+                outbox.close()
+                left, self.finished = self.appended - self.finished, self.appended
+            earlier = outbox.label
+            outbox.relabel(self._label)
+        if left:
+            _log.error(
+                "another cluster answers now: %d tracked events stay in %s for %s",
+                left,
+                outbox.folder,
+                earlier,
+            )
+
     async def _send(self) -> None:
-        try:
-            pause_s = _BUSY_S
-            while True:
-                await self._due.wait(pause_s)
-                try:
-                    pause_s = _BUSY_S if await self._send_queued() else _IDLE_S
-                except OSError as error:
-                    self._batches.note_failure(error)
-        finally:
-            if not self._is_closed:  # the loop ends, and nobody has closed the client
-                self._end()
+        pause_s = _BUSY_S
+        while True:
+            await self._due.wait(pause_s)
+            try:
+                pause_s = _BUSY_S if await self._send_queued() else _IDLE_S
+            except (OSError, UnavailableError) as error:
+                self._batches.note_failure(error)
 
     async def _send_queued(self) -> bool:
-        """Send the events that are queued by now, and later ones while they fill batches. Return whether there were any."""
+        """Send the entries that are queued by now, and later ones while they fill batches. Return whether there were any."""
+        if self._outbox is not None and self._outbox.label != self._label:
+            self._follow_cluster(self._outbox)
         first, wanted = self.finished, self.appended
+        if first == wanted:
+            self.claims.clear()  # of calls on other threads, which the sender has overtaken
         while self.finished < wanted or self.appended - self.finished >= BATCH_EVENTS_MAX:
             appended = self.appended
             if (payloads := self._queue.read()) is None:
@@ -150,147 +237,187 @@ class Tracker:
                     appended  # the others were interrupted calls, or damage that the outbox reports
                 )
             else:
-                self._report(await self._batches.store(payloads))
+                await self._store(await self._unclaimed(payloads) if self.claims else payloads)
                 self._queue.finish()
                 self.finished += len(payloads)
+                for payload in payloads if self.claims else ():
+                    self.claims.pop(payload, None)
             self._progress.notify()
         return self.finished > first
 
+    async def _unclaimed(self, payloads: list[bytes]) -> list[bytes]:
+        """Return the payloads that their calls' own attempts haven't dealt with."""
+        return [
+            payload
+            for payload in payloads
+            if (claim := self.claims.get(payload)) is None or not await self._batches.persist(claim)
+        ]
+
+    async def _store(self, payloads: list[bytes]) -> None:
+        entries = []
+        for payload in payloads:
+            try:
+                entries.append(entry_of(payload))
+            except msgspec.DecodeError as error:
+                _log.error(
+                    "a tracked event may be lost: the outbox has a damaged or unknown record: %s", error
+                )
+        if refused := await self._batches.store(entries):
+            refusals.report(self._outbox, self._options.on_refused, refused)
+
+    def keep(self, errand: Errand, error: TallymarkError) -> None:
+        """Keep an errand whose own call has raised a refusal."""
+        refusals.keep(self._outbox, [refusals.refusal_of(errand, error)])
+
     async def _tidy(self, outbox: Outbox) -> None:
+        assert self.notes is not None, "an outbox has notes"
         while True:
             await asyncio.sleep(_TIDY_S)
-            try:
-                outbox.tidy()
-            except (OSError, UnavailableError) as error:
-                self._batches.note_failure(error)
+            for tidy in (self.notes.tidy, outbox.tidy):
+                try:
+                    tidy()
+                except (OSError, UnavailableError) as error:
+                    self._batches.note_failure(error)
+            _log_drops(outbox)
+
+    # ------------------------------------------------------------ orphans
 
     async def _watch(self, outbox: Outbox) -> None:
         while True:
-            await self._send_orphans(outbox)
-            await asyncio.sleep(_TIDY_S)
+            self._polls_begun = poll = self._polls_begun + 1
+            try:
+                if await self._send_orphans(outbox):
+                    self._polls_done = poll
+                    self._progress.notify()
+                await self._release_shares(outbox)
+            except OSError as error:
+                self._batches.note_failure(error)
+            await self._orphans_due.wait(_TIDY_S)
 
     async def _send_orphans(self, outbox: Outbox) -> bool:
         """Send and delete what dead processes have left. Return False if some file can't be read."""
         is_done = True
-        async with self._adopting:
+        busy = set[str]()  # writers with an earlier segment that waits: a refund must not overtake its take
+        for name in outbox.others(file_names.SEGMENTS):
+            if (writer := file_names.writer_of(name)) in busy:
+                continue
             try:
-                names = outbox.orphan_names()
+                if not await self._send_orphan(outbox, name, lambda _: True):
+                    busy.add(writer)
             except OSError as error:
                 self._batches.note_failure(error)
-                return False
-            for name in names:
-                try:
-                    if (orphan := outbox.adopt(name)) is not None:
-                        with contextlib.closing(orphan):
-                            while (payloads := orphan.read()) is not None:
-                                self._report(await self._batches.store(payloads))
-                                orphan.finish()
-                            orphan.remove()
-                except OSError as error:
-                    self._batches.note_failure(error)
-                    is_done = False
+                is_done = False
         return is_done
 
-    def _report(self, refused: list[RefusedEvent]) -> None:
-        if not refused:
-            return
-        if self._outbox is not None:
-            try:
-                self._outbox.add_refused(b"".join(map(_line_of, refused)))
-            except OSError:
-                _log.exception("%d refused events aren't written to the outbox", len(refused))
-        if self._options.on_refused is None:
-            for (metric, message), count in Counter(
-                (one.event.metric_code, one.message) for one in refused
-            ).items():
-                _log.error("%d tracked events of %s are refused: %s", count, metric, message)
-            return
-        for one in refused:
-            try:
-                self._options.on_refused(one)
-            except Exception:
-                _log.exception(
-                    "on_refused has failed for a refused event of %s: %s", one.event.metric_code, one.message
-                )
+    async def _release_shares(self, outbox: Outbox) -> None:
+        for name in outbox.others(file_names.SHARES):
+            await self._send_orphan(
+                outbox, name, lambda notes: are_releasable(outbox, notes, self._wall_ns())
+            )
+
+    async def _send_orphan(self, outbox: Outbox, name: str, is_due: Callable[[Segment], bool]) -> bool:
+        """Send and delete a file if it is an orphan for this cluster. Return whether the file is gone."""
+        with outbox.adopted(name) as orphan:
+            if orphan is None:
+                return not (outbox.folder / name).exists()
+            if not is_due(orphan):
+                return False
+            if orphan.size:
+                await self._batches.persist(lambda: self._client._topology(_TIDY_S * 10))
+                label = file_names.label_in(name)
+                if label is not None and label != self._label and label not in self._addresses:
+                    self._report_stranger(outbox, label)
+                    return False
+            while (payloads := orphan.read()) is not None:
+                await self._store(payloads)
+                orphan.finish()
+            orphan.remove()
+        return True
+
+    def _report_stranger(self, outbox: Outbox, label: str) -> None:
+        if label not in self._strangers:
+            self._strangers.add(label)
+            _log.warning(
+                "the outbox %s has events for %s, which this client of %s doesn't send: see `tallymark outbox show`",
+                outbox.folder,
+                label,
+                self._label,
+            )
+
+    # ------------------------------------------------------------ waiting
 
     def hurry(self) -> None:
         """Poll the queue now."""
         self._due.notify()
 
-    async def _wait_finished(self, count: int) -> None:
-        """Wait until the first `count` events are stored or refused. Raises UnavailableError if the tracker ends before."""
-        while self.finished < count:
-            if not self._tasks:
-                raise closed()
-            self.hurry()
-            await self._progress.wait(_BUSY_S)
+    async def wait_finished(self, deadline: float) -> bool:
+        """Wait until the entries that are queued by now are stored or refused. Return False if the deadline or the end comes first."""
+        count = self.appended
+        return await self._wait(lambda: self.finished >= count, self._due, deadline)
 
-    async def flush(self, deadline: float) -> None:
-        """Wait for the events that are queued by now, and for orphans. Raises as `AsyncClient.flush`."""
+    async def _wait(self, is_done: Callable[[], bool], due: Signal, deadline: float) -> bool:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):
-                await self._wait_finished(self.appended)
-                if self._outbox is None or await self._send_orphans(self._outbox):
-                    return
+                while not is_done() and not self._is_ended:
+                    due.notify()
+                    await self._progress.wait(_BUSY_S)
+        return is_done()
+
+    async def flush(self, deadline: float) -> None:
+        """Wait for the entries that are queued by now, and for orphans. Raises as `AsyncClient.flush`."""
+        poll = self._polls_begun + 1
+        if await self.wait_finished(deadline) and (
+            self._outbox is None
+            or await self._wait(lambda: self._polls_done >= poll, self._orphans_due, deadline)
+        ):
+            return
+        if self._is_ended:
+            raise closed()
         cause = self._batches.error or "the server hasn't answered"
         raise UnavailableError(
             f"tracked events aren't stored yet, and the client keeps trying: {cause}", code=ErrorCode.TIMEOUT
         )
 
-    async def drain(self, deadline: float) -> None:
-        """Accept no more events, and wait until a deadline for those that are queued."""
+    # ------------------------------------------------------------ the end
+
+    def refuse_more(self) -> None:
+        """Accept no more entries."""
         self._is_closed = True
         with contextlib.suppress(UnavailableError), held_briefly(self.lock):
             pass  # a call that has seen the tracker open has ended
-        with contextlib.suppress(TimeoutError, TallymarkError):
-            async with asyncio.timeout_at(deadline):
-                await self._wait_finished(self.appended)
 
-    async def close(self) -> int:
-        """Stop sending, after `drain`. Return how many events aren't known to be stored."""
-        tasks = self._tasks
-        if tasks:
-            self._end()
-            await asyncio.gather(*tasks, return_exceptions=True)
-        return max(self.appended - self.finished, 0)
-
-    def _end(self) -> None:
-        self._is_closed = True
+    def end(self) -> list[asyncio.Task[None]]:
+        """Stop sending, and leave the files to other clients. Return the cancelled tasks."""
+        self._is_closed = self._is_ended = True
         tasks, self._tasks = self._tasks, []
-        for task in tasks:
-            task.cancel()
-        if self._outbox is not None:
+        cancel_all(tasks)
+        if self._outbox is not None and self.notes is not None:
             # Otherwise an interrupted call still writes to the files, which stay locked until the process ends.
             with contextlib.suppress(UnavailableError), held_briefly(self.lock):
                 self._outbox.close()
-        if (left := self.appended - self.finished) <= 0:
-            return
-        if self._outbox is None:
-            _log.error("%d tracked events may be lost: the client has ended before they were stored", left)
-        else:
+            self.notes.close()
+            _log_drops(self._outbox)
+        return tasks
+
+    def report_left(self) -> int:
+        """Log and return how many entries aren't known to be stored."""
+        left = max(self.appended - self.finished, 0)
+        if left and self._outbox is None:
+            _log.error(
+                "%d tracked events may be lost: they aren't stored, and the client has no outbox", left
+            )
+        elif left:
             _log.warning("%d tracked events stay in %s for the next client", left, self._options.outbox)
+        return left
 
     def abandon(self) -> None:
-        """Leave the events and the files to the parent, in the child of a fork."""
-        self._is_closed = True
-        if self._outbox is not None:
+        """Leave the entries and the files to the parent, in the child of a fork."""
+        self._is_closed = self._is_ended = True
+        if self._outbox is not None and self.notes is not None:
             self._outbox.abandon()
+            self.notes.abandon()
 
 
-def _line_of(refused: RefusedEvent) -> bytes:
-    """Return a line of the file of refused events."""
-    event, reason = refused.event, refused.reason
-    assert event.id is not None, "a tracked event has an id"
-    assert event.timestamp is not None, "a tracked event has a time"
-    document = {
-        "account": event.account_id,
-        "metric": event.metric_code,
-        "value": event.value,
-        "time": rfc3339(to_ns(event.timestamp)),
-        "id": text_of_event_id(event.id),
-        "properties": event.properties,
-        "operation": event.operation_type.name.lower(),
-        "reason": reason.name.lower() if isinstance(reason, Reason) else reason,
-        "message": refused.message,
-    }
-    return msgspec.json.encode(document) + b"\n"
+def _log_drops(outbox: Outbox) -> None:
+    while outbox.drops:
+        _log.error("%s", outbox.drops.popleft())

@@ -27,6 +27,7 @@ Call = (
     | events.StoreEvents
     | events.StoreWithdraw
     | events.TakeWithdraw
+    | events.IngestCheck
     | events.QueryEvents
     | events.QueryLatest
     | totals.QueryStatement
@@ -95,6 +96,7 @@ Call = (
     | corrections.StoreCorrections
     | corrections.CorrectionCall
     | single_changes.SingleChangeCall
+    | single_changes.TakeRefund
     | single_changes.StoreVoid
     | single_changes.StoreLevel
     | operations.OperationCall

@@ -227,3 +227,15 @@ class Withdrawn(Message, frozen=True):
     voids: list[str] = []  # metrics that have to be opened for voided events first
     # Whether an event still counts for another caller. Ask again: that caller may be refused as well.
     is_needed: bool = False
+
+
+class IngestCheck(Message, frozen=True, tag="ingest_check"):
+    """Ask which events the caller's key may store. The answer is an IngestChecked."""
+
+    subjects: list[tuple[int | str, str]]  # an account and a metric each
+
+
+class IngestChecked(Message, frozen=True):
+    """The answer to IngestCheck."""
+
+    refusals: list[str]  # for each subject, why the key may not store its events; "" if it may

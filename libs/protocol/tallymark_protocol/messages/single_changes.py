@@ -40,6 +40,20 @@ class EventVoid(Message, frozen=True, tag="event_void"):
     until: int = 2**63 - 1  # an id stands for no new usage from this offset on
 
 
+class TakeRefund(Message, frozen=True, tag="take_refund"):
+    """Void the take whose id is made of a secret (`rules.refunds`). The answer is a TakeRefunded."""
+
+    account_id: int
+    metric_code: str
+    secret: str
+
+
+class TakeRefunded(Message, frozen=True):
+    """The answer to TakeRefund."""
+
+    is_found: bool  # whether there is such a take, which no longer counts
+
+
 class StoreVoid(Message, frozen=True, tag="store_void"):
     """Pass a call on to the leader of its account."""
 

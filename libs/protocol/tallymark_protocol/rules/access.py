@@ -60,6 +60,7 @@ from tallymark_protocol.messages import (
     FeatureMonthsList,
     FeatureUpdate,
     GetTopology,
+    IngestCheck,
     JoinList,
     JoinRequest,
     JoinSettle,
@@ -119,6 +120,7 @@ from tallymark_protocol.messages import (
     SubscriptionCancel,
     SubscriptionList,
     SubscriptionWithdraw,
+    TakeRefund,
     TakeWithdraw,
     VoidRequest,
     VoidsOpen,
@@ -157,6 +159,7 @@ class Grants(NamedTuple):
 EVERYTHING: Final = Grants(frozenset(Right))
 
 _LOAD_OF_OTHERS: Final = "the key is bound to accounts, and a load concerns others as well"
+_OTHER_ACCOUNTS: Final = "the key is bound to other accounts"
 _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     # One of these rights is needed.
     AccountNumbers: frozenset(Right),
@@ -200,6 +203,8 @@ _RIGHTS: Final[dict[type, frozenset[Right]]] = {
     BillingSet: frozenset({Right.CREDIT}),
     BillingMonths: frozenset({Right.READ}),
     ShareGet: frozenset({Right.INGEST}),
+    IngestCheck: frozenset({Right.INGEST}),
+    TakeRefund: frozenset({Right.INGEST}),
     TakeWithdraw: frozenset({Right.INGEST}),  # and those to store its events
     QueryTotals: frozenset({Right.READ}),
     QueryRealtime: frozenset({Right.READ}),
@@ -477,7 +482,27 @@ def _right_to_store(code: str) -> Right:
 def check_accounts(grants: Grants, accounts: Iterable[int]) -> None:
     """Refuse accounts that a caller's grants don't cover. Raises NotAllowedError."""
     if grants.accounts is not None and not all(account in grants.accounts for account in accounts):
-        raise NotAllowedError("the key is bound to other accounts")
+        raise NotAllowedError(_OTHER_ACCOUNTS)
+
+
+def account_names(grants: Grants) -> set[str]:
+    """Return the names of the accounts that a key is bound to, and their numbers as text."""
+    accounts = grants.accounts or {}
+    return {*accounts.values(), *map(str, accounts)}
+
+
+def ingest_refusals(grants: Grants, subjects: Iterable[tuple[int | str, str]]) -> list[str]:
+    """Return for each account and metric why a caller may not store their events; "" where the caller may."""
+    names, refusals = account_names(grants), []
+    for account, code in subjects:
+        try:
+            check_right(grants, _right_to_store(code))
+            check_metrics(grants, [code])
+        except NotAllowedError as error:
+            refusals.append(error.message)
+        else:
+            refusals.append("" if grants.accounts is None or str(account) in names else _OTHER_ACCOUNTS)
+    return refusals
 
 
 def metrics_read_by(schema: MetricSchema) -> list[str]:
@@ -579,17 +604,18 @@ def hide_others(error: TallymarkError, covered: frozenset[str] | None, said: byt
 def _check_accounts(grants: Grants, call: Call) -> None:
     match call:
         case AccountNumbers():
-            assert grants.accounts is not None, "`check` has looked"
-            if not set(call.names) <= {*grants.accounts.values(), *map(str, grants.accounts)}:
-                raise NotAllowedError("the key is bound to other accounts")
+            if not set(call.names) <= account_names(grants):
+                raise NotAllowedError(_OTHER_ACCOUNTS)
         case KeyToken():
             check_accounts(grants, [call.account_id])
             assert grants.accounts is not None, "`check` has looked"
             if call.account not in {"", str(call.account_id), grants.accounts[call.account_id]}:
-                raise NotAllowedError("the key is bound to other accounts")
+                raise NotAllowedError(_OTHER_ACCOUNTS)
         case QueryTotals() | QueryRealtime() | QueryEvents() | Entitlement() | CapList() | CapSet():
             check_accounts(grants, [call.account_id])
         case FeatureMonths() | RefusalList() | BillingGet() | BillingSet() | LevelSet() | ShareGet():
+            check_accounts(grants, [call.account_id])
+        case TakeRefund():
             check_accounts(grants, [call.account_id])
         case (
             Subscribe()
@@ -640,7 +666,7 @@ def _check_metrics(grants: Grants, call: Call) -> None:
             if call.metric_code is None:
                 raise NotAllowedError("the key is bound to metrics: name one of them")
             check_metrics(grants, [call.metric_code])
-        case LevelSet() | ShareGet():
+        case LevelSet() | ShareGet() | TakeRefund():
             check_metrics(grants, [call.metric_code])
         case QueryBills():
             check_metrics(grants, [*(call.metrics or ()), *map(grants_metric, call.features or ())])

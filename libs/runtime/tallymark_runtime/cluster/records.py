@@ -135,6 +135,12 @@ class Cluster(msgspec.Struct, frozen=True):
     # How long event ids are remembered: verdicts depend on it, so it is the same for every copy of a partition.
     dedup_window_ns: int = limits.DEDUP_WINDOW_NS
     moves: tuple[Move, ...] = ()  # that the cluster has come from, the oldest first
+    origin_id: str = ""  # after a move or a restore, the `lasting_id` of the cluster before
+
+    @property
+    def lasting_id(self) -> str:
+        """The id by which clients know the cluster. Unlike `cluster_id`, it outlasts moves and restores."""
+        return self.origin_id or self.cluster_id
 
 
 def metric_key(code: str) -> bytes:

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import Final, NamedTuple
+from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
+from msgspec import Meta
 
 from tallymark import Event, IngestError, Reason, Receipt
 from tallymark_api import limits
@@ -41,7 +42,7 @@ from tallymark_framing.turns import Turns, in_steps
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import MetricSchema
 from tallymark_protocol.periods.instants import SECOND_NS
-from tallymark_protocol.rules.access import Right, rights_to_store
+from tallymark_protocol.rules.access import EVERYTHING, Right, ingest_refusals, rights_to_store
 
 _TOGETHER: Final = 5_000  # events that go to the cluster in one call
 SENDERS: Final = (Right.INGEST, Right.MANAGE, Right.CREDIT)  # one of them is needed to store any event
@@ -51,6 +52,12 @@ class StoreParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """How to read a request's events."""
 
     whole: values.Whole = "false"
+    partial: Annotated[
+        Literal["true", "false"],
+        Meta(
+            description="`true`: refuse only the events that the key doesn't cover (422), not the whole request (403)."
+        ),
+    ] = "false"
 
 
 class SentEvents(NamedTuple):
@@ -74,8 +81,9 @@ async def read(context: ApiContext, call: Call) -> Reading:
 async def store(context: ApiContext, call: Call) -> Answer:
     """Store the events that `read` has found in a request."""
     if not call.document.events and not call.document.refused:
-        window_ns = await context.client._dedup_window_ns(limits.CALL_SECONDS)
-        return Answer(200, Stored(0, 0, dedup_window_seconds=window_ns // SECOND_NS))
+        topology = await context.client._topology(limits.CALL_SECONDS)
+        window_s = topology.dedup_window_ns // SECOND_NS
+        return Answer(200, Stored(0, 0, dedup_window_seconds=window_s, cluster=topology.cluster))
     stored, duplicates, refused = await store_events(context, call, call.document)
     if call.repeat_key:  # the answer is that to the first attempt, which may have stored them
         stored, duplicates = stored + duplicates, 0
@@ -136,6 +144,12 @@ async def _read(context: ApiContext, call: Call, content_type: str, key: str) ->
             counting |= metrics
         await reader.add(given, refused)
         await turns.step()
+    if (
+        isinstance(call.params, StoreParams)
+        and call.params.partial == "true"
+        and call.grants is not EVERYTHING
+    ):
+        reader.refuse_uncovered()
     return reader.reading(counting)
 
 
@@ -187,6 +201,30 @@ class Reader:
                     self.counted = code
         self._before += last + 1
         check_count(self._before)
+
+    def refuse_uncovered(self) -> None:
+        """Refuse the events that the caller's key doesn't cover, so that the others can be stored."""
+        grants = self._call.grants
+        refusals = ingest_refusals(grants._replace(accounts=None), [(0, code) for code in self.schemas])
+        uncovered = {code: why for code, why in zip(self.schemas, refusals, strict=True) if why}
+        self.schemas = {code: schema for code, schema in self.schemas.items() if code not in uncovered}
+        # The caller isn't told whether a metric exists that its key doesn't cover.
+        self.refused = [
+            refused_event(one.index, "not_allowed", uncovered[one.metric], one.metric, one.account, one.id)
+            if one.metric in uncovered
+            else one
+            for one in self.refused
+        ]
+        events, places, self.events, self.places = self.events, self.places, [], []
+        refusals = ingest_refusals(grants, [(event.account_id, event.metric_code) for event in events])
+        for event, place, why in zip(events, places, refusals, strict=True):
+            if why:
+                self.refused.append(
+                    refused_event(place, "not_allowed", why, event.metric_code, event.account_id, event.id)
+                )
+            else:
+                self.events.append(event)
+                self.places.append(place)
 
     def reading(self, counting: Iterable[str]) -> Reading:
         """Return the events for `store`; `counting` has further metrics that the caller's key must cover."""

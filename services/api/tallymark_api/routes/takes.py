@@ -94,6 +94,26 @@ class Settlement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     properties: Annotated[
         dict[str, str], Meta(description="The properties of the events that record the usage.")
     ] = {}
+    time: Annotated[str | None, Meta(description="When the usage happened: RFC 3339. Default: now.")] = None
+
+
+class Refund(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """A take that its own client takes back."""
+
+    account: Account
+    metric: str
+    secret: Annotated[
+        str,
+        Meta(
+            description="The take's id is `tallymark.take.` and the first 32 hexadecimal digits of this text's SHA-256."
+        ),
+    ]
+
+
+class RefundAnswer(msgspec.Struct, frozen=True):
+    """The take doesn't count."""
+
+    found: Annotated[bool, Meta(description="Whether such a take was stored.")]
 
 
 async def take(context: ApiContext, call: Call) -> Answer:
@@ -181,9 +201,23 @@ async def settle(context: ApiContext, call: Call) -> Answer:
         return Answer(204)
     used = {metric: (await stored_value(context, metric, value))[0] for metric, value in wanted.used.items()}
     await context.client.settle(
-        account, wanted.feature, wanted.id, used, properties=wanted.properties, timeout=limits.CALL_SECONDS
+        account,
+        wanted.feature,
+        wanted.id,
+        used,
+        properties=wanted.properties,
+        timestamp=None if wanted.time is None else to_ns(wanted.time),
+        timeout=limits.CALL_SECONDS,
     )
     return Answer(204)
+
+
+async def refund(context: ApiContext, call: Call) -> Answer:
+    """Void the take that a secret stands for."""
+    wanted: Refund = call.document
+    account = values.account(wanted.account)
+    found = await context.client._refund(account, wanted.metric, wanted.secret, timeout=limits.CALL_SECONDS)
+    return Answer(200, RefundAnswer(found))
 
 
 async def stored_value(context: ApiContext, metric: str, given: Any) -> tuple[int, int | None]:
@@ -217,6 +251,18 @@ ROUTES = [
         finishes=True,
         repeats=Repeats.BY_IDS,
         description="Concurrent requests never take more than the account has left.",
+    ),
+    Route(
+        "POST",
+        "/v1/take/refund",
+        "Refund a take",
+        refund,
+        {200: RefundAnswer},
+        Permit((Right.INGEST,), account_of, lambda call: [call.document.metric]),
+        body=Refund,
+        finishes=True,
+        repeats=Repeats.BY_IDS,
+        description="Voids one event, whose id its client has made of a secret. A retry changes nothing more.",
     ),
     Route(
         "POST",

@@ -85,6 +85,8 @@ class Executor:
         check_rights(grants, route.permit)
         params, filters = checked.params(request.query())
         context = await self._connected()
+        if cluster := headers.get("Tallymark-Cluster"):
+            await _check_cluster(context, cluster)
         key = "" if checked.repeats is Repeats.HARMLESS else headers.get("Idempotency-Key", "")
         if len(key) > limits.KEY_BYTES_MAX:
             text = f"the Idempotency-Key has over {limits.KEY_BYTES_MAX} characters"
@@ -252,6 +254,13 @@ class Executor:
             raise problem(413, "too_large", f"the body has over {bytes_max} bytes: send less at once")
         if self._counters.pending_bytes + announced > limits.PENDING_BYTES_MAX:
             raise problem(429, "overloaded", "too many request bytes are in flight")
+
+
+async def _check_cluster(context: ApiContext, meant: str) -> None:
+    """Refuse a request for another cluster: its client's address may have led to that one before."""
+    own = (await context.client._topology(limits.CALL_SECONDS)).cluster
+    if own and meant != own:
+        raise problem(409, "other_cluster", f"the request is for the cluster {meant:.64}, and this is {own}")
 
 
 def _identity(request: Request, call: Call) -> bytes:

@@ -54,6 +54,7 @@ class NewCluster:
         cluster: the cluster's constants; the id is replaced.
         node_id: the id of the only node.
         rng: for ids.
+        is_separate: whether clients take the new cluster for another one, and keep the old cluster's events from it.
 
     Attributes:
         cluster: the new cluster's constants.
@@ -61,10 +62,13 @@ class NewCluster:
         seen: the highest epoch in a log, or uid of a metric or a feature.
     """
 
-    def __init__(self, cluster: Cluster, node_id: str, rng: random.Random) -> None:
+    def __init__(
+        self, cluster: Cluster, node_id: str, rng: random.Random, *, is_separate: bool = False
+    ) -> None:
         self._node_id = node_id
         self._rng = rng
-        self.cluster = msgspec.structs.replace(cluster, cluster_id=self._new_id())
+        origin_id = "" if is_separate else cluster.lasting_id
+        self.cluster = msgspec.structs.replace(cluster, cluster_id=self._new_id(), origin_id=origin_id)
         self.copy_ids = {number: self._new_id() for number in range(cluster.partition_count)}
         self.seen = 0
 

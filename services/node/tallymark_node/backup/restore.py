@@ -59,6 +59,7 @@ class Restorer:
         segment_bytes: of the log.
         secrets: one is that of the cluster that was backed up, with which the backup's secrets are encrypted.
         drops_secrets: whether to leave out webhooks, senders and the secrets of customer tokens.
+        is_separate: as in `NewCluster`.
         erased: accounts that are erased at the first start, beside those that the backup knows as erased.
         progress: told what is done now.
 
@@ -79,6 +80,7 @@ class Restorer:
         segment_bytes: int,
         secrets: Sequence[str] = (),
         drops_secrets: bool = False,
+        is_separate: bool = False,
         erased: Collection[int] = (),
         progress: Callable[[str], None] = lambda _: None,
     ) -> None:
@@ -90,7 +92,7 @@ class Restorer:
         self._secrets = secrets
         self._drops_secrets = drops_secrets
         self._progress = progress
-        self._new = NewCluster(backup.cluster, node_id, rng)
+        self._new = NewCluster(backup.cluster, node_id, rng, is_separate=is_separate)
         self.digests: dict[int, str] = {}
         self.key_names: list[str] = []
         self.erased = set(erased)

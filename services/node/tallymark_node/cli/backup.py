@@ -234,6 +234,12 @@ async def _embedded(options: Options) -> Coordinator:
     help="Skip webhooks, senders and customer token secrets, for example if the old cluster's secret is lost.",
 )
 @click.option(
+    "--separate",
+    "is_separate",
+    is_flag=True,
+    help="Make a separate cluster, such as a copy for staging: outboxes don't send it the original's events.",
+)
+@click.option(
     "--erasure-list",
     metavar="PLACE",
     help="Folder or URL of the list of erased accounts, which are erased again. [default: the setting `erasure_list`]",
@@ -248,6 +254,7 @@ def restore(
     coordinator: str | None,
     coordinator_prefix: str | None,
     drops_secrets: bool,
+    is_separate: bool,
     erasure_list: str | None,
     only_list: bool,
     server: str | None,
@@ -318,6 +325,7 @@ def restore(
             segment_bytes=settings.wal_segment_bytes,
             secrets=cluster_secrets(settings),
             drops_secrets=drops_secrets,
+            is_separate=is_separate,
             erased=_erased_accounts(settings.erasure_list),
             progress=progress,
         )

@@ -32,6 +32,7 @@ from tallymark_node.cli.loads import loads
 from tallymark_node.cli.metrics import metrics
 from tallymark_node.cli.move import move
 from tallymark_node.cli.operations import operations
+from tallymark_node.cli.outbox import outbox
 from tallymark_node.cli.plans import plans
 from tallymark_node.cli.recount import recount
 from tallymark_node.cli.send import level, send
@@ -74,7 +75,7 @@ _PLACED: Final[dict[click.Group, dict[str, click.Command]]] = {
         "settle": statement.commands["settle"],
         "statement": statement.commands["create"],
     },
-    corrections: {"void": void, "amend": amend, "voided": voided, "loads": loads},
+    corrections: {"void": void, "amend": amend, "voided": voided, "loads": loads, "outbox": outbox},
     subscriptions: {"stripe-stand-in": stripe_stand_in},
     _CHECK: {
         "data": verify,
@@ -100,6 +101,7 @@ SHORT: Final[dict[click.Command, str]] = {
     caps: "features caps",
     subscribe: "subscriptions create",
     loads: "corrections loads",
+    outbox: "corrections outbox",
     operations: "cluster operations",
 }
 

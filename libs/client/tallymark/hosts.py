@@ -1,0 +1,206 @@
+"""How the programs that host a client fork, exit and run threads: uWSGI, gevent, Celery and `multiprocessing`.
+
+The SDK imports none of them. A host that runs the process has imported its own modules already.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import os
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, Final, Protocol, TypeVar
+
+T = TypeVar("T")
+
+
+# ---------------------------------------------------------------- threads
+
+
+def _is_gevent() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+def new_lock() -> threading.Lock:
+    """Return a lock of the system, which blocks the whole thread also under gevent."""
+    make = (
+        sys.modules["gevent.monkey"].get_original("_thread", "allocate_lock")
+        if _is_gevent()
+        else threading.Lock
+    )
+    lock: threading.Lock = make()
+    return lock
+
+
+def start_thread(run: Callable[[], None]) -> None:
+    """Start a daemon thread of the system.
+
+    Under gevent a `Thread` is a greenlet. An event loop in it would count as running for all requests of the worker, which
+    Django's ORM refuses, and would go on in the child of a fork.
+    """
+    if _is_gevent():
+        sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")(run, ())
+    else:
+        threading.Thread(target=run, name="tallymark-client", daemon=True).start()
+
+
+class Latch(Protocol):
+    """Lets one thread or greenlet wait until another thread calls `release`."""
+
+    def acquire(self) -> object:
+        """Wait."""
+
+    def release(self) -> None:
+        """End the wait."""
+
+
+class _GreenletLatch:
+    def __init__(self) -> None:
+        gevent = sys.modules["gevent"]
+        self._released = sys.modules["gevent.event"].Event()
+        self._watcher = gevent.get_hub().loop.async_()  # the one object of gevent that another thread may use
+        self._watcher.start(self._arrive)
+
+    def _arrive(self) -> None:
+        self._watcher.close()
+        self._released.set()
+
+    def acquire(self) -> object:
+        return self._released.wait()
+
+    def release(self) -> None:
+        self._watcher.send()
+
+
+def new_latch() -> Latch:
+    """Return a latch for the calling thread. Under gevent, other greenlets run during the wait."""
+    if _is_gevent():
+        return _GreenletLatch()
+    lock = threading.Lock()
+    lock.acquire()
+    return lock
+
+
+class _Resolver(ThreadPoolExecutor):
+    """Looks host names up for a loop. Python starts no work in executors while exit handlers run."""
+
+    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        try:
+            return super().submit(fn, *args, **kwargs)
+        except RuntimeError:
+            found = Future[T]()
+            found.set_result(fn(*args, **kwargs))
+            return found
+
+
+def new_loop() -> asyncio.AbstractEventLoop:
+    """Return an event loop that can connect while the process exits."""
+    loop = asyncio.new_event_loop()
+    loop.set_default_executor(_Resolver(thread_name_prefix="tallymark-resolver"))
+    return loop
+
+
+# ---------------------------------------------------------------- forks
+
+
+class _Process:
+    """What this module knows of the running process."""
+
+    def __init__(self) -> None:
+        self.pid = os.getpid()
+        self.in_child: list[Callable[[], None]] = []
+        self.in_uwsgi_worker: dict[Callable[[], None], None] = {}
+        self.at_exit: dict[object, Callable[[], None]] = {}
+        self.hooked_pid = 0  # of the process whose hosts have `_finish`
+        self.noticing = new_lock()
+
+
+_process: Final = _Process()
+
+
+def after_fork(reset: Callable[[], None]) -> None:
+    """Have a function called in the child of each fork. After a fork in C, `notice_fork` calls it."""
+    _process.in_child.append(reset)
+
+
+def notice_fork() -> None:
+    """Call the functions of `after_fork` if the process is a child that Python wasn't told about, as under uWSGI."""
+    if _process.pid != os.getpid():
+        with _process.noticing:
+            if _process.pid != os.getpid():
+                _enter_child()
+
+
+def _enter_child() -> None:
+    _process.at_exit = {}
+    for reset in _process.in_child:
+        reset()
+    _process.pid = os.getpid()
+
+
+def may_fork_in_c() -> bool:
+    """Return whether this is the uWSGI process that forks the workers.
+
+    It forks without the interpreter's lock. If another thread holds that lock then, the worker hangs for ever.
+    """
+    uwsgi = sys.modules.get("uwsgi")
+    if uwsgi is None or uwsgi.worker_id() or uwsgi.mule_id():
+        return False
+    return not getattr(uwsgi, "i_am_the_spooler", bool)()
+
+
+def in_uwsgi_workers(start: Callable[[], None]) -> None:
+    """Have a function called when a worker of this uWSGI process starts."""
+    uwsgi: Any = sys.modules["uwsgi"]
+    if not _process.in_uwsgi_worker:
+        earlier = getattr(uwsgi, "post_fork_hook", None)
+
+        def hook() -> None:
+            notice_fork()
+            if earlier is not None:
+                earlier()
+            for one in _process.in_uwsgi_worker:
+                one()
+
+        uwsgi.post_fork_hook = hook
+    _process.in_uwsgi_worker[start] = None
+
+
+# ---------------------------------------------------------------- exits
+
+
+def at_exit(owner: object, finish: Callable[[], None] | None) -> None:
+    """Have a function called when the process ends; None takes the owner's function back."""
+    if finish is None:
+        _process.at_exit.pop(owner, None)
+        return
+    _process.at_exit[owner] = finish
+    if _process.hooked_pid == os.getpid():
+        return
+    _process.hooked_pid = os.getpid()
+    # These hosts end their workers by `os._exit`, which calls no `atexit` handlers.
+    if (signals := sys.modules.get("celery.signals")) is not None:
+        signals.worker_process_shutdown.connect(_finish)
+    if (util := sys.modules.get("multiprocessing.util")) is not None:
+        _hook_multiprocessing(_process)
+        util.register_after_fork(_process, _hook_multiprocessing)  # a starting worker drops its finalizers
+
+
+def _hook_multiprocessing(_: _Process) -> None:
+    if sys.modules["multiprocessing.process"].parent_process() is not None:
+        sys.modules["multiprocessing.util"].Finalize(None, _finish, exitpriority=-100)
+
+
+@atexit.register
+def _finish(**_: object) -> None:
+    notice_fork()
+    for finish in list(_process.at_exit.values()):
+        finish()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_enter_child)

@@ -1,0 +1,370 @@
+"""The client calls that make, settle and release reservations, and the calls that the queue's errands stand for.
+
+A settlement or a release goes into the client's queue before anything is awaited, so a cancellation can't lose it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime as dt
+import logging
+from collections.abc import Coroutine, Mapping
+from functools import partial
+from typing import Any, Final
+
+from tallymark.answers.entitlements import Taken, granted
+from tallymark.answers.failures import IngestError
+from tallymark.cluster.features import AsyncFeatures
+from tallymark.connections.account_numbers import Account
+from tallymark.events.sender import Flight
+from tallymark.limits.reservations import SECONDS as RESERVED_SECONDS
+from tallymark.limits.reservations import (
+    Aggregations,
+    AsyncReservation,
+    Usage,
+    amounts_of,
+    check_settled,
+    digest_of,
+    held_or_refused,
+    name_of,
+    usage_events,
+    usage_of,
+)
+from tallymark.limits.take_calls import AsyncTakeCalls
+from tallymark.tracking.entries import (
+    Errand,
+    Refund,
+    Release,
+    Settlement,
+    ShareNote,
+    Used,
+    Withdrawal,
+    plain_account,
+    plain_text,
+)
+from tallymark.tracking.refusals import is_refusal
+from tallymark.tracking.tracker import Tracker
+from tallymark_protocol.definitions.features import end_event, reserve_event, settlement_event
+from tallymark_protocol.errors import InvalidRequestError, TallymarkError
+from tallymark_protocol.messages import TakeWithdraw, Withdrawn
+from tallymark_protocol.model import EventId
+from tallymark_protocol.periods.instants import SECOND_NS, to_ns
+
+_log = logging.getLogger("tallymark")
+
+_BRIEF_S: Final = 2.0  # for which a block's exit waits if its settlement doesn't depend on the wait
+_LATE_NS: Final = (
+    SECOND_NS  # after which a settlement brings its own time: an outage may span the end of a month
+)
+
+
+class AsyncReservationCalls(AsyncTakeCalls):
+    """The calls of `AsyncClient` that reserve."""
+
+    features: AsyncFeatures
+    _aggregations: Aggregations
+    _is_node: (
+        bool  # a node queues nothing: its calls are held to their callers' rights, and its callers retry
+    )
+    _blocks: dict[AsyncReservation, None]  # the reservations whose blocks are running
+
+    def reserve(
+        self,
+        account: Account,
+        feature: str,
+        amount: int,
+        *,
+        id: EventId | None = None,  # noqa: A002 - as in `Event`
+        seconds: float = RESERVED_SECONDS,
+        properties: Mapping[str, str] | None = None,
+        timeout: float | None = None,
+    ) -> AsyncReservation:
+        """Return a context manager that reserves an amount of a feature on entry, and settles the actual usage on exit.
+
+        Report the usage inside the block with `AsyncReservation.use`. The errors below are raised on entering the block.
+        Its exit raises as `settle`. With an outbox, the exit waits only two seconds for the server, and raises nothing in an outage.
+
+        Args:
+            account: the account's name or number.
+            feature: the feature's code.
+            amount: the most that the block expects to use, as a stored integer.
+            id: the reservation's id; None generates an id.
+            seconds: how long until the reservation expires.
+            properties: those of the usage, such as its member. Caps count the reservation by them.
+            timeout: in seconds, for each request, including retries.
+
+        Raises:
+            LimitReachedError: the account has less than `amount` left, after other reservations, or a cap refuses it.
+            NotFoundError: no feature has this code.
+            AlreadyExistsError: a reservation with this id has ended, or has different terms.
+        """
+        name = f"{self._rng.getrandbits(128):032x}" if id is None else id
+
+        async def hold() -> Taken:
+            sent: list[Flight] = []
+            try:
+                return await self._hold(account, feature, amount, name, seconds, properties, timeout, sent)
+            except BaseException as error:
+                # After an error, a caller with its own id may ask again.
+                is_given_up = isinstance(error, asyncio.CancelledError) or (
+                    id is None and isinstance(error, IngestError)
+                )
+                if is_given_up and any(flight.chunk.sent for flight in sent):
+                    with contextlib.suppress(TallymarkError):  # the client is closed
+                        self._queue(
+                            self._release_of(account, feature, name, is_unanswered=True), None
+                        ).close()
+                raise
+
+        def settle(used: Usage, is_interrupted: bool) -> Coroutine[Any, Any, None]:
+            settlement = self._settlement_of(account, feature, name, used, None)
+            return self._queue(settlement, timeout, is_block=True, is_interrupted=is_interrupted)
+
+        return AsyncReservation(name, hold, settle, self._blocks, properties)
+
+    async def hold(
+        self,
+        account: Account,
+        feature: str,
+        amount: int,
+        *,
+        id: EventId,  # noqa: A002 - as in `Event`
+        seconds: float = RESERVED_SECONDS,
+        properties: Mapping[str, str] | None = None,
+        timeout: float | None = None,
+    ) -> Taken:
+        """Reserve an amount without a context manager. Later, call `settle` or `release` with the same id, from any process.
+
+        Returns a `Taken` whose `resets_at` is the reservation's expiry time. Arguments and errors are as for `reserve`.
+        """
+        return await self._hold(account, feature, amount, id, seconds, properties, timeout, None)
+
+    async def _hold(
+        self,
+        account: Account,
+        feature: str,
+        amount: int,
+        reservation: EventId,
+        seconds: float,
+        properties: Mapping[str, str] | None,
+        timeout: float | None,
+        sent: list[Flight] | None,
+    ) -> Taken:
+        event = reserve_event(
+            account, feature, amount, seconds, id=f"{name_of(reservation)}/held", properties=properties or {}
+        )
+        (answer,) = await self._take([event], timeout, sent)
+        return held_or_refused(answer, feature)
+
+    async def settle(
+        self,
+        account: Account,
+        feature: str,
+        id: EventId,  # noqa: A002 - of the reservation
+        used: Mapping[str, int],
+        *,
+        properties: Mapping[str, str] | None = None,
+        timestamp: dt.datetime | int | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Atomically store a reservation's actual usage and end the reservation. The call is idempotent.
+
+        The usage counts even if it exceeds the reserved amount, or if the reservation expired or never existed. It goes into the
+        client's queue first, so it is also stored if the call is cancelled.
+
+        Args:
+            account: the account's name or number.
+            feature: the feature's code.
+            id: the reservation's id.
+            used: by metric code, the stored integer value for a SUM metric, or the number of events for a COUNT metric.
+            properties: the properties of the usage events, such as the model that determines the rate.
+            timestamp: when the usage happened, as in `Event`; None means now.
+            timeout: in seconds, including retries.
+
+        Raises:
+            NotFoundError: there is no such feature or metric.
+            InvalidRequestError: a value is invalid for its metric.
+            AlreadyExistsError: the reservation was already settled with different usage. This usage isn't stored.
+            UnavailableError, OutcomeUnknownError: the settlement isn't stored yet. The client keeps trying, and calling again is safe.
+        """
+        self._ready()
+        await self._queue(
+            self._settlement_of(account, feature, id, usage_of(used, properties), timestamp), timeout
+        )
+
+    async def release(
+        self,
+        account: Account,
+        feature: str,
+        id: EventId,  # noqa: A002 - of the reservation
+        *,
+        timeout: float | None = None,
+    ) -> None:
+        """End a reservation without storing any usage. Does nothing if the reservation already ended.
+
+        Raises:
+            NotFoundError: no feature has this code.
+            UnavailableError, OutcomeUnknownError: as for `settle`.
+        """
+        self._ready()
+        await self._queue(self._release_of(account, feature, id), timeout)
+
+    # ------------------------------------------------------------ on any thread
+
+    def _settlement_of(
+        self,
+        account: Account,
+        feature: str,
+        reservation: EventId,
+        used: Usage,
+        timestamp: dt.datetime | int | None,
+    ) -> Settlement:
+        amounts = [
+            Used(_code(metric), value, {plain_text(key): plain_text(text) for key, text in properties})
+            for metric, properties, value in amounts_of(used)
+        ]
+        now_ns, time_ns = self._track_options.wall_ns(), None if timestamp is None else to_ns(timestamp)
+        return Settlement(
+            now_ns, plain_account(account), _code(feature), _code(name_of(reservation)), amounts, time_ns
+        )
+
+    def _release_of(
+        self, account: Account, feature: str, reservation: EventId, *, is_unanswered: bool = False
+    ) -> Release:
+        now_ns = self._track_options.wall_ns()
+        return Release(
+            now_ns, plain_account(account), _code(feature), _code(name_of(reservation)), is_unanswered
+        )
+
+    def _queue(
+        self, errand: Errand, timeout: float | None, *, is_block: bool = False, is_interrupted: bool = False
+    ) -> Coroutine[Any, Any, None]:
+        """Queue an errand now, and return the caller's own attempt at it. The errand doesn't depend on that attempt."""
+        if self._is_node:
+            return self._run_errand(errand, timeout)
+        tracker = self._start_tracker()
+        try:
+            payload = tracker.add(errand)
+        except TallymarkError:
+            return self._attempt_unqueued(errand, timeout, tracker)
+        is_safe = is_interrupted or (is_block and self._track_options.outbox is not None)
+        if is_safe and timeout is None:
+            timeout = min(self._timeout, _BRIEF_S)
+        return self._attempt(errand, timeout, tracker, payload, is_safe=is_safe, is_quiet=is_interrupted)
+
+    def _attempt_unqueued(
+        self, errand: Errand, timeout: float | None, tracker: Tracker
+    ) -> Coroutine[Any, Any, None]:
+        """Start an attempt that goes on if its caller is cancelled, and return the wait for it."""
+        attempt = asyncio.run_coroutine_threadsafe(self._run_unqueued(errand, timeout), tracker.loop)
+
+        async def wait() -> None:
+            await asyncio.shield(asyncio.wrap_future(attempt))
+
+        return wait()
+
+    # ------------------------------------------------------------ on the loop
+
+    async def _run_unqueued(self, errand: Errand, timeout: float | None) -> None:
+        try:
+            await self._run_errand(errand, timeout)
+        except TallymarkError as error:
+            _log.error("the client's queue has no room for %s, which isn't stored: %s", errand, error)
+            raise
+
+    async def _attempt(
+        self,
+        errand: Errand,
+        timeout: float | None,
+        tracker: Tracker,
+        payload: bytes,
+        *,
+        is_safe: bool,
+        is_quiet: bool,
+    ) -> None:
+        """Carry out a queued errand, and tell the sender whether it has to.
+
+        Args:
+            errand: that is queued.
+            timeout: of the attempt.
+            tracker: has the errand.
+            payload: of the errand.
+            is_safe: whether an outage raises nothing.
+            is_quiet: whether a refusal raises nothing either. The sender reports it then.
+        """
+        outcome = self._ready().create_future()
+        tracker.claims[payload] = partial(asyncio.shield, outcome)
+        is_done = False
+        try:
+            await self._run_errand(errand, timeout)
+            is_done = True
+        except TallymarkError as error:
+            is_done = is_refusal(error) and not is_quiet
+            if is_done:
+                tracker.keep(errand, error)
+            elif isinstance(error, IngestError):
+                error.receipt.leave_open()
+            if is_done or not is_safe:
+                raise
+        finally:
+            outcome.set_result(is_done)
+            if not is_done:
+                tracker.hurry()
+
+    async def _run_errand(self, errand: Errand, timeout: float | None) -> None:
+        account = errand.account
+        match errand:
+            case Settlement():
+                await self._store_settlement(errand, timeout)
+            case Release():
+                await self._store_release(errand, timeout)
+            case ShareNote():
+                for feature in await self.features.list(timeout=timeout):
+                    if any(draw.metric == errand.metric for draw in feature.draws):
+                        await self._store_release(Release(0, account, feature.code, errand.name), timeout)
+            case Refund():
+                await self._refund(account, errand.metric, errand.secret, timeout=timeout)
+            case Withdrawal():
+                await self._call(TakeWithdraw(errand.chunk), Withdrawn, timeout)
+
+    async def _store_settlement(self, settlement: Settlement, timeout: float | None) -> None:
+        account, feature, name, time_ns = (
+            settlement.account,
+            settlement.feature,
+            settlement.name,
+            settlement.time_ns,
+        )
+        used: Usage = {
+            (one.metric, tuple(sorted(one.properties.items()))): one.value for one in settlement.used
+        }
+        aggregations = (
+            await self._aggregations.of([one.metric for one in settlement.used], timeout) if used else {}
+        )
+        if (
+            time_ns is None
+            and not self._is_node
+            and self._track_options.wall_ns() - settlement.tracked_ns > _LATE_NS
+        ):
+            time_ns = settlement.tracked_ns
+        events = usage_events(account, used, aggregations, f"{feature}/{name}/settled", time_ns)
+        first = settlement_event(account, feature, digest_of(used), id=f"{name}/settled")
+        end = end_event(account, feature, f"{name}/held", id=self._rng.getrandbits(128))
+        # One record has all of it, so the usage is stored and the reservation ends, or neither.
+        check_settled(await self._store_together([first, *events, end], timeout), feature)
+
+    async def _store_release(self, release: Release, timeout: float | None) -> None:
+        account, feature, held = release.account, release.feature, f"{release.name}/held"
+        if (
+            release.is_unanswered
+        ):  # this event takes the reservation's id, so a late request for it is a conflict
+            await self._store_by_ids([end_event(account, feature, held, id=held)], timeout)
+        event = end_event(account, feature, held, id=self._rng.getrandbits(128))
+        granted(await self._store_by_ids([event], timeout), feature)
+
+
+def _code(text: str) -> str:
+    """Return a code or an id as a payload has it. Raises InvalidRequestError."""
+    with contextlib.suppress(TypeError, UnicodeError):
+        return plain_text(text)
+    raise InvalidRequestError(f"a code or an id must be a valid string, not {text!r:.80}")

@@ -1,0 +1,243 @@
+"""The client call `take`: answered from a share, by the server, or by the caller's `otherwise`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime as dt
+from collections.abc import Mapping
+from functools import partial
+from os import getpid
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from tallymark.answers.entitlements import Taken, checked
+from tallymark.answers.failures import IngestError
+from tallymark.connections.account_numbers import Account
+from tallymark.events.sender import Flight, hold_chunks
+from tallymark.limits.local_takes import LocalTakes
+from tallymark.limits.reservations import name_of
+from tallymark.limits.unanswered_takes import UnansweredTakes, is_stored
+from tallymark.tracking.calls import AsyncTrackCalls
+from tallymark.tracking.entries import Refund, Withdrawal, plain_account, plain_text
+from tallymark.tracking.queues import held_briefly
+from tallymark_protocol.errors import InvalidRequestError, OutcomeUnknownError, Reason, TallymarkError
+from tallymark_protocol.messages import Share, ShareGet, TakeRefund, TakeRefunded
+from tallymark_protocol.model import DeliveryMode, Event, EventId
+from tallymark_protocol.rules.refunds import TAKE_ID_PREFIX
+
+UNCHECKED: Final = "tallymark.unchecked"  # a property of events that `otherwise` has allowed
+
+
+class TakeRequest(NamedTuple):
+    """The arguments of a take."""
+
+    account: Account
+    metric_code: str
+    value: int
+    id: EventId | None
+    timestamp: dt.datetime | int | None
+    properties: Mapping[str, str] | None
+    own_id: str | None = None  # in place of `id`, one that the client has made and nobody retries
+
+
+class AsyncTakeCalls(AsyncTrackCalls):
+    """The calls of `AsyncClient` that take."""
+
+    _unanswered: UnansweredTakes
+    _local_takes: LocalTakes | None  # None before the first local take, and while there is no tracker
+    _unchecked_takes: int
+
+    @property
+    def unchecked_takes(self) -> int:
+        """How many takes this client has allowed by `otherwise=True`, without the server's answer."""
+        return self._unchecked_takes
+
+    async def take(
+        self,
+        account: Account,
+        metric_code: str,
+        value: int = 1,
+        *,
+        id: EventId | None = None,  # noqa: A002 - as in `Event`
+        timestamp: dt.datetime | int | None = None,
+        properties: Mapping[str, str] | None = None,
+        timeout: float | None = None,
+        otherwise: bool | None = None,
+        local: bool = False,
+    ) -> Taken:
+        """Store an event only if the account has enough left of the feature that the metric draws on.
+
+        Returns a `Taken`, which is truthy if the event is stored. A refusal is a result, not an exception. The check is atomic,
+        so concurrent takes never exceed the limit. A soft limit also allows overage, which the result reports as `over`.
+        The event also needs room in each of the account's caps.
+
+        Args:
+            account: the account's name or number.
+            metric_code: a COUNT or SUM metric that draws on a feature.
+            value: the event's value, as a non-negative stored integer.
+            id: the event's id. A retry with the id of a stored event is allowed, and takes nothing more.
+            timestamp: as in `Event`. If a queue may redeliver the job, pass the job's own time.
+            properties: the event's properties.
+            timeout: in seconds, including retries.
+            otherwise: the result to return if the server doesn't respond in time; None raises an error instead. True fails
+                open: the event goes into the client's queue, and counts regardless of what is left. False fails closed: if
+                the server did store the event, the client withdraws it as soon as the server responds.
+            local: answer from a share of what the account has left, without a round trip, and `track` the event. The client
+                reserves and renews shares in the background. The server still decides near the limit, under caps, for an
+                account with few takes, and with an `id` or a `timestamp`. A local answer's `left` is an estimate.
+
+        Raises:
+            UnavailableError, OutcomeUnknownError: as for `ingest`. The call is safe to retry if it has an `id`.
+            OutboxFullError: with `otherwise=True`, the server doesn't respond and the queue is full. The event doesn't count.
+            NotFoundError: no metric has this code.
+            InvalidRequestError: the event was rejected for a reason other than the limit.
+        """
+        if local:
+            takes = self._local_takes
+            if takes is None or takes.tracker.pid != getpid() or takes.tracker.loop.is_closed():
+                takes = self._start_local_takes()
+            if (
+                id is None
+                and timestamp is None
+                and (taken := takes.take(account, metric_code, value, properties))
+            ):
+                return taken
+        ask = self._take_beside_shares if local else self._take_one
+        return await ask(
+            TakeRequest(account, metric_code, value, id, timestamp, properties), otherwise, timeout
+        )
+
+    def _start_local_takes(self) -> LocalTakes:
+        """Return the client's local takes, on its loop."""
+        tracker = self._start_tracker()
+        if self._local_takes is None:
+            self._ready()
+            self._local_takes = LocalTakes(self, self._share, tracker, self._track_options.monotonic_ns)
+        return self._local_takes
+
+    async def _take_beside_shares(
+        self, request: TakeRequest, otherwise: bool | None, timeout: float | None
+    ) -> Taken:
+        """Have the server decide a local take. If this client's own shares may be in the way, release them and ask again."""
+        takes, deadline, account = self._start_local_takes(), self._deadline(timeout), request.account
+        had_shares = takes.has_shares(account)
+        taken = await self._take_one(request, otherwise, timeout)
+        if (
+            taken.reason is Reason.LIMIT_REACHED
+            and (had_shares or takes.has_shares(account))
+            and await takes.give_back(account, deadline)
+        ):
+            # The server has refused once, so that refusal holds if the server is silent now.
+            left_s = max(deadline - asyncio.get_running_loop().time(), 0.0)
+            again = await self._take_one(request, None if otherwise is None else False, left_s)
+            return again if again.is_certain else taken
+        return taken
+
+    async def _take_one(self, request: TakeRequest, otherwise: bool | None, timeout: float | None) -> Taken:
+        """Have the server decide a take."""
+        account, metric_code, value, given_id, timestamp, properties, event_id = request
+        if event_id is None and given_id is None and otherwise:
+            event_id = f"{TAKE_ID_PREFIX}{self._rng.getrandbits(128):032x}"
+        event = Event(
+            account,
+            metric_code,
+            value,
+            timestamp,
+            properties=dict(properties or {}),
+            delivery_mode=DeliveryMode.SYNC,
+            id=event_id or given_id,
+        )
+        if type(value) is int and value < 0:
+            raise InvalidRequestError("the value of a take can't be less than 0")
+        sent: list[Flight] = []
+        name = (account, metric_code, event.id)
+        unanswered = self._unanswered
+        try:
+            (answer,) = await self._take([event], timeout, sent)
+        except asyncio.CancelledError:
+            if given_id is not None:
+                unanswered.doubt(name, hold_chunks(sent))
+            elif otherwise is not None:  # nothing is served, and nobody can retry the take
+                with contextlib.suppress(TallymarkError):
+                    self._withdraw(name, sent)
+            raise
+        except IngestError as error:
+            if otherwise is None or not (error.retriable or isinstance(error, OutcomeUnknownError)):
+                if given_id is not None:
+                    unanswered.doubt(name, hold_chunks(sent))
+                raise
+            if otherwise:
+                self._allow_unchecked(event, error, sent, has_own_id=given_id is None)
+            else:
+                self._withdraw(name, sent)
+            return Taken(allowed=otherwise, left=None, resets_at=None, reason=None, is_certain=False)
+        checked(answer, metric_code)  # a faulty event says nothing of earlier ones
+        if answer.allowed:
+            unanswered.settled(name)
+        else:
+            self._withdraw(name, [])
+        return answer
+
+    def _allow_unchecked(
+        self, event: Event, call: IngestError, sent: list[Flight], *, has_own_id: bool
+    ) -> None:
+        """Queue the event of an unanswered take. An event with the caller's id stays as it is, because the caller may send it again."""
+        time_ns = None
+        if has_own_id:
+            event, time_ns = (
+                replace(event, properties={**event.properties, UNCHECKED: "true"}),
+                self._track_options.wall_ns(),
+            )
+        try:
+            tracker = self._start_tracker()
+            with held_briefly(tracker.lock):
+                payload = tracker.append(event, time_ns)
+        except TallymarkError:
+            self._withdraw((event.account_id, event.metric_code, event.id), sent)
+            raise
+        if not has_own_id and any(flight.chunk.sent for flight in sent):
+            tracker.claims[payload] = partial(is_stored, call)
+        self._unchecked_takes += 1
+        self._unanswered.note_allowed(event.metric_code)
+
+    def _withdraw(self, name: tuple[Account, str, EventId | None], sent: list[Flight]) -> None:
+        """Have the unanswered chunks of a take not count."""
+        chunks = self._unanswered.refuse(name, hold_chunks(sent))
+        for chunk in () if self._track_options.outbox is None else chunks:
+            with contextlib.suppress(TallymarkError):  # the client still has the chunk in memory
+                self._start_tracker().add(
+                    Withdrawal(self._track_options.wall_ns(), plain_account(name[0]), bytes(chunk.data))
+                )
+
+    def _queue_refund(self, account: Account, metric_code: str, secret: str) -> None:
+        """Queue the refund of a take, on any thread. Raises as `track`."""
+        refund = Refund(
+            self._track_options.wall_ns(), plain_account(account), plain_text(metric_code), secret
+        )
+        self._start_tracker().add(refund)
+
+    async def _refund(
+        self, account: Account, metric_code: str, secret: str, *, timeout: float | None = None
+    ) -> bool:
+        """Void the take whose id is made of a secret, and return whether there is one."""
+        asked = TakeRefund(await self._number_of(account, timeout), metric_code, secret)
+        found: TakeRefunded = await self._call_new(asked, TakeRefunded, timeout)
+        return found.is_found
+
+    async def _share(
+        self,
+        account: Account,
+        metric_code: str,
+        name: str,
+        wanted: int,
+        *,
+        covered: list[str] | None = None,
+        timeout: float | None = None,
+    ) -> Share:
+        """Reserve a share under the id `name`. The server chooses its size, and `release` gives it back."""
+        number = await self.account_number(account, timeout=timeout, registers=True)
+        asked = ShareGet(number, metric_code, name_of(name), wanted, covered)
+        found: Share = await self._call_new(asked, Share, timeout)
+        return found
