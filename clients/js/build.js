@@ -13,7 +13,7 @@ function converted(text) {
       if (keyword === "export") exported.push(names);
       return `const { ${names} } = require("${path}.cjs");`;
     })
-    .replace(/^export ((?:const|function|class) (\w+))/gm, (_, declaration, name) => {
+    .replace(/^export ((?:const|(?:async )?function|class) (\w+))/gm, (_, declaration, name) => {
       exported.push(name);
       return declaration;
     });

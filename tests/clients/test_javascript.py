@@ -189,7 +189,9 @@ async def test_the_types_take_the_page_and_refuse_mistakes(beside_others):
         cwd=beside_others,
     )
     types = (PACKAGE / "src/index.d.ts").read_text()
-    assert [name for name in methods.split() if not re.search(rf"^  {name}[(<]", types, re.MULTILINE)] == []
+    assert [
+        name for name in methods.split() if not re.search(rf"^  (readonly )?{name}[(<:]", types, re.MULTILINE)
+    ] == []
 
 
 @pytest.fixture

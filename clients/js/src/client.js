@@ -1,15 +1,19 @@
 // The client. index.d.ts describes each method.
 
 import { entriesOf, exact, fromDocument, isObject, newId, sumOf, toDocument } from "./documents.js";
-import { checkNone, IngestError, invalid, LimitReachedError } from "./errors.js";
+import { errandText, eventText } from "./entries.js";
+import { checkNone, IngestError, invalid, LimitReachedError, UnavailableError } from "./errors.js";
 import { LocalTakes } from "./local_takes.js";
 import { MemoryBox } from "./memory_box.js";
 import { Outbox } from "./outbox.js";
 import { Queue } from "./queue.js";
+import { REFUND, REFUNDABLE, REPORT } from "./refunds.js";
 import { pause, Requests } from "./requests.js";
-import { eventText, TAKE_ID_PREFIX, Tracker } from "./tracker.js";
+import { Takes } from "./takes.js";
+import { Tracker } from "./tracker.js";
 
 const POLL_MS = 1_000;
+const BRIEF_MS = 2_000; // for which the end of `reserve` waits if its settlement is in an outbox
 const OUTBOX_BYTES = 2 ** 28;
 
 const listOf = (events) => (typeof events?.[Symbol.iterator] === "function" && typeof events !== "string" ? [...events] : [events]);
@@ -23,7 +27,7 @@ function checkNumbers(options) {
 const guarded = (callback, onFailure) => (argument) => void (async () => callback(argument))().catch(onFailure);
 
 /** Returns the error by which a refused event is reported without `onRefused`. */
-const refusalError = (refusal) => new IngestError(`a tracked event is refused: ${refusal.message}`, { events: [], rejected: [{ index: 0, ...refusal }], code: "events_refused" });
+const refusalError = (refusal) => new IngestError(`a tracked event is refused: ${refusal.message}${refusal.isKept ? "; `tallymark outbox resend` sends it again" : ""}`, { events: [], rejected: [{ index: 0, ...refusal }], code: "events_refused" });
 
 /** Returns the properties of a take, a reservation, a settlement or an amendment, which are texts. */
 const textsOf = (properties) => properties && Object.fromEntries(entriesOf(properties).filter(([, value]) => value !== undefined).map(([name, value]) => [name, ["number", "boolean"].includes(typeof value) ? String(value) : value]));
@@ -68,6 +72,8 @@ export class Client {
   #queue;
   #tracker;
   #localTakes;
+  #takes;
+  #report;
   #timeoutMs;
   #recordTimeoutMs;
   #onError;
@@ -82,9 +88,11 @@ export class Client {
     this.#requests = new Requests(addresses, { key, fetch });
     this.#queue = new Queue(this.#requests, { lingerMs, pendingBytesMax });
     const report = guarded(onError, console.error);
-    const box = outbox === undefined ? new MemoryBox(pendingBytesMax) : new Outbox(outbox, { bytesMax: outboxBytes ?? OUTBOX_BYTES, onError: report });
+    const box = outbox === undefined ? new MemoryBox(pendingBytesMax) : new Outbox(outbox, { bytesMax: outboxBytes ?? OUTBOX_BYTES, addresses: this.#requests.addresses, onError: report });
     this.#tracker = new Tracker(this.#requests, box, { lingerMs, onError: report, onRefused: guarded(onRefused ?? ((refusal) => report(refusalError(refusal))), report) });
     this.#localTakes = new LocalTakes(this.#requests, this.#tracker, report);
+    this.#takes = new Takes(this.#localTakes, this.#tracker, (document, ms) => this.#postWithId("/v1/take", document, ms), report);
+    this.#report = report;
     this.#timeoutMs = timeoutMs;
     this.#recordTimeoutMs = recordTimeoutMs;
     this.#onError = onError;
@@ -148,6 +156,7 @@ export class Client {
     checkNumbers({ timeoutMs });
     this.#isClosed = true;
     const [isStored] = await Promise.all([this.flush({ timeoutMs }), this.#localTakes.close(timeoutMs)]);
+    this.#takes.close();
     this.#tracker.close();
     return isStored;
   }
@@ -178,16 +187,27 @@ export class Client {
 
   // Limits
 
-  async take(account, metric, value = 1, { local = false, timeoutMs = this.#timeoutMs, id, time, properties, ...others } = {}) {
+  async take(account, metric, value = 1, { local = false, timeoutMs = this.#timeoutMs, id, time, properties, otherwise, [REFUNDABLE]: refundable, ...others } = {}) {
     checkNone(others);
     checkNumbers({ timeoutMs });
     if (typeof local !== "boolean") throw invalid("local is true or false");
+    if (otherwise !== undefined && typeof otherwise !== "boolean") throw invalid("otherwise is true or false");
     const texts = textsOf(properties);
     // Only the server knows whether an id is a repeat, and what was left at another time.
-    const taken = local && (id ?? time ?? null) === null && this.#localTakes.take(account, metric, value, texts);
-    if (taken) return taken;
-    const document = { account, metric, value, id: id ?? (local ? TAKE_ID_PREFIX : "") + newId(), time, properties: texts };
-    return this.#localTakes.askBesideShares(account, metric, () => this.#postWithId("/v1/take", document, timeoutMs), timeoutMs);
+    const taken = local && (id ?? time ?? null) === null && this.#localTakes.take(account, metric, value, texts, refundable?.id);
+    return taken || this.#takes.ask({ account, metric, value, id: id ?? undefined, time, properties: texts }, { local, otherwise, refundable, timeoutMs });
+  }
+
+  get uncheckedTakes() {
+    return this.#takes.unchecked;
+  }
+
+  [REFUND](account, metric, { secret }) {
+    this.#tracker.add(errandText("refund", { account, metric, secret }));
+  }
+
+  [REPORT](error) {
+    this.#report(error);
   }
 
   async entitlement(account, feature) {
@@ -210,8 +230,10 @@ export class Client {
   }
 
   async settle(account, feature, id, used, options = {}) {
-    await this.#post("/v1/reservations/settle", { ...options, account, feature, id, used, properties: textsOf(options.properties) });
+    await this.#settle({ ...options, account, feature, id, used, properties: textsOf(options.properties) }, this.#timeoutMs);
   }
+
+  #settle = (document, timeoutMs) => this.#tracker.attempt(errandText("settlement", document), () => this.request("POST", "/v1/reservations/settle", { document, timeoutMs }));
 
   async release(account, feature, id) {
     await this.settle(account, feature, id, {});
@@ -220,7 +242,11 @@ export class Client {
   async reserve(account, feature, amount, work, options = {}) {
     if (typeof work !== "function") throw invalid("reserve takes a function that does the work; hold reserves without one");
     const properties = textsOf(options.properties); // a copy: the settlement must count where the reservation did
-    const held = await this.hold(account, feature, amount, { ...options, properties });
+    const held = await this.hold(account, feature, amount, { ...options, properties }).catch((error) => {
+      // The server may have reserved the amount. A caller with its own id may ask again.
+      if (error instanceof UnavailableError && !error.isUnsent && (options.id ?? null) === null) this.#tracker.leave(errandText("settlement", { account, feature, id: error.id }));
+      throw error;
+    });
     const used = new Map();
     let isOver = false;
     const use = (amounts) => {
@@ -238,7 +264,10 @@ export class Client {
       isOver = true;
       const usage = Object.fromEntries(used);
       // The error has the arguments for another call of `settle`, and the work's own error as its cause.
-      await this.settle(account, feature, held.id, usage, { properties }).catch((error) => Promise.reject(Object.assign(error, { reservation: { id: held.id, used: usage } }, cause && { cause })));
+      const { isDurable } = this.#tracker;
+      await this.#settle({ account, feature, id: held.id, used: usage, properties }, isDurable ? Math.min(BRIEF_MS, this.#timeoutMs) : this.#timeoutMs).catch((error) => {
+        if (!(isDurable && error.isQueued)) throw Object.assign(error, { reservation: { id: held.id, used: usage } }, cause && { cause });
+      });
     }
   }
 

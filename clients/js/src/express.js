@@ -1,53 +1,144 @@
-// Middleware that meters the requests of an Express application. It uses only what Node's own request and response have.
+// Middleware that meters the requests of an Express application. It uses only what Node's own request, response and server have.
 
-import { checkNone, invalid, UnavailableError } from "./errors.js";
+import { checkNone, IngestError, invalid } from "./errors.js";
+import { canRefund, newRefundable, REFUND, REFUNDABLE, REPORT } from "./refunds.js";
 
-/** Responds with a problem document (RFC 9457). */
-function refuse(response, status, detail, retryAfter = null) {
-  response.statusCode = status;
-  response.setHeader("Content-Type", "application/problem+json");
-  if (retryAfter !== null) response.setHeader("Retry-After", String(retryAfter));
-  response.end(JSON.stringify({ status, detail }));
+const SERVER_ERROR = 500; // the lowest status that `refundErrors` refunds
+const BODY_HEADERS = ["content-length", "content-encoding", "transfer-encoding"]; // which a preflight's response loses
+
+/** Returns the response to a refused take: a problem document (RFC 9457). */
+function refusalOf({ isUnanswered, message, retryAfter }) {
+  const [status, detail, seconds] = isUnanswered ? [503, "the limit can't be checked at present", 1] : [429, message, retryAfter];
+  return { status, headers: { "Content-Type": "application/problem+json", ...(seconds !== null && { "Retry-After": String(seconds) }) }, body: JSON.stringify({ status, detail }) };
 }
 
-export function metering(client, { account: accountOf, take, track, timeoutMs = 250, otherwise = true, ...others } = {}) {
+const isPreflight = ({ method, headers }) => method === "OPTIONS" && headers.origin !== undefined && headers["access-control-request-method"] !== undefined;
+
+/** Lets the application answer without a body: anybody can make a request look like a preflight. */
+function preflight({ headers }, response, next) {
+  if ((headers["content-length"] ?? "0") !== "0" || headers["transfer-encoding"] !== undefined) {
+    response.statusCode = 400; // no browser sends a body, and the application would work on it for nothing
+    response.end();
+    return;
+  }
+  const { writeHead, end } = response;
+  response.writeHead = (status, ...more) => {
+    const given = more.find((one) => one && typeof one === "object") ?? {};
+    const flat = Array.isArray(given) ? given.flat() : Object.entries(given).flat();
+    for (let at = 0; at < flat.length; at += 2) response.setHeader(flat[at], flat[at + 1]);
+    for (const name of BODY_HEADERS) response.removeHeader(name);
+    if (status !== 204) response.setHeader("Content-Length", "0");
+    return writeHead.call(response, status);
+  };
+  response.write = (...given) => {
+    if (typeof given.at(-1) === "function") queueMicrotask(given.at(-1));
+    return true;
+  };
+  response.end = (...given) => end.call(response, ...given.filter((one) => typeof one === "function"));
+  next();
+}
+
+/** Calls `conclude` once: with the status before it is sent, or with 200 if the reader hangs up before. */
+function onStatus(response, conclude, onError) {
+  let isOpen = true;
+  const once = (status) => {
+    const wasOpen = isOpen;
+    isOpen = false;
+    if (wasOpen) conclude(status);
+  };
+  const hangUp = () => {
+    try {
+      once(200);
+    } catch (error) {
+      onError(error);
+    }
+  };
+  const { writeHead } = response;
+  response.writeHead = (status, ...more) => {
+    once(status);
+    return writeHead.call(response, status, ...more);
+  };
+  if (response.destroyed) hangUp();
+  else response.once("close", hangUp);
+}
+
+export function metering(client, { account: accountOf, take, track, timeoutMs = 250, otherwise = true, refundErrors = false, websockets = false, ...others } = {}) {
   checkNone(others);
   if (typeof accountOf !== "function") throw invalid("account is a function that returns the account of a request");
   if (take === track) throw invalid("name a metric as take or as track, not as both: a take also stores its event");
-  if (typeof otherwise !== "boolean") throw invalid("otherwise is true or false");
+  for (const [name, value] of Object.entries({ otherwise, refundErrors })) if (typeof value !== "boolean") throw invalid(`${name} is true or false`);
+  if (refundErrors && !canRefund()) throw invalid("refundErrors needs the global crypto of Node 19 or newer");
+  if (websockets !== false && typeof websockets?.emit !== "function") throw invalid("websockets takes your http.Server, because Node passes no handshake to Express");
 
-  /** Returns whether a request may be served; if not, it has its response. */
-  async function admit(account, response) {
-    let taken;
-    try {
-      taken = await client.take(account, take, 1, { local: true, timeoutMs });
-    } catch (error) {
-      if (!(error instanceof UnavailableError)) throw error;
-      if (otherwise) client.track({ account, metric: take, value: 1, id: error.id }); // the take may be stored: with its id, it counts once
-      else refuse(response, 503, "the limit can't be checked at present");
-      return otherwise;
+  /** Takes for a request. Returns its `refusal`, or else the function that learns its status and counts it. */
+  async function admit(account) {
+    const refundable = refundErrors && take !== undefined ? await newRefundable() : undefined;
+    if (take !== undefined) {
+      const taken = await client.take(account, take, 1, { local: true, timeoutMs, otherwise, [REFUNDABLE]: refundable });
+      if (taken.reason === "no_feature") throw invalid(`${take} draws on no feature: pass it as track, not as take`);
+      if (!taken.allowed) return { refusal: refusalOf(taken) };
     }
-    if (taken.reason === "no_feature") throw invalid(`${take} draws on no feature: pass it as track, not as take`);
-    if (!taken.allowed) refuse(response, 429, taken.message, taken.retryAfter);
-    return taken.allowed;
+    const conclude = (status) => {
+      if (status < SERVER_ERROR) {
+        if (track !== undefined) client.track({ account, metric: track, value: 1 });
+        return;
+      }
+      try {
+        if (refundable) client[REFUND](account, take, refundable);
+      } catch (cause) { // the application's own error says more
+        client[REPORT](new IngestError(`a failed request of ${account} isn't refunded: ${cause.message}`, { events: [], code: cause.code, cause }));
+      }
+    };
+    return { conclude };
+  }
+
+  /** Returns a request's account, or null. Frameworks give an anonymous user an empty name. */
+  async function meteredAccount(request) {
+    const account = await accountOf(request) ?? "";
+    return account === "" ? null : account;
+  }
+
+  if (websockets) {
+    const { emit } = websockets;
+    const handshake = async (request, socket, head) => {
+      socket.on("error", () => socket.destroy()); // Node has given the socket up
+      const refuse = ({ status, headers, body }) => socket.end(`HTTP/1.1 ${status} \r\n${Object.entries(headers).map((pair) => `${pair.join(": ")}\r\n`).join("")}Connection: close\r\n\r\n${body}`, () => socket.destroy());
+      try {
+        const account = await meteredAccount(request);
+        const { refusal, conclude } = account === null ? {} : await admit(account);
+        if (refusal) return refuse(refusal);
+        conclude?.(101);
+      } catch (error) {
+        client[REPORT](error);
+        return refuse({ status: SERVER_ERROR, headers: {}, body: "" });
+      }
+      return emit.call(websockets, "upgrade", request, socket, head);
+    };
+    websockets.emit = (name, ...given) => (name === "upgrade" ? Boolean(handshake(...given)) : emit.call(websockets, name, ...given));
   }
 
   return async (request, response, next) => {
+    if (isPreflight(request)) return preflight(request, response, next);
     let account;
     try {
-      account = await accountOf(request) ?? null;
+      account = await meteredAccount(request);
     } catch (error) {
-      next(error);
-      return;
+      return next(error);
     }
+    if (account === null) return next();
     try {
-      if (account !== null && take !== undefined && !await admit(account, response)) return;
-      if (account !== null && track !== undefined) client.track({ account, metric: track, value: 1 });
+      const { refusal, conclude } = await admit(account);
+      if (refusal) {
+        response.statusCode = refusal.status;
+        for (const [name, value] of Object.entries(refusal.headers)) response.setHeader(name, value);
+        return void response.end(refusal.body);
+      }
+      if (refundErrors) onStatus(response, conclude, (error) => client[REPORT](error));
+      else conclude(200);
     } catch (cause) {
       // Express would give the customer the error's `status`, such as the 401 of a missing Tallymark key.
-      next(new Error(`the request can't be metered: ${cause.message}`, { cause }));
-      return;
+      return next(new Error(`the request can't be metered: ${cause.message}`, { cause }));
     }
-    next();
+    return next();
   };
 }

@@ -28,7 +28,7 @@ export interface ClientOptions {
    * outbox, and events that `close` leaves. `events` has those that the client gives up. Default: `console.error`.
    */
   onError?: ((error: IngestError) => void) | undefined;
-  /** A folder on a local disk, in which tracked events wait. Processes that send to the same server with the same rights may share it. Needs Node 20.16, 22.3 or newer. */
+  /** A folder on a local disk, in which tracked events wait. Processes whose keys have the same rights may share it. Needs Node 20.16, 22.3 or newer. */
   outbox?: string | undefined;
   /** The size limit of the events in the outbox, from 64 KiB to 4 GiB. Default: 256 MiB, about 1.5 million events. */
   outboxBytes?: number | undefined;
@@ -64,7 +64,10 @@ export interface Rejection {
 }
 
 /** A tracked event that the server has refused, or with the code "too_old" one whose id the server may have forgotten. */
-export type Refusal = Omit<Rejection, "index">;
+export type Refusal = Omit<Rejection, "index"> & {
+  /** Whether the outbox keeps the event for `tallymark outbox resend`. */
+  isKept: boolean;
+};
 
 export interface Receipt {
   /** Whether every event is durably stored, by this call or an earlier call. A rejection doesn't throw, so check this field. */
@@ -127,12 +130,17 @@ export interface TakeOptions {
    * `left` is an estimate.
    */
   local?: boolean | undefined;
+  /**
+   * The result if the server doesn't answer in time, in place of an error. With true, the event is tracked, and counts whatever is left. With false, the
+   * client takes the event back if the server has stored it; that needs a take without an `id`.
+   */
+  otherwise?: boolean | undefined;
   /** For a request to the server, including retries. Default: the client's. */
   timeoutMs?: number | undefined;
 }
 
 export interface MeteringOptions<Request> {
-  /** Returns the account of a request; null or undefined if the request isn't metered. */
+  /** Returns the account of a request; null, undefined or "" if the request isn't metered. */
   account: (request: Request) => Account | null | undefined | Promise<Account | null | undefined>;
   /** The metric of which each request takes 1, with `local`. It must draw on a feature. */
   take?: string | undefined;
@@ -140,13 +148,18 @@ export interface MeteringOptions<Request> {
   track?: string | undefined;
   /** For a take that the server has to decide. Default: 250 ms. */
   timeoutMs?: number | undefined;
-  /** Whether a request is served and counted, whatever is left, if the server doesn't decide in time (the default). If not, the status is 503, and the take may still count. */
+  /** Whether a request is served and counted, whatever is left, if the server doesn't decide in time (the default). If not, the status is 503, and the take doesn't count. */
   otherwise?: boolean | undefined;
+  /** Whether a request costs nothing if its status is 500 or above. Default: false. */
+  refundErrors?: boolean | undefined;
+  /** The application's `http.Server`. Each handshake of a WebSocket on it is then a request, and `account` gets Node's own request for it. */
+  websockets?: { emit(name: string, ...given: any[]): boolean } | false | undefined;
 }
 
 /**
  * Returns Express middleware that counts each request before the application gets it, and responds with 429 and `Retry-After` if the account has too
- * little left. Errors, such as OutboxFullError, go to `next`, so no request is served without being counted.
+ * little left. Errors, such as OutboxFullError, go to `next`, so no request is served without being counted. A browser's preflight costs nothing,
+ * and its response has no body.
  */
 export function metering<Request = any>(client: Client, options: MeteringOptions<Request>):
   (request: Request, response: { statusCode: number; setHeader(name: string, value: string): unknown; end(body: string): unknown }, next: (error?: unknown) => void) => Promise<void>;
@@ -154,6 +167,8 @@ export function metering<Request = any>(client: Client, options: MeteringOptions
 export interface Taken {
   /** Whether the event is stored; for a local take, tracked. */
   allowed: boolean;
+  /** Is set if the server hasn't answered, and `allowed` is the caller's `otherwise`. */
+  isUnanswered?: true;
   /** The remaining amount; null if unlimited. */
   left: Exact | null;
   over: Exact;
@@ -657,6 +672,9 @@ export class Client {
   /** Takes the address of the HTTP API, such as "http://localhost:7080", or several. */
   constructor(addresses: string | string[], options?: ClientOptions);
 
+  /** How many takes this client has allowed by `otherwise: true`, without the server's answer. */
+  readonly uncheckedTakes: number;
+
   /** Stores events, and resolves once they are on disk. Throws IngestError if that isn't confirmed within the timeout. */
   ingest(events: Event | Iterable<Event>, options?: { timeoutMs?: number | undefined }): Promise<Receipt>;
   /** Stores events in the background. Never throws: failures go to `onError`. */
@@ -699,8 +717,8 @@ export class Client {
     options?: HoldOptions): Promise<T>;
   /** Reserves an amount until `settle`, `release` or expiry. Throws LimitReachedError if too little is left. */
   hold(account: Account, feature: string, amount: Amount, options?: HoldOptions): Promise<Held>;
-  /** Stores a reservation's actual usage, by metric, and ends the reservation. The call is idempotent. */
-  settle(account: Account, feature: string, id: string, used: Record<string, Amount>, options?: { properties?: Properties | undefined }): Promise<void>;
+  /** Stores a reservation's actual usage, by metric, and ends the reservation. The call is idempotent. After an outage's error, the client keeps trying. */
+  settle(account: Account, feature: string, id: string, used: Record<string, Amount>, options?: { properties?: Properties | undefined; time?: Instant | undefined }): Promise<void>;
   release(account: Account, feature: string, id: string): Promise<void>;
 
   /** Puts an account on a plan, in place of any other plan of its group. If a downgrade has to wait, the result has the current plan, with the change in `next`. */
@@ -767,6 +785,8 @@ export interface RefusedEvent {
   index: number;
   code: string;
   detail: string;
+  /** Is set if the event can be stored once the cause is gone. */
+  curable?: true;
   /** The metric that rejected the event; null if the rejection applies to every metric. */
   metric: string | null;
   /** `account` and `id` are present if the server could read them from the event. */
@@ -804,6 +824,10 @@ export class TallymarkError extends Error {
   readonly idempotencyKey?: string;
   /** If `reserve` failed to settle: the arguments to pass to `settle`. */
   readonly reservation?: { id: string; used: Record<string, Amount> };
+  /** Is set if a settlement isn't stored yet, and the client keeps trying. */
+  readonly isQueued?: true;
+  /** If `close` gives up settlements or refunds: the documents of their requests, each with its `type`. */
+  readonly errands?: Record<string, unknown>[];
 }
 
 /** No server responded in time. A write may have succeeded, so retry it with the error's `id` or `idempotencyKey`. */

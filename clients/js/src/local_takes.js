@@ -3,10 +3,10 @@
 // that this client has already used.
 
 import { newId } from "./documents.js";
-import { IngestError } from "./errors.js";
+import { errandText, eventText, timeText } from "./entries.js";
+import { IngestError, OutboxFullError } from "./errors.js";
 import { pause } from "./requests.js";
 import { amountOf, PLACES_MAX, Share, wantedText } from "./share.js";
-import { eventText, timeText } from "./tracker.js";
 
 const LANES_MAX = 10_000;
 const SHARES_MAX = 2_000; // that are asked for, in use or on their way back
@@ -60,7 +60,7 @@ export class LocalTakes {
   }
 
   /** Returns the result of a take, or undefined if the server has to decide. Throws as `track`. */
-  take(account, metric, value, properties) {
+  take(account, metric, value, properties, id) {
     const { amount, places } = amountOf(value) ?? {};
     if (amount === undefined || this.#isClosed) return undefined;
     const nowMs = performance.now();
@@ -71,8 +71,12 @@ export class LocalTakes {
     const cost = share ? share.costOf(amount) : amount;
     let taken;
     if (share?.covers(cost, places, nowMs)) {
-      share.mark = this.#tracker.add(eventText({ account, metric, value, time: timeText(share.serverMs(nowMs)), properties }, newId()));
-      taken = share.take(cost);
+      try {
+        share.mark = this.#tracker.add(eventText({ account, metric, value, time: timeText(share.serverMs(nowMs)), properties }, id ?? newId()));
+        taken = share.take(cost);
+      } catch (error) {
+        if (!(error instanceof OutboxFullError)) throw error; // the server stores the event if it can
+      }
     }
     lane.takenMs = nowMs;
     lane.demand += cost;
@@ -106,7 +110,7 @@ export class LocalTakes {
     clearInterval(this.#sweeper);
     const owners = [...this.#accounts.values()];
     for (const owner of owners) for (const lane of owner.lanes.values()) this.#retire(owner, lane);
-    if (!await waitIdle(owners, timeoutMs)) this.#report(`${this.#shares} shares stay reserved for up to 15 minutes`, { message: "the client is closed", code: "closed" });
+    if (!await waitIdle(owners, timeoutMs)) this.#report(`${this.#shares} shares stay reserved until ${this.#tracker.isDurable ? "another client of the outbox releases them" : "they expire"}`, { message: "the client is closed", code: "closed" });
     this.#isAborted = true;
     for (const call of this.#calls) call.abort();
   }
@@ -116,16 +120,18 @@ export class LocalTakes {
     if (!this.#accounts.has(String(account))) this.#accounts.set(String(account), new Account());
     this.#accounts.get(String(account)).lanes.set(metric, new Lane(account, metric, nowMs));
     this.#lanes++;
-    this.#sweeper ??= setInterval(() => this.#sweep(), SWEEP_MS); // it keeps the process alive until the shares are back
+    this.#sweeper ??= setInterval(() => this.#sweep(), SWEEP_MS);
   }
 
-  /** Gives idle and outdated shares back, and forgets idle lanes. */
+  /** Gives idle and outdated shares back, and forgets idle lanes. The process lives until no share is in use. */
   #sweep() {
     const nowMs = performance.now();
+    this.#sweeper.unref?.();
     for (const [name, owner] of this.#accounts) {
       for (const lane of owner.lanes.values()) {
         const isIdle = nowMs - lane.takenMs >= IDLE_MS;
         if (isIdle || nowMs >= lane.share?.untilMs) this.#retire(owner, lane);
+        if (lane.share) this.#sweeper.ref?.();
         if (isIdle && !lane.isAsking && owner.lanes.delete(lane.metric)) this.#lanes--;
       }
       if (!owner.lanes.size && !owner.work.size && !owner.yielding) this.#accounts.delete(name);
@@ -147,21 +153,25 @@ export class LocalTakes {
     const [id, sentMs] = [newId(), performance.now()];
     let share;
     try {
+      this.#tracker.notes?.add(id, errandText("share", { account, metric, id }));
       share = new Share(await this.#post("/v1/shares", { account, metric, id, wanted }), { id, places, sentMs, receivedMs: performance.now() });
     } catch (error) {
       this.#shares--;
+      if (!this.#isAborted) this.#tracker.notes?.delete(id);
       if (places && error.code === "invalid_argument") return void ([lane.places, lane.placesMax] = [0, places - 1]);
       lane.askFromMs = performance.now() + FAILED_PAUSE_MS;
       return this.#report(`the server decides each take of ${metric}, because it makes no share`, error);
     }
     lane.feature = share.feature;
     if (!share.isReserved) {
+      this.#tracker.notes?.delete(id);
       this.#shares--;
       lane.askFromMs = share.untilMs;
       return undefined;
     }
     this.#retire(owner, lane);
     lane.share = share;
+    this.#sweeper?.ref?.();
     if (owner.yielding || this.#isClosed) this.#retire(owner, lane);
     return undefined;
   }
@@ -178,15 +188,17 @@ export class LocalTakes {
   }
 
   async #release(account, { id, feature, mark }) {
-    if (!await this.#tracker.waitSettled(mark, RESERVED_MS)) return;
-    await this.#post("/v1/reservations/settle", { account, feature, id }).catch((error) => this.#report("a share stays reserved for up to 15 minutes", error));
+    if (await this.#tracker.waitSettled(mark, RESERVED_MS)) {
+      await this.#post("/v1/reservations/settle", { account, feature, id }).then(() => this.#tracker.notes?.delete(id), (error) => this.#report("a share stays reserved for up to 15 minutes", error));
+    }
+    if (!this.#isClosed) this.#tracker.notes?.delete(id); // it has expired, or nobody can release it
   }
 
   async #post(path, document) {
     const call = new AbortController();
     if (this.#isAborted) call.abort();
     this.#calls.add(call);
-    return this.#requests.call("POST", path, { document, timeoutMs: RESERVED_MS, signal: call.signal }).finally(() => this.#calls.delete(call));
+    return this.#requests.call("POST", path, { document, timeoutMs: RESERVED_MS, signal: call.signal, isBackground: true }).finally(() => this.#calls.delete(call));
   }
 
   #report(what, cause) {

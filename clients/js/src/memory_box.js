@@ -6,11 +6,13 @@ import { bytesOf, nextRequest } from "./queue.js";
 export class MemoryBox {
   isDurable = false;
   hasAdopted = false;
+  needsContact = false;
   added = 0; // events
   settled = 0; // those of `added` that are stored or refused
   #entries = []; // the oldest first
   #bytes = 0;
   #bytesMax;
+  #untold = 0; // entries whose callers haven't got an error
 
   constructor(bytesMax) {
     this.#bytesMax = bytesMax;
@@ -20,8 +22,14 @@ export class MemoryBox {
     return !this.#entries.length;
   }
 
-  append(text, nowMs) {
-    const entry = { text, queuedMs: nowMs };
+  /** Whether the process may end before the entries are sent. */
+  get isExpendable() {
+    return !this.#untold;
+  }
+
+  /** `isAttempted`: the entry's caller makes an attempt of its own, and learns if that fails. */
+  append(text, nowMs, isAttempted) {
+    const entry = { text, queuedMs: nowMs, isAttempted };
     if (this.#bytes + bytesOf(entry) > this.#bytesMax) {
       const message = `${this.#entries.length} tracked events wait, and pendingBytesMax leaves no room for another: raise it, or use an outbox`;
       throw new OutboxFullError(message, { events: [JSON.parse(text)], code: "outbox_full" });
@@ -29,6 +37,7 @@ export class MemoryBox {
     this.#entries.push(entry);
     this.#bytes += bytesOf(entry);
     this.added++;
+    if (!isAttempted) this.#untold++;
   }
 
   next(most) {
@@ -36,13 +45,18 @@ export class MemoryBox {
   }
 
   settle({ entries }) {
-    for (const entry of this.#entries.splice(0, entries.length)) this.#bytes -= bytesOf(entry);
+    for (const entry of this.#entries.splice(0, entries.length)) {
+      this.#bytes -= bytesOf(entry);
+      if (!entry.isAttempted) this.#untold--;
+    }
     this.settled += entries.length;
   }
 
   /** Gives the unsent events up. Returns an error that has them, if there are any. */
   close(cause) {
-    const events = this.#entries.splice(0).map(({ text }) => JSON.parse(text));
-    return events.length ? new IngestError(`${events.length} tracked events may not be stored: send them again`, { events, code: "events_left", cause }) : undefined;
+    const entries = this.#entries.splice(0).map(({ text }) => JSON.parse(text));
+    const [events, errands] = [entries.filter(({ type }) => !type), entries.filter(({ type }) => type)];
+    const message = `${events.length} tracked events${errands.length ? ` and ${errands.length} settlements or refunds` : ""} may not be stored: send them again`;
+    return entries.length ? Object.assign(new IngestError(message, { events, code: "events_left", cause }), errands.length && { errands }) : undefined;
   }
 }

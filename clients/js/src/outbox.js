@@ -1,46 +1,34 @@
 // Tracked events in a folder that several processes may share. The files are the queue, so memory stays bounded during an outage.
 //
-// A client appends to segment files of its own, named `<created>-<random>.<host>-<pid>.node-outbox`, and touches them each second. Another
-// client takes a segment over, by renaming it, once the process is gone or the file has not been touched for ten seconds.
+// A client appends to segment files of its own (`file_names`), and touches them each second. Another client of the same cluster
+// takes a segment over, by renaming it, once the process is gone or the file has not been touched for ten seconds.
 //
 // Node has no file locks, so a paused process can be taken for dead. That loses nothing. A writer checks after each write that its file still
 // has its name, and otherwise writes the event again to a new segment. It also sends its own segments through descriptors that it keeps
 // open. Some events are then sent twice, and their ids make them count once.
+//
+// Files of kept entries and damaged files are spare: they count towards the folder's limit, and give way to new events.
 
 import { newId } from "./documents.js";
 import { IngestError, invalid, OutboxFullError, TallymarkError } from "./errors.js";
+import { addressLabel, causeIn, clusterLabel, DAMAGED, isSpare, nameOf, partsOf } from "./file_names.js";
 import { HEADER_BYTES, RECORD_BYTES_MAX, Records } from "./records.js";
+import { appendKept, appendRefused, keptLine } from "./refusal_files.js";
+import { builtin, unlessMissing } from "./runtime.js";
+import { ShareNotes } from "./share_notes.js";
 
 const [OUTBOX_BYTES_MIN, OUTBOX_BYTES_MAX] = [2 ** 16, 2 ** 32];
 const SEGMENTS = 64; // that fill the folder; also the most that a client has taken over at a time
 const SILENT_MS = 10_000; // after which a segment's owner counts as dead
 const RECOUNT_MS = 100; // the shortest interval at which a full folder is measured
-const REFUSED_BYTES_MAX = 8 * 2 ** 20; // of refused.jsonl, and of the one before it
-const DAMAGE_BYTES_MAX = 2 ** 16; // that are kept of one damaged place
+const SHARES_SILENT_MS = 12_000; // after which the shares of an untouched file are no longer usable
 const WRITE_ATTEMPTS = 3;
-const SEGMENT_NAME = /^(\d+)-[\w-]+\.([0-9a-f]+)-(\d+)\.node-outbox$/;
-
-/** Returns a module of Node. An `import` would keep the client from loading in browsers and edge workers. */
-function builtin(name) {
-  const found = globalThis.process?.getBuiltinModule?.(`node:${name}`);
-  if (!found) throw invalid("an outbox needs a file system, and Node 20.16, 22.3 or newer: leave the option outbox out to queue events in memory");
-  return found;
-}
-
-/** Returns what `work` returns, or undefined if another process has renamed or deleted its file. */
-function unlessMissing(work) {
-  try {
-    return work();
-  } catch (error) {
-    if (error.code === "ENOENT") return undefined;
-    throw error;
-  }
-}
 
 export class Outbox {
   isDurable = true;
   added = 0; // bytes of the records that this client has appended
   settled = 0; // those of `added` whose events are stored or refused
+  notes; // of this client's shares
   #fs = builtin("fs");
   #process = builtin("process");
   #Buffer = builtin("buffer").Buffer;
@@ -49,7 +37,16 @@ export class Outbox {
   #host; // equal for processes that see each other's pids
   #bytesMax;
   #onError;
-  // A segment is { path, fd, sent, end, isOwn }. Its records in [sent, end) wait.
+  #writer = newId();
+  #addresses; // their labels
+  #label; // of this client's files
+  #hasContact = false; // whether a server has told its cluster
+  #needsContact = false; // whether abandoned files wait for that
+  #strangers = new Set(); // the labels of other clusters' files that are reported
+  #createdMs = 0; // of this client's last file
+  #spare = []; // each { path, name, size }, the oldest last
+  #hasDamage = false; // whether a damaged header is reported, and the tracker doesn't know yet
+  // A segment is { path, fd, sent, end, isOwn, isDamaged }. Its records in [sent, end) wait.
   #own = []; // the oldest first
   #adopted = [];
   #active; // the last of `#own`, while it takes records
@@ -58,12 +55,15 @@ export class Outbox {
   #addedAtTick = 0;
   #isAdoptedsTurn = false;
 
-  constructor(folder, { bytesMax, onError }) {
+  constructor(folder, { bytesMax, addresses, onError }) {
     if (typeof folder !== "string" || !folder) throw invalid("outbox is the path of a folder");
     if (bytesMax < OUTBOX_BYTES_MIN || bytesMax > OUTBOX_BYTES_MAX) throw invalid(`outboxBytes must be from ${OUTBOX_BYTES_MIN} to ${OUTBOX_BYTES_MAX}`);
     this.#folder = builtin("path").resolve(folder);
     this.#bytesMax = bytesMax;
     this.#onError = onError;
+    this.#addresses = addresses.map(addressLabel);
+    [this.#label] = this.#addresses;
+    this.notes = new ShareNotes(this.#records, () => this.#newPath("shares"));
     const namespace = this.#fs.existsSync("/proc/self/ns/pid") ? this.#fs.readlinkSync("/proc/self/ns/pid") : "";
     this.#host = builtin("zlib").crc32(builtin("os").hostname() + namespace).toString(16);
     try {
@@ -79,7 +79,32 @@ export class Outbox {
   }
 
   get hasAdopted() {
-    return this.#adopted.length > 0;
+    return this.#adopted.length > 0 || this.#needsContact;
+  }
+
+  get needsContact() {
+    return this.#needsContact;
+  }
+
+  /** Whether the process may end before the entries are sent. */
+  isExpendable = true;
+
+  /** Learns which cluster answers, before anything is sent to it. Segments that name another cluster stay for that one. */
+  connected(cluster) {
+    const [earlier, label] = [this.#label, cluster ? clusterLabel(cluster) : this.#label];
+    [this.#hasContact, this.#needsContact] = [true, false];
+    if (label !== earlier && !this.#addresses.includes(earlier)) {
+      const bytes = this.#leaveSegments();
+      this.settled = this.added;
+      if (bytes) this.#report(`another cluster answers now: ${bytes} bytes of tracked events stay in ${this.#folder} for ${earlier}`, "other_cluster");
+    }
+    for (const segment of label === earlier ? [] : this.#own) {
+      const path = segment.path.replace(`.${earlier}.node-outbox`, `.${label}.node-outbox`);
+      if (unlessMissing(() => this.#fs.renameSync(segment.path, path) ?? true)) segment.path = path;
+    }
+    this.#label = label;
+    this.notes.tick(label !== earlier);
+    this.adopt();
   }
 
   /** Writes an event to a file. Throws OutboxFullError, or a TallymarkError if the folder can't be written. */
@@ -87,11 +112,12 @@ export class Outbox {
     const record = this.#records.encode(text, nowMs);
     try {
       if (!this.#hasRoom(record.length, nowMs)) throw this.#full(`it has reached outboxBytes, ${this.#bytesMax}`, text);
-      for (let attempt = 0; attempt < WRITE_ATTEMPTS; attempt++) if (this.#write(record, nowMs)) return;
+      for (let attempt = 0; attempt < WRITE_ATTEMPTS; attempt++) if (this.#write(record)) return;
       throw new Error("its files vanish as they are written");
     } catch (cause) {
       if (cause instanceof TallymarkError) throw cause;
-      this.#seal(); // a part of the record may be in the file, where it stays a torn tail
+      if (this.#active) this.#fs.ftruncateSync(this.#active.fd, this.#active.end); // a part of the record would look like damage
+      this.#seal();
       throw ["ENOSPC", "EDQUOT"].includes(cause.code) ? this.#full("its disk has no space left", text) : this.#failure(cause);
     }
   }
@@ -103,11 +129,15 @@ export class Outbox {
     const segment = this.#isAdoptedsTurn ? this.#adopted[0] ?? own : own ?? this.#adopted[0];
     const left = segment.end - segment.sent;
     const { entries, size } = this.#records.decode(this.#read(segment.fd, segment.sent, Math.min(left, RECORD_BYTES_MAX)), most);
-    return entries.length || !left ? { segment, entries, size } : { segment, entries, ...this.#skip(segment) };
+    if (entries.length || !left) return { segment, entries, size };
+    const rest = this.#read(segment.fd, segment.sent, left);
+    const gap = this.#records.gap(rest);
+    return { segment, entries, size: gap < rest.length ? gap : left, isDamaged: true };
   }
 
   /** Notes that the events of `next` are stored or refused. */
-  settle({ segment, size }) {
+  settle({ segment, size, isDamaged }) {
+    if (isDamaged) this.#reportDamage(segment, size);
     segment.sent += size;
     if (segment.isOwn) this.settled += size;
     if (segment.sent < segment.end || segment === this.#active) this.#fs.writeSync(segment.fd, this.#records.header(segment.sent), 0, HEADER_BYTES, 0);
@@ -115,13 +145,23 @@ export class Outbox {
     if (!segment.isOwn && !this.hasAdopted) this.adopt();
   }
 
+  /** Returns whether damage was reported since the last call. */
+  takeDamage() {
+    const hasDamage = this.#hasDamage;
+    this.#hasDamage = false;
+    return hasDamage;
+  }
+
+  /** Keeps refused entries of a batch for `tallymark outbox resend`. */
+  keep(cause, entries, { segment }) {
+    appendKept(this.#folder, `.${cause.replace(/\W/g, "_")}.node.${this.#label}.jsonl`, entries.map(keptLine).join(""), this.#bytesMax / SEGMENTS);
+    this.#measure();
+    this.#dropSpare(-(segment?.end ?? 0)); // the entries are still in the segment, which is about to be deleted
+  }
+
   /** Appends refusals to refused.jsonl. */
-  keep(refusals) {
-    const path = `${this.#folder}/refused.jsonl`;
-    const lines = refusals.map((one) => `${JSON.stringify({ at: new Date(), ...one })}\n`).join("");
-    const size = this.#fs.statSync(path, { throwIfNoEntry: false })?.size ?? 0;
-    if (size + this.#Buffer.byteLength(lines) > REFUSED_BYTES_MAX) unlessMissing(() => this.#fs.renameSync(path, `${this.#folder}/refused.old.jsonl`));
-    this.#fs.appendFileSync(path, lines, { mode: 0o600 });
+  log(refusals) {
+    appendRefused(this.#folder, refusals);
   }
 
   /** Shows that this client lives, deletes its idle segment, and takes over what dead clients left. To be called each second. */
@@ -131,42 +171,82 @@ export class Outbox {
     const now = new Date();
     for (const { fd } of [...this.#own, ...this.#adopted]) this.#fs.futimesSync(fd, now, now);
     this.adopt();
+    this.notes.tick();
   }
 
-  /** Takes over the segments of dead clients, the oldest first. */
+  /** Takes over the files of dead clients, the oldest first. A writer's files go in order: a refund follows its take, and a release its share's events. */
   adopt() {
     const held = new Set([...this.#own, ...this.#adopted].map(({ path }) => path));
-    for (const { path, created, host, pid, mtimeMs } of this.#measure()) {
+    const found = this.#measure();
+    const [writing, busy] = [new Set(found.filter(({ kind }) => kind === "outbox").map(({ writer }) => writer)), new Set()];
+    for (const file of found) {
       if (this.#adopted.length >= SEGMENTS) return;
-      const isAbandoned = () => Math.abs(Date.now() - mtimeMs) > SILENT_MS || (host === this.#host && !this.#lives(pid));
-      if (!held.has(path) && isAbandoned()) unlessMissing(() => this.#takeOver(path, this.#pathOf(created)));
+      if (held.has(file.path) || file.writer === this.#writer) continue;
+      const silentMs = Math.abs(Date.now() - file.mtimeMs);
+      if (file.kind === "shares") {
+        if (silentMs > SHARES_SILENT_MS && !writing.has(file.writer)) this.#adoptIfOurs(file);
+      } else if (busy.has(file.writer) || !(silentMs > SILENT_MS || (file.host === this.#host && !this.#lives(file.pid))) || !this.#adoptIfOurs(file)) {
+        busy.add(file.writer);
+      }
     }
+  }
+
+  /** Returns whether an abandoned file is for this client's cluster, and is taken over. */
+  #adoptIfOurs(file) {
+    const { label, size } = file;
+    if (size <= HEADER_BYTES || label === undefined || label === this.#label || this.#addresses.includes(label)) return unlessMissing(() => this.#takeOver(file));
+    if (!this.#hasContact) this.#needsContact = true;
+    else if (!this.#strangers.has(label)) {
+      this.#strangers.add(label);
+      this.#report(`the outbox ${this.#folder} has events for ${label}, which this client of ${this.#label} doesn't send: see \`tallymark outbox show\``, "other_cluster");
+    }
+    return false;
   }
 
   /** Leaves the unsent events to the next client. Returns an error that says what is left, if anything is. */
   close(cause) {
+    const bytes = this.#leaveSegments();
+    this.#needsContact = false;
+    const message = `${bytes} bytes of tracked events stay in the outbox ${this.#folder}: the next client with this outbox sends them`;
+    return bytes ? new IngestError(message, { events: [], code: "events_left", cause }) : undefined;
+  }
+
+  /** Gives all segments up, and returns their unsent bytes. */
+  #leaveSegments() {
     this.#seal();
     const segments = [...this.#own.splice(0), ...this.#adopted.splice(0)];
-    const bytes = segments.reduce((all, { sent, end }) => all + end - sent, 0);
     for (const { fd } of segments) {
       this.#fs.futimesSync(fd, 0, 0); // abandoned at once, though this process may live on
       this.#fs.closeSync(fd);
     }
-    const message = `${bytes} bytes of tracked events stay in the outbox ${this.#folder}: the next client with this outbox sends them`;
-    return bytes ? new IngestError(message, { events: [], code: "events_left", cause }) : undefined;
+    return segments.reduce((all, { sent, end }) => all + end - sent, 0);
   }
 
   #hasRoom(size, nowMs) {
     if (this.#active && this.#active.end + size > this.#bytesMax / SEGMENTS) this.#seal();
     const fits = () => this.#bytes + HEADER_BYTES + size <= this.#bytesMax;
     // The files of other clients are measured before each new segment, so each client passes the limit by at most one segment.
-    if (fits() ? !this.#active : Math.abs(nowMs - this.#measuredMs) >= RECOUNT_MS) this.#measure();
+    if (fits() ? !this.#active : this.#spare.length || Math.abs(nowMs - this.#measuredMs) >= RECOUNT_MS) this.#measure();
+    if (!fits()) this.#dropSpare(HEADER_BYTES + size);
     return fits();
   }
 
+  /** Deletes spare files, the oldest first, until some more bytes fit. */
+  #dropSpare(needed) {
+    while (this.#spare.length && this.#bytes + needed > this.#bytesMax) {
+      const { path, name, size } = this.#spare.pop();
+      this.#bytes -= size;
+      unlessMissing(() => {
+        const what = causeIn(name) ? `${this.#fs.readFileSync(path, "latin1").split("\n").length - 1} refused events (${causeIn(name)}) are` : `the damaged file ${name} is`;
+        this.#fs.unlinkSync(path);
+        queueMicrotask(() => this.#report(`${what} dropped from ${this.#folder}, to stay within outboxBytes`, "events_dropped")); // the callback may track
+      });
+    }
+  }
+
   /** Appends a record. Returns false if another client has taken the segment over, and may have read it before the record was there. */
-  #write(record, nowMs) {
-    const segment = this.#active ?? this.#begin(nowMs);
+  #write(record) {
+    const segment = this.#active ?? this.#begin();
     this.#writeAll(segment.fd, record, segment.end);
     if (!this.#fs.existsSync(segment.path)) {
       this.#seal();
@@ -182,8 +262,8 @@ export class Outbox {
     for (let done = 0; done < bytes.length;) done += this.#fs.writeSync(fd, bytes, done, bytes.length - done, position + done);
   }
 
-  #begin(nowMs) {
-    const path = this.#pathOf(nowMs);
+  #begin() {
+    const path = this.#newPath("outbox");
     this.#fs.mkdirSync(this.#folder, { recursive: true, mode: 0o700 });
     const segment = { path, fd: this.#fs.openSync(path, "wx+", 0o600), sent: HEADER_BYTES, end: HEADER_BYTES, isOwn: true };
     this.#own.push(this.#active = segment);
@@ -204,32 +284,24 @@ export class Outbox {
     segments.splice(segments.indexOf(segment), 1);
     this.#bytes -= segment.end;
     this.#fs.closeSync(segment.fd);
-    unlessMissing(() => this.#fs.unlinkSync(segment.path));
+    unlessMissing(() => (segment.isDamaged ? this.#fs.renameSync(segment.path, segment.path + DAMAGED) : this.#fs.unlinkSync(segment.path)));
   }
 
-  #takeOver(from, path) {
-    const now = new Date();
-    this.#fs.utimesSync(from, now, now); // or a third client would take the renamed file
-    this.#fs.renameSync(from, path);
+  #takeOver(file) {
+    const [now, path] = [new Date(), this.#pathOf(file)];
+    this.#fs.utimesSync(file.path, now, now); // or a third client would take the renamed file
+    this.#fs.renameSync(file.path, path);
     const fd = this.#fs.openSync(path, "r+");
-    const end = this.#fs.fstatSync(fd).size;
-    this.#adopted.push({ path, fd, sent: Math.min(end, this.#records.offsetOf(this.#read(fd, 0, HEADER_BYTES))), end, isOwn: false });
+    const [end, offset] = [this.#fs.fstatSync(fd).size, this.#records.offsetOf(this.#read(fd, 0, HEADER_BYTES))];
+    const segment = { path, fd, sent: Math.min(end, offset ?? HEADER_BYTES), end, isOwn: false }; // ids make a second sending harmless
+    this.#adopted.push(segment);
+    if (end && offset === undefined) this.#reportDamage(segment, Math.min(end, HEADER_BYTES));
+    return true;
   }
 
-  /** Returns the `size` of the unreadable bytes at a segment's first unsent record. Unless they are a torn tail, they are reported, and `isDamaged`. */
-  #skip(segment) {
-    const rest = this.#read(segment.fd, segment.sent, segment.end - segment.sent);
-    const gap = this.#records.gap(rest);
-    if (gap.isTorn && !segment.isOwn) return { size: segment.end - segment.sent };
-    const size = gap.size < rest.length ? gap.size : segment.end - segment.sent;
-    const message = `${size} bytes at offset ${segment.sent} of ${segment.path} are damaged, and their events are lost: refused.jsonl has what is readable`;
-    this.#onError(new IngestError(message, { events: [], code: "outbox_damaged" }));
-    try {
-      this.keep([{ code: "outbox_damaged", message, text: rest.toString("utf8", 0, Math.min(size, DAMAGE_BYTES_MAX)) }]);
-    } catch (cause) {
-      this.#onError(this.#failure(cause));
-    }
-    return { size, isDamaged: true };
+  #reportDamage(segment, size) {
+    segment.isDamaged = this.#hasDamage = true;
+    queueMicrotask(() => this.#report(`tracked events may be lost: ${size} bytes of ${segment.path} are damaged, and the file is kept as *${DAMAGED}`, "outbox_damaged"));
   }
 
   #read(fd, position, size) {
@@ -239,15 +311,16 @@ export class Outbox {
     return bytes.subarray(0, done);
   }
 
-  /** Returns the folder's segments, and notes their size. */
+  /** Returns the folder's segments and files of shares, and notes the size of the segments and spare files. */
   #measure() {
-    const found = (unlessMissing(() => this.#fs.readdirSync(this.#folder)) ?? []).sort().flatMap((name) => {
-      const [, created, host, pid] = SEGMENT_NAME.exec(name) ?? [];
-      const path = `${this.#folder}/${name}`;
-      const stat = created && this.#fs.statSync(path, { throwIfNoEntry: false });
-      return stat ? { path, created, host, pid: Number(pid), size: stat.size, mtimeMs: stat.mtimeMs } : [];
-    });
-    this.#bytes = found.reduce((all, { size }) => all + size, 0);
+    const [found, spare] = [[], []];
+    for (const name of (unlessMissing(() => this.#fs.readdirSync(this.#folder)) ?? []).sort()) {
+      const [parts, path] = [partsOf(name), `${this.#folder}/${name}`];
+      const stat = (parts || isSpare(name)) && this.#fs.statSync(path, { throwIfNoEntry: false });
+      if (stat) (parts ? found : spare).push({ ...parts, name, path, size: stat.size, mtimeMs: stat.mtimeMs });
+    }
+    this.#spare = spare.sort((one, other) => one.mtimeMs - other.mtimeMs).reverse();
+    this.#bytes = [...found, ...spare].reduce((all, { size, kind }) => all + (kind === "shares" ? 0 : size), 0);
     this.#measuredMs = Date.now();
     return found;
   }
@@ -261,8 +334,14 @@ export class Outbox {
   }
 
   /** Returns a path that no other client uses, not even one in this process. */
-  #pathOf = (created) => `${this.#folder}/${created}-${newId()}.${this.#host}-${this.#process.pid}.node-outbox`;
+  #pathOf = (parts) => `${this.#folder}/${nameOf({ ...parts, host: this.#host, pid: this.#process.pid }, newId())}`;
 
+  #newPath(kind) {
+    this.#createdMs = Math.max(this.#createdMs + 1, Date.now()); // so that the names sort in the order of the files
+    return this.#pathOf({ created: this.#createdMs, writer: this.#writer, label: this.#label, kind });
+  }
+
+  #report = (message, code) => this.#onError(new IngestError(message, { events: [], code }));
   #full = (why, text) => new OutboxFullError(`the outbox ${this.#folder} is full, and the event is not tracked: ${why}`, { events: [JSON.parse(text)], code: "outbox_full" });
   #failure = (cause) => new IngestError(`the outbox ${this.#folder} can't be used: ${cause.message}`, { events: [], code: "outbox_failed", cause });
 }

@@ -19,11 +19,11 @@ export function nextRequest(entries, most) {
 }
 
 /** Makes one attempt to store the events of some entries. Returns the refusals by the entry's place; all other events are stored. */
-export const postEvents = async (requests, entries, signal, timeoutMs = ATTEMPT_MS) => {
-  const request = { body: `[${entries.map(({ text }) => text).join(",")}]`, timeoutMs, signal };
-  const answer = await requests.attempt("POST", "/v1/events", request).catch((error) => (error.code === "events_refused" ? error.problem : Promise.reject(error)));
+export const postEvents = async (requests, entries, signal, timeoutMs = ATTEMPT_MS, { query = "", headers } = {}) => {
+  const request = { body: `[${entries.map(({ text }) => text).join(",")}]`, headers, timeoutMs, signal };
+  const answer = await requests.attempt("POST", `/v1/events${query}`, request).catch((error) => (error.code === "events_refused" ? error.problem : Promise.reject(error)));
   if (typeof answer?.stored !== "number") throw invalid("the address answers, but is not Tallymark's");
-  return new Map((answer.events ?? []).map(({ index, code, detail }) => [index, { code, message: detail }]));
+  return new Map((answer.events ?? []).map(({ index, code, detail, curable }) => [index, { code, message: detail, curable }]));
 };
 
 /** Returns an event with an id. An event without one also gets its time, because it may wait here beyond the end of a billing period. */

@@ -2,7 +2,7 @@
 //
 //   segment   "TMO1" | offset of the first unsent record | CRC-32 of the offset | record | record | ...
 //   record    length of the payload | CRC-32 of the payload | payload
-//   payload   when the event was queued, in Unix seconds | the event as JSON
+//   payload   when the event was queued, in Unix seconds | the entry as JSON
 
 export const HEADER_BYTES = 12;
 export const EVENT_BYTES_MAX = 1_000_000;
@@ -30,10 +30,10 @@ export class Records {
     return bytes;
   }
 
-  /** Returns the offset of the first unsent record. After damage it is that of the first record: ids make a second sending harmless. */
+  /** Returns the offset of the first unsent record; undefined if the header is damaged. */
   offsetOf(header) {
     const offset = header.length === HEADER_BYTES ? header.readUInt32LE(4) : 0;
-    return offset > HEADER_BYTES && this.header(offset).equals(header) ? offset : HEADER_BYTES;
+    return offset >= HEADER_BYTES && this.header(offset).equals(header) ? offset : undefined;
   }
 
   /** Returns an event's record, which is valid until the next call. */
@@ -56,13 +56,10 @@ export class Records {
     return { entries, size };
   }
 
-  /** Returns the `size` of the unreadable bytes that begin the rest of a segment, and whether they are a torn tail: a write that never ended. */
+  /** Returns the size of the unreadable bytes that begin the rest of a segment. */
   gap(rest) {
-    for (let size = 1; size + TEXT_START < rest.length; size++) if (this.#endOf(rest, size)) return { size, isTorn: false };
-    if (rest.length <= TEXT_START) return { size: rest.length, isTorn: true };
-    const length = rest.readUInt32LE(0);
-    const isWhole = this.#crc32(rest.subarray(FRAME_BYTES)) === rest.readUInt32LE(4); // then only its length is damaged
-    return { size: rest.length, isTorn: FRAME_BYTES + length > rest.length && FRAME_BYTES + length <= RECORD_BYTES_MAX && !isWhole };
+    for (let size = 1; size + TEXT_START < rest.length; size++) if (this.#endOf(rest, size)) return size;
+    return rest.length;
   }
 
   /** Returns where the record at `start` ends, or 0 if no intact record starts there. */

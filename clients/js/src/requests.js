@@ -4,6 +4,7 @@ import { fromDocument, newId, toDocument } from "./documents.js";
 import { invalid, TallymarkError, UnavailableError } from "./errors.js";
 
 const REPEATED = new Set([408, 429, 500, 502, 503, 504]);
+const UNREACHED = new Set(["ECONNREFUSED", "ENOTFOUND"]);
 const [FIRST_PAUSE_MS, LONGEST_PAUSE_MS] = [25, 2_000];
 export const TIMER_MS_MAX = 2 ** 31 - 1; // a longer timer fires at once
 export const ATTEMPT_MS = 10_000; // after which a write's answer counts as lost
@@ -36,6 +37,7 @@ export class Requests {
   #headers;
   #fetch;
   #place = 0;
+  #probing; // the probe that is under way, with its `answer` and its `aborting`
 
   constructor(addresses, { key, fetch }) {
     this.#addresses = [addresses].flat().map((address) => {
@@ -48,7 +50,28 @@ export class Requests {
     this.#fetch = fetch ?? ((...request) => globalThis.fetch(...request));
   }
 
-  /** Makes one attempt, and returns the answer's document. Throws UnavailableError where another attempt may help. */
+  get addresses() {
+    return this.#addresses;
+  }
+
+  /**
+   * Asks whether the key may store events, for how long ids are remembered, and which cluster answers. All callers share one attempt. So work in
+   * the background pauses at the same time while a server is silent, and the process can end.
+   */
+  probe() {
+    if (!this.#probing) {
+      const aborting = new AbortController();
+      const answer = this.attempt("POST", "/v1/events", { body: "[]", timeoutMs: ATTEMPT_MS, signal: aborting.signal }).finally(() => (this.#probing = undefined));
+      this.#probing = { answer, aborting };
+    }
+    return this.#probing.answer;
+  }
+
+  abortProbe() {
+    this.#probing?.aborting.abort();
+  }
+
+  /** Makes one attempt, and returns the answer's document. Throws UnavailableError where another attempt may help, with `isSilent` after a timeout. */
   async attempt(method, path, { body, headers, timeoutMs, signal }) {
     const place = this.#place;
     const address = this.#addresses[place];
@@ -56,9 +79,9 @@ export class Requests {
     const abort = () => aborting.abort();
     const timer = setTimeout(abort, Math.min(timeoutMs, TIMER_MS_MAX));
     signal?.addEventListener("abort", abort);
-    const unavailable = (message, details) => {
+    const unavailable = (message, details, isSilent = false) => {
       this.#place = (place + 1) % this.#addresses.length;
-      return new UnavailableError(`${address}: ${message}`, { code: "unavailable", ...details });
+      return Object.assign(new UnavailableError(`${address}: ${message}`, { code: "unavailable", ...details }), isSilent && { isSilent });
     };
     let answer, text;
     try {
@@ -66,7 +89,7 @@ export class Requests {
       answer = await this.#fetch(address + path, { method, body, headers: { ...this.#headers, ...type, ...headers }, redirect: "manual", signal: aborting.signal });
       text = await answer.text();
     } catch (cause) {
-      throw unavailable(aborting.signal.aborted ? "no answer came in time" : cause.cause?.message || cause.message, { cause });
+      throw unavailable(aborting.signal.aborted ? "no answer came in time" : cause.cause?.message || cause.message, { cause }, aborting.signal.aborted);
     } finally {
       clearTimeout(timer);
       signal?.removeEventListener("abort", abort);
@@ -80,8 +103,11 @@ export class Requests {
     throw Object.assign(unavailable(message, { status, problem }), { retryAfterMs: 1_000 * Number(answer.headers.get("Retry-After")) || 0 });
   }
 
-  /** Makes a request, and returns its answer with the names of JavaScript. All attempts of a write have the effect of one. `isRead`: it changes nothing. */
-  async call(method, path, { query = {}, document, timeoutMs, signal, idempotencyKey, isRead = method === "GET" }) {
+  /**
+   * Makes a request, and returns its answer with the names of JavaScript. All attempts of a write have the effect of one. `isRead`: it changes nothing.
+   * `isBackground`: its retries don't keep the process alive. An error has `isUnsent` if no attempt has reached a server.
+   */
+  async call(method, path, { query = {}, document, timeoutMs, signal, idempotencyKey, isRead = method === "GET", isBackground = false }) {
     const pairs = Object.entries(query).flatMap(([name, values]) => [values].flat().filter((one) => one !== undefined && one !== null).map((one) => [name, toDocument(one)]));
     const whole = pairs.length ? `${path}?${new URLSearchParams(pairs)}` : path;
     if (idempotencyKey !== undefined && (typeof idempotencyKey !== "string" || !/^[!-~]([ -~]*[!-~])?$/.test(idempotencyKey))) throw invalid("an idempotencyKey is a text of printable ASCII characters");
@@ -89,14 +115,17 @@ export class Requests {
     const request = { body: document && JSON.stringify(toDocument(document)), headers: isRead ? {} : { "Idempotency-Key": key }, signal };
     const deadline = Date.now() + timeoutMs;
     const attemptMs = Math.min(timeoutMs / this.#addresses.length, isRead ? Infinity : ATTEMPT_MS); // a silent address leaves time for the others
-    for (let failures = 0; ; failures++) {
+    for (let failures = 0, isUnsent = true, isSilent = false; ; failures++) {
       signal?.throwIfAborted();
       try {
+        if (isBackground && isSilent) await this.probe();
         return fromDocument(await this.attempt(method, whole, { ...request, timeoutMs: Math.min(deadline - Date.now(), attemptMs) }));
       } catch (error) {
         const ms = pauseMs(failures, error);
-        if (!(error instanceof UnavailableError) || Date.now() + ms >= deadline) throw Object.assign(error, key && { idempotencyKey: key });
-        await pause(ms, signal);
+        ({ isSilent } = error);
+        isUnsent &&= UNREACHED.has(error.cause?.cause?.code);
+        if (!(error instanceof UnavailableError) || Date.now() + ms >= deadline) throw Object.assign(error, key && { idempotencyKey: key }, isUnsent && { isUnsent });
+        await pause(ms, signal, { isBackground });
       }
     }
   }

@@ -1,10 +1,14 @@
-// Sends tracked events from a box, an `Outbox` or a `MemoryBox`, and retries through any outage. An event leaves the box only once it is
-// stored or its refusal is reported. Its text, with its id and time, never changes, so every sending after the first is a duplicate.
+// Sends the entries of a box, an `Outbox` or a `MemoryBox`, and retries through any outage. An entry leaves the box only once it is
+// stored or its refusal is reported. An event's text, with its id and time, never changes, so every sending after the first is a duplicate.
+//
+// A call that waits for its outcome, such as `settle`, queues its entry first, and then makes its own attempt. Its claim tells the sender
+// whether the entry still has to be sent. So the call waits behind no other entry.
 
-import { entriesOf, exact, isObject } from "./documents.js";
+import { eventsOf, isErrand } from "./entries.js";
+import { attemptErrands } from "./errands.js";
 import { IngestError, invalid, UnavailableError } from "./errors.js";
-import { OF_SOME_EVENT, postEvents, REQUEST_EVENTS } from "./queue.js";
-import { EVENT_BYTES_MAX } from "./records.js";
+import { postEvents, REQUEST_EVENTS } from "./queue.js";
+import { TAKE_ID_PREFIX } from "./refunds.js";
 import { ATTEMPT_MS, pause, pauseMs, TIMER_MS_MAX } from "./requests.js";
 
 const TICK_MS = 1_000;
@@ -13,47 +17,13 @@ const OUTAGE_FAILURES = 10; // in a row, after which an outage is reported: abou
 const BEGUN_BY = 6 / 7; // no attempt begins later: 30 of the default 35 days
 const ENDED_BY = 13 / 14; // no attempt goes on for longer
 const WINDOW_SECONDS = 35 * 86_400; // of a server that doesn't tell
-/** Begins the id of a local take that the server decides. If its answer is lost and it is tracked instead, a conflict means that the take is stored. */
-export const TAKE_ID_PREFIX = "tallymark.take.";
-const FIELDS = new Set(["account", "metric", "value", "time", "id", "properties", "operation"]);
+const ERRANDS_AT_ONCE = 8; // each listens to one signal, and Node warns of more than ten listeners
+const OF_SOME_EVENT = new Set([400, 413]); // statuses that one event can earn a whole request
 
-const isAmount = (value) => typeof value === "string" || typeof value === "number" || typeof value === "bigint";
-
-let [lastMs, lastTime] = [NaN, ""];
-
-/** Returns a time in RFC 3339. Many events share a millisecond, and formatting is a large part of their cost. */
-export function timeText(ms) {
-  if (ms !== lastMs) [lastMs, lastTime] = [ms, new Date(ms).toISOString()];
-  return lastTime;
-}
-
-function propertiesOf(properties) {
-  if (!isObject(properties)) throw invalid('properties are values by name, such as { model: "small" }');
-  const entries = entriesOf(properties);
-  let isPlain = !(properties instanceof Map) && !properties.toJSON;
-  for (const [name, value] of entries) {
-    if (!isAmount(value) && typeof value !== "boolean" && value !== undefined && !(value instanceof Date)) throw invalid(`the property ${name} must be text or a number`);
-    isPlain &&= exact(value) === value;
-  }
-  return isPlain ? properties : Object.fromEntries(entries.map(([name, value]) => [name, exact(value)]));
-}
-
-/** Returns an event as JSON, with an id and a time. Throws for what no server would take. */
-export function eventText(event, id) {
-  if (!isObject(event)) throw invalid("an event is an object with an account and a metric");
-  for (const name in event) if (!FIELDS.has(name)) throw invalid(`an event has no field ${name}`);
-  const { account, metric, value, time, properties, operation } = event;
-  if (!isAmount(account) || account === "") throw invalid("an event needs an account, which is a name or a number");
-  if (typeof metric !== "string" || !metric) throw invalid("an event needs the code of a metric");
-  if (typeof id !== "string" || !id) throw invalid("an event's id is a text");
-  if (value !== undefined && !isAmount(value)) throw invalid("an event's value is a number, a text or a BigInt");
-  if ((time ?? null) !== null && typeof time !== "string" && !(time instanceof Date)) throw invalid("an event's time is a Date or a text in RFC 3339");
-  if (operation !== undefined && operation !== "add" && operation !== "remove") throw invalid('an event\'s operation is "add" or "remove"');
-  const text = JSON.stringify({
-    account: exact(account), metric, value: exact(value), id, time: exact(time) ?? timeText(Date.now()), properties: properties === undefined ? undefined : propertiesOf(properties), operation,
-  });
-  if (3 * text.length > EVENT_BYTES_MAX) throw invalid(`the event has ${text.length} characters, far more than the server takes`);
-  return text;
+/** Returns the refusal that the error of an errand's request stands for; undefined if the errand has to be sent again. */
+function refusalOf({ status, code, message, problem }) {
+  if (problem === undefined || code === "other_cluster" || ![400, 403, 404, 409, 413].includes(status)) return undefined;
+  return { code: status === 404 ? "unknown_metric" : code, message, curable: status === 403 || status === 404 };
 }
 
 const tooOld = (windowMs) => ({
@@ -71,12 +41,14 @@ export class Tracker {
   #waking; // ends the pause or the attempt that is under way
   #ticker;
   #failure; // of the last attempt
-  #windowMs; // for which the server remembers ids; undefined until it has told
+  #server; // its `windowMs` for which it remembers ids, and its `cluster`; undefined until it has told, and after a refusal or a timeout
+  #claims = new Map(); // by an entry's text, the promise of whether its caller's attempt has dealt with it
+  #isExpendable = false; // whether the sender pauses without keeping the process alive
   #isLingering = false;
   #isSending = false;
   #isClosed = false;
   #isTickFailing = false;
-  #hasFailed = false; // whether an event was refused or damaged since the last flush
+  #hasFailed = false; // whether an event was refused since the last flush
 
   /** The callbacks must not throw. */
   constructor(requests, box, { lingerMs, onError, onRefused }) {
@@ -91,16 +63,66 @@ export class Tracker {
     this.#maintain(() => box.adopt());
   }
 
-  /** Queues the text of an event. Returns a mark for `waitSettled`. */
+  /** The notes of the client's shares; undefined without an outbox. */
+  get notes() {
+    return this.#box.notes;
+  }
+
+  /** Whether queued entries outlast the process. */
+  get isDurable() {
+    return this.#box.isDurable;
+  }
+
+  /** Queues the text of an entry. Returns a mark for `waitSettled`. */
   add(text) {
-    this.#box.append(text, Date.now());
+    if (this.#isClosed) throw new IngestError("the client is closed", { events: eventsOf({ text }), code: "closed" });
+    this.#box.append(text, Date.now(), false);
     if (!this.#isSending) this.#send();
+    else if (this.#isExpendable && !this.#box.isExpendable) this.#waking.abort();
     return this.#box.added;
+  }
+
+  /** Queues an errand that only tidies up, if there is room. It doesn't keep the process alive. */
+  leave(text) {
+    if (this.#tryAppend({ text, queuedMs: Date.now() }) && !this.#isSending) this.#send();
+  }
+
+  /** Queues an entry whose caller gets an error if it isn't stored. Returns whether the queue has taken it. */
+  #tryAppend({ text, queuedMs }) {
+    try {
+      if (!this.#isClosed) this.#box.append(text, queuedMs, true);
+      return !this.#isClosed;
+    } catch {
+      return false;
+    }
+  }
+
+  /**
+   * Queues an errand, and then makes the caller's own attempt at it. The error of an outage has `isQueued`, unless the queue has no room.
+   * The sender goes on trying then.
+   */
+  async attempt(text, call) {
+    const entry = { text, queuedMs: Date.now() };
+    if (!this.#tryAppend(entry)) return call();
+    let conclude;
+    this.#claims.set(text, new Promise((done) => (conclude = done)));
+    try {
+      const answer = await call();
+      conclude(true);
+      return answer;
+    } catch (error) {
+      const refusal = refusalOf(error);
+      if (refusal && !this.#isClosed) this.#keep([{ ...refusal, entry }], {});
+      conclude(refusal !== undefined);
+      throw Object.assign(error, !refusal && { isQueued: true });
+    } finally {
+      if (!this.#isSending && !this.#isClosed) this.#send(true);
+    }
   }
 
   /** Waits until the events up to a mark are stored or refused. Returns false if the time is over first, or the tracker is closed. */
   waitSettled(mark, timeoutMs) {
-    return this.#wait(() => this.#box.settled >= mark, timeoutMs);
+    return this.#wait(() => this.#box.settled >= mark, timeoutMs, { isBackground: true });
   }
 
   /** Waits for the queued events, also those of dead clients. Returns whether they are stored, and none was refused or damaged since the last flush. */
@@ -108,9 +130,9 @@ export class Tracker {
     if (this.#box.isDurable && !this.#isClosed) this.#maintain(() => this.#box.adopt());
     const mark = this.#box.added;
     const isSettled = await this.#wait(() => this.#box.settled >= mark && !this.#box.hasAdopted, timeoutMs);
-    const hasFailed = this.#hasFailed;
+    const [hasFailed, hasDamage] = [this.#hasFailed, this.#box.takeDamage?.()];
     this.#hasFailed = false;
-    return isSettled && !hasFailed;
+    return isSettled && !hasFailed && !hasDamage;
   }
 
   /** Stops sending, and reports what is left. */
@@ -119,16 +141,19 @@ export class Tracker {
     this.#isClosed = true;
     clearInterval(this.#ticker);
     this.#waking?.abort();
+    this.#requests.abortProbe();
+    if (this.notes) this.#maintain(() => this.notes.tick());
     for (const waiter of this.#waiters) waiter.end(false);
     const left = this.#box.close(this.#failure);
     if (left) this.#onError(left);
   }
 
-  async #wait(isDone, timeoutMs) {
+  async #wait(isDone, timeoutMs, { isBackground = false } = {}) {
     if (isDone() || this.#isClosed) return isDone();
     if (this.#isLingering) this.#waking.abort();
     return new Promise((done) => {
       const timer = setTimeout(() => waiter.end(false), Math.min(timeoutMs, TIMER_MS_MAX));
+      if (isBackground) timer.unref?.();
       const end = (result) => {
         clearTimeout(timer);
         this.#waiters.delete(waiter);
@@ -148,33 +173,44 @@ export class Tracker {
       if (!this.#isTickFailing) this.#report("the outbox can't be maintained", error, "outbox_failed");
       this.#isTickFailing = true;
     }
-    if (!this.#isSending && !this.#box.isEmpty) this.#send();
+    if (!this.#isSending && !this.#isClosed && !this.#box.isEmpty) this.#send();
   }
 
   /** Sends until the box is empty. */
-  async #send() {
+  async #send(isBehind = false) {
     this.#isSending = true;
-    for (let failures = 0, most = REQUEST_EVENTS, isBehind = false; !this.#isClosed && !this.#box.isEmpty;) {
+    for (let failures = 0, most = REQUEST_EVENTS; !this.#isClosed && !this.#box.isEmpty;) {
       if (!isBehind) await this.#linger();
       if (this.#isClosed) break;
       const mark = this.#box.added;
-      let batch;
+      let entries = [];
       try {
-        this.#windowMs ??= await this.#askWindow();
+        const batch = this.#box.needsContact ? undefined : this.#box.next(most);
+        entries = this.#claims.size && batch ? await this.#unclaimed(batch.entries) : batch?.entries ?? [];
         if (this.#isClosed) break;
-        batch = this.#box.next(most);
-        await this.#store(batch);
-        [failures, most, this.#failure] = [0, Math.min(REQUEST_EVENTS, 2 * most), undefined];
-        isBehind = this.#box.settled < mark || this.#box.hasAdopted || this.#waiters.size > 0;
+        if (!batch || (entries.length && !this.#server)) {
+          await this.#connect(); // the batch may be for another cluster
+          isBehind = true;
+        } else {
+          await this.#store(batch, entries);
+          [failures, most, this.#failure] = [0, Math.min(REQUEST_EVENTS, 2 * most), undefined];
+          isBehind = this.#box.settled < mark || this.#box.hasAdopted || this.#waiters.size > 0;
+        }
       } catch (error) {
         isBehind = true;
         if (this.#isClosed) break;
-        if (OF_SOME_EVENT.has(error.status) && batch?.entries.length > 1) most = batch.entries.length >> 1; // the other events are not to blame
+        if (this.#server && OF_SOME_EVENT.has(error.status) && entries.length > 1) most = entries.length >> 1; // the other events are not to blame
         else await this.#backOff(error, ++failures);
       }
       for (const waiter of this.#waiters) if (waiter.isDone()) waiter.end(true);
     }
     this.#isSending = false;
+  }
+
+  /** Returns the entries that their callers' own attempts haven't dealt with. */
+  async #unclaimed(entries) {
+    const areDone = await Promise.all(entries.map(({ text }) => this.#claims.get(text)));
+    return entries.filter((_, place) => !areDone[place]);
   }
 
   async #linger() {
@@ -186,43 +222,85 @@ export class Tracker {
   /** Reports a failure that waiting won't mend, or a long outage, once. Then waits before the next attempt. */
   async #backOff(error, failures) {
     const isNews = error instanceof UnavailableError ? failures === OUTAGE_FAILURES : error.message !== this.#failure?.message;
-    if (isNews) this.#report("tracked events wait, and are retried", error, error.code);
-    this.#failure = error;
-    await pause(pauseMs(failures - 1, error), this.#signal(), { isBackground: this.#box.isDurable });
+    if (isNews && error.code !== "other_cluster") this.#report("tracked events wait, and are retried", error, error.code);
+    if (error.isSilent || !(error instanceof UnavailableError)) this.#server = undefined;
+    [this.#failure, this.#isExpendable] = [error, this.#box.isExpendable];
+    await pause(pauseMs(failures - 1, error), this.#signal(), { isBackground: this.#isExpendable });
+    this.#isExpendable = false;
   }
 
-  /** A key that may store no events fails here, which is no fault of the events: they wait. */
-  async #askWindow() {
-    const answer = await this.#requests.attempt("POST", "/v1/events", { body: "[]", timeoutMs: ATTEMPT_MS, signal: this.#signal() });
+  /** A key that may store no events fails here, which is no fault of the entries: they wait. */
+  async #connect() {
+    const answer = await this.#requests.probe();
     if (typeof answer?.stored !== "number") throw invalid("the address answers, but is not Tallymark's");
-    return 1_000 * (answer.dedup_window_seconds ?? WINDOW_SECONDS);
-  }
-
-  /** Sends a batch, reports its refused events, and takes it out of the box. Throws if the outcome of an event is unknown. */
-  async #store(batch) {
-    const oldestMs = Date.now() - BEGUN_BY * this.#windowMs;
-    const fresh = batch.entries.filter(({ queuedMs }) => queuedMs > oldestMs);
-    const endMs = fresh.reduce((least, { queuedMs }) => Math.min(least, queuedMs), Infinity) + ENDED_BY * this.#windowMs;
-    const isOfEvent = (error) => batch.entries.length === 1 && OF_SOME_EVENT.has(error.status) && error.problem !== undefined;
-    const refused = !fresh.length ? [] : await postEvents(this.#requests, fresh, this.#signal(), Math.min(ATTEMPT_MS, endMs - Date.now()))
-      .catch((error) => (isOfEvent(error) ? [[0, { code: error.code, message: error.message }]] : Promise.reject(error)));
     if (this.#isClosed) return;
-    const refusals = [
-      ...batch.entries.filter(({ queuedMs }) => queuedMs <= oldestMs).map(({ text }) => ({ ...tooOld(this.#windowMs), event: JSON.parse(text) })),
-      ...[...refused].map(([place, why]) => ({ ...why, event: JSON.parse(fresh[place].text) })).filter(({ code, event }) => code !== "conflict" || !event.id.startsWith(TAKE_ID_PREFIX)),
-    ];
-    if (refusals.length) this.#refuse(refusals);
-    this.#hasFailed ||= refusals.length > 0 || batch.isDamaged === true;
-    this.#box.settle(batch);
+    this.#box.connected?.(answer.cluster);
+    this.#server = { windowMs: 1_000 * (answer.dedup_window_seconds ?? WINDOW_SECONDS), cluster: answer.cluster };
   }
 
-  #refuse(refusals) {
-    try {
-      if (this.#box.isDurable) this.#box.keep(refusals);
-    } catch (error) {
-      this.#report("refused events can't be written to refused.jsonl", error, "outbox_failed"); // a full disk must not keep the outbox from draining
+  /** Sends a batch's entries, reports the refused ones, and takes the batch out of the box. Throws if the outcome of an entry is unknown. */
+  async #store(batch, entries) {
+    const refusals = entries.length ? await this.#post(entries) : [];
+    if (this.#isClosed) return;
+    if (refusals.length) this.#refuse(refusals, batch);
+    this.#box.settle(batch);
+    for (const { text } of this.#claims.size ? batch.entries : []) this.#claims.delete(text);
+  }
+
+  /** Returns the refusals of some entries. The events go first, because a refund follows its take. */
+  async #post(entries) {
+    const { windowMs, cluster } = this.#server;
+    const oldestMs = Date.now() - BEGUN_BY * windowMs;
+    const fresh = entries.filter(({ queuedMs }) => queuedMs > oldestMs);
+    const endMs = fresh.reduce((least, { queuedMs }) => Math.min(least, queuedMs), Infinity) + ENDED_BY * windowMs;
+    const timeoutMs = () => Math.min(ATTEMPT_MS, endMs - Date.now());
+    const headers = cluster && this.#box.isDurable ? { "Tallymark-Cluster": cluster } : {};
+    const refusals = entries.filter(({ queuedMs }) => queuedMs <= oldestMs).map((entry) => ({ ...tooOld(windowMs), entry }));
+
+    const events = fresh.filter((entry) => !isErrand(entry));
+    const isOfEvent = (error) => entries.length === 1 && OF_SOME_EVENT.has(error.status) && error.problem !== undefined;
+    const refused = !events.length ? [] : await postEvents(this.#requests, events, this.#signal(), timeoutMs(), { query: cluster === undefined ? "" : "?partial=true", headers })
+      .catch((error) => (isOfEvent(error) ? [[0, { code: error.code, message: error.message }]] : Promise.reject(error)));
+    for (const [place, why] of refused) {
+      if (why.code !== "conflict" || !JSON.parse(events[place].text).id.startsWith(TAKE_ID_PREFIX)) refusals.push({ ...why, entry: events[place] });
     }
-    for (const refusal of refusals) this.#onRefused(refusal);
+
+    for (const errands = fresh.filter(isErrand); errands.length && !this.#isClosed;) {
+      const [some, signal] = [errands.splice(0, ERRANDS_AT_ONCE), this.#signal()];
+      const send = (method, path, document) => this.#requests.attempt(method, path, { body: JSON.stringify(document), headers, timeoutMs: timeoutMs(), signal });
+      const errors = await attemptErrands(some, send, signal);
+      for (const [place, error] of errors.entries()) {
+        if (error && !refusalOf(error)) throw error;
+        if (error?.status === 403) await this.#requests.probe();
+        if (error) refusals.push({ ...refusalOf(error), entry: some[place] });
+      }
+    }
+    return refusals;
+  }
+
+  /** Writes the curable refusals to kept files, and the others to refused.jsonl. Returns whether that has worked. */
+  #keep(refusals, batch) {
+    if (!this.#box.isDurable) return false;
+    try {
+      const curable = refusals.filter(({ curable, entry }) => curable && eventsOf(entry).length);
+      for (const cause of new Set(curable.map(({ code }) => code))) this.#box.keep(cause, curable.filter(({ code }) => code === cause).map(({ entry }) => entry), batch);
+      const final = refusals.flatMap(({ curable, code, message, entry }) => (curable ? [] : eventsOf(entry).map((event) => ({ code, message, event }))));
+      if (final.length) this.#box.log(final);
+      return true;
+    } catch (error) {
+      this.#report("refused events aren't written to the outbox", error, "outbox_failed"); // a full disk must not keep the outbox from draining
+      return false;
+    }
+  }
+
+  #refuse(refusals, batch) {
+    const isWritten = this.#keep(refusals, batch);
+    for (const { code, message, curable = false, entry } of refusals) {
+      for (const event of eventsOf(entry)) {
+        this.#hasFailed = true;
+        this.#onRefused({ code, message, event, isKept: isWritten && curable });
+      }
+    }
   }
 
   #report(what, cause, code) {

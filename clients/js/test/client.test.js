@@ -88,7 +88,7 @@ test("a write without an answer tells its id, and a repeat with the id counts on
   assert.equal((await failure(client.take("a", metric, 5, { id: "own" }))).id, "own");
   await admin.grant("a", "unanswered", 10, { id: (await failure(client.grant("a", "unanswered", 10))).id });
   assert.equal(await left(), "100");
-  for (const call of [() => client.hold("a", "unanswered", 30), () => client.reserve("a", "unanswered", 30, assert.fail)]) {
+  for (const call of [() => client.hold("a", "unanswered", 30), () => client.reserve("a", "unanswered", 30, assert.fail, { id: "own" })]) {
     const { id } = await failure(call());
     assert.equal(await left(), "70");
     await admin.release("a", "unanswered", id);

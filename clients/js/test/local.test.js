@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { createServer } from "node:http";
+import { createServer, request as httpRequest } from "node:http";
 import { test } from "node:test";
 import { Client, metering } from "tallymark";
 import { admin, key, newFolder, newMetric, totalOf, unreachable, url, waitUntil } from "./server.js";
@@ -135,7 +135,68 @@ test("without an answer the middleware serves and counts once, or responds with 
   const [open, closed] = await Promise.all([true, false].map((otherwise) => served(context, metering(one.client, { account, take, otherwise }))));
   one.lost.add("/v1/take");
   assert.equal((await open("stored")).status, 200);
+  assert.equal((await closed("withdrawn")).status, 503);
   one.away.add("/v1/take");
-  assert.deepEqual([(await open("unsent")).status, (await closed("refused")).status, await one.client.close(), one.problems], [200, 503, true, []]);
-  assert.deepEqual(await Promise.all(["stored", "unsent", "refused"].map((name) => totalOf(name, take))), ["1", "1", "0"]);
+  assert.deepEqual([(await open("unsent")).status, (await closed("refused")).status, await one.client.close(), one.client.uncheckedTakes], [200, 503, true, 2]);
+  assert.deepEqual([...new Set(one.problems.map(({ code }) => code))], ["unchecked"]);
+  assert.deepEqual(await Promise.all(["stored", "unsent", "refused", "withdrawn"].map((name) => totalOf(name, take))), ["1", "1", "0", "0"]);
+});
+
+test("a refusal holds if the server is silent once the shares are back", async () => {
+  const metric = await limited(1_000);
+  let isSilent = false;
+  const one = watched();
+  const refusing = new Client(url, { key, onError() {}, fetch: (address, request) => {
+    if (address.endsWith("/settle")) isSilent = true;
+    one.asked[new URL(address).pathname] = (one.asked[new URL(address).pathname] ?? 0) + 1;
+    return isSilent && address.endsWith("/v1/take") ? unreachable() : fetch(address, request);
+  } });
+  const count = await warm({ client: refusing, asked: one.asked }, metric);
+  const taken = await refusing.take("a", metric, 2_000, { ...LOCAL, otherwise: true, timeoutMs: 1_000 });
+  assert.deepEqual([taken.allowed, taken.retryAfter > 0, await refusing.close(), await totalOf("a", metric)], [false, true, true, String(count)]);
+});
+
+/** Serves an application that answers with the status in its path. Returns its server, and a function that asks it. */
+async function application(context, client, options) {
+  const server = createServer((request, response) => middleware(request, response, () => response.writeHead(Number(request.url.slice(1)), { "Content-Length": 6, Allow: "GET" }).end("secret")));
+  const middleware = metering(client, { account, timeoutMs: 30_000, ...options, websockets: options.websockets ? server : false });
+  server.on("upgrade", (request, socket) => socket.end("HTTP/1.1 101 \r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n"));
+  context.after(() => server.close().closeAllConnections());
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  return (status, { body, ...more } = {}) => new Promise((done, fail) => {
+    const asking = httpRequest(`http://127.0.0.1:${server.address().port}/${status}`, { ...more, headers: { account: "a", ...more.headers } });
+    asking.on("response", async (answer) => done([answer.statusCode, (await answer.toArray()).join(""), answer.headers.allow])).on("error", fail);
+    asking.on("upgrade", (answer, socket) => done([answer.statusCode, socket.destroy() && ""])).end(body);
+  });
+}
+
+test("a preflight costs nothing, and gets no body", async (context) => {
+  const [take, { client }] = [await limited(100), watched()];
+  const ask = await application(context, client, { take });
+  const headers = { origin: "https://shop.example", "access-control-request-method": "GET" };
+  assert.deepEqual(await ask(200, { method: "OPTIONS", headers }), [200, "", "GET"]);
+  assert.deepEqual(await ask(200, { method: "OPTIONS", headers: { ...headers, "content-length": 4 }, body: "work" }), [400, "", undefined]);
+  assert.deepEqual(await ask(200, { method: "OPTIONS" }), [200, "secret", "GET"]);
+  assert.deepEqual(await ask(200, { headers: { account: "" } }), [200, "secret", "GET"]);
+  assert.deepEqual([await client.close(), await totalOf(null, take)], [true, "1"]);
+});
+
+test("errors are refunded on request, with a key that may only take", async (context) => {
+  for (const [refundErrors, total] of [[false, "60"], [true, "40"]]) {
+    const [take, track] = [await limited(10_000), await newMetric()];
+    const { client, problems } = watched({ key: (await admin.request("POST", "/v1/keys", { document: { name: take, allow: ["ingest"] } })).secret });
+    const ask = await application(context, client, { take, track, refundErrors });
+    for (let turn = 0; turn < 60; turn++) await ask([200, 404, 503][turn % 3]);
+    assert.deepEqual([await client.close(), problems, await totalOf("a", take), await totalOf("a", track), await leftOf(take)], [true, [], total, total, String(10_000 - total)]);
+  }
+});
+
+test("a handshake is a request on request", async (context) => {
+  for (const [websockets, statuses, total] of [[false, [101, 101], "0"], [true, [101, 429], "1"]]) {
+    const [take, { client }] = [await limited(1), watched()];
+    const ask = await application(context, client, { take, websockets });
+    const shake = async () => (await ask(200, { headers: { connection: "Upgrade", upgrade: "websocket" } }))[0];
+    assert.deepEqual([[await shake(), await shake()], await client.close(), await totalOf("a", take)], [statuses, true, total]);
+  }
+  assert.throws(() => metering(admin, { account, take: "m", websockets: true }), /http\.Server/);
 });

@@ -9,7 +9,7 @@ import { Client, OutboxFullError } from "tallymark";
 import { admin, key, newFolder, newMetric, totalOf, unreachable, url, waitUntil } from "./server.js";
 
 const segmentsOf = (folder) => readdirSync(folder).filter((name) => name.endsWith(".node-outbox")).map((name) => join(folder, name));
-const refusedOf = (folder) => readFileSync(join(folder, "refused.jsonl"), "utf8").trim().split("\n").map((line) => JSON.parse(line));
+const keptOf = (folder) => readdirSync(folder).filter((name) => name.startsWith("refused-")).flatMap((name) => readFileSync(join(folder, name), "utf8").trim().split("\n")).map((line) => JSON.parse(line));
 
 /** Returns a client with the lists of what it has reported, and a switch for its way to the server. */
 function watched(options) {
@@ -52,7 +52,7 @@ for (const kind of ["memory", "an outbox"]) {
     assert.deepEqual([await client.flush(), await client.close(), await totalOf(null, metric)], [false, true, "3"]);
     const told = (all) => all.map(({ code, event }) => [code, event.id]);
     assert.deepEqual(told(refusals), [["unknown_metric", ids[1]], ["not_allowed", ids[3]]]);
-    if (options.outbox) assert.deepEqual([told(refusedOf(options.outbox)), segmentsOf(options.outbox)], [told(refusals), []]);
+    if (options.outbox) assert.deepEqual([keptOf(options.outbox).map((line) => line[3]).sort(), segmentsOf(options.outbox)], [[ids[1], ids[3]].sort(), []]);
   });
 
   test(`a full queue in ${kind} refuses the call, and has room again once it is sent`, async (context) => {
@@ -132,7 +132,7 @@ test("a client that is taken for dead loses nothing, and a living one keeps its 
   assert.deepEqual([await other.client.close(), await totalOf("a", metric)], [true, "11"]);
 });
 
-test("a torn tail is skipped at any length", async (context) => {
+test("a torn tail is reported at any length", async (context) => {
   const [metric, outbox] = [await newMetric(), newFolder(context)];
   const path = await left(outbox, metric, [1, 2]);
   const whole = readFileSync(path);
@@ -141,7 +141,8 @@ test("a torn tail is skipped at any length", async (context) => {
     writeFileSync(path, whole.subarray(0, size));
     utimesSync(path, 0, 0);
     const { client, errors } = watched({ outbox });
-    assert.deepEqual([await client.close(), errors, readdirSync(outbox), await totalOf("a", metric)], [true, [], [], size > first ? "1" : "0"]);
+    const isWhole = size === 0 || size === 12;
+    assert.deepEqual([await client.close(), errors.map(({ code }) => code), segmentsOf(outbox), await totalOf("a", metric)], [isWhole, isWhole ? [] : ["outbox_damaged"], [], size > first ? "1" : "0"]);
   }
 });
 
@@ -156,8 +157,8 @@ test("damage is reported, and the events behind it are sent", async (context) =>
     if (total === "5") appendFileSync(path, "torn");
     utimesSync(path, 0, 0);
     const { client, errors } = watched({ outbox });
-    assert.deepEqual([await client.close(), errors.map(({ code }) => code), await totalOf("a", metric)], [false, ["outbox_damaged"], total]);
-    assert.match(refusedOf(outbox)[0].text, /"value":[24]/);
+    assert.deepEqual([await client.close(), errors.map(({ code }) => code), await totalOf("a", metric)], [false, Array(total === "5" ? 3 : 2).fill("outbox_damaged"), total]);
+    assert.match(readFileSync(join(outbox, readdirSync(outbox).find((name) => name.endsWith(".damaged"))), "latin1"), /"value":[24]/);
   }
 });
 

@@ -1,0 +1,23 @@
+// What the client uses of Node, where it runs there.
+
+import { invalid } from "./errors.js";
+
+/** Returns a module of Node, or undefined. An `import` would keep the client from loading in browsers and edge workers. */
+export const optionalBuiltin = (name) => globalThis.process?.getBuiltinModule?.(`node:${name}`);
+
+/** Returns a module of Node that an outbox needs. */
+export function builtin(name) {
+  const found = optionalBuiltin(name);
+  if (!found) throw invalid("an outbox needs a file system, and Node 20.16, 22.3 or newer: leave the option outbox out to queue events in memory");
+  return found;
+}
+
+/** Returns what `work` returns, or undefined if another process has renamed or deleted its file. */
+export function unlessMissing(work) {
+  try {
+    return work();
+  } catch (error) {
+    if (error.code === "ENOENT") return undefined;
+    throw error;
+  }
+}
